@@ -240,7 +240,8 @@ finds_a_seed() {
 
 # With any one rule switched off, or any one bug seeded, a simulator must find a seed that shows it.
 # The tests cover the others: scripted runs find the loss without each rule of Rule::SCRIPTED, and
-# the model check of the voters finds it without S8OneOpen and S8BothLists.
+# the model check of the voters finds it without S8OneOpen and S8BothLists, and the model of
+# generations without each rule of Rule::GENERATIONS.
 rules() {
   local rule rules
   rules=$(sed -n '/const ALL/,/];/s/^ *Self::\([SL][0-9][0-9A-Za-z]*\),$/\1/p' crates/replica/src/rules.rs)
@@ -251,11 +252,10 @@ rules() {
   for rule in S8Majority S8Again S8Start S8OldEpoch S8OwnEpoch S8GiveWay S8FailedVote S6Voters; do
     finds_a_seed --group --seeds 500 --rule "$rule"
   done
-  for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameGeneration SameHistory; do
+  for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameSeries SameHistory; do
     finds_a_seed --archive --seeds 2000 --rule "$rule"
   done
-  for rule in FailoverUnproved ObeyLower RunAgain ForgetForce ForgetVersion TrustImage TrustStandby \
-    AbandonEpoch; do
+  for rule in ObeyLower RunAgain TrustImage TrustStandby AbandonEpoch; do
     finds_a_seed --cluster --seeds 2000 --bug "$rule"
   done
 }

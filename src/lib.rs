@@ -7,8 +7,8 @@ pub use outrigger_net::TcpOptions;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
     ApplyContext, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind, MemberStatus,
-    Node, NodeConfig, NodeRole, NodeStatus, OnDisk, OnDiskStateMachine, PrimaryGuard,
-    ReplicatedState, Staleness, StateMachine, Waiting, WaitingFor, WriteError,
+    NewGeneration, Node, NodeConfig, NodeRole, NodeStatus, OnDisk, OnDiskStateMachine,
+    PrimaryGuard, ReplicatedState, Staleness, StateMachine, Waiting, WaitingFor, WriteError,
 };
 pub use outrigger_replica::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
 pub use outrigger_wal::{ClusterId, Compress};

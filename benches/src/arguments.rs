@@ -8,7 +8,7 @@ use outrigger_testkit::Error;
 use crate::output::Verdict;
 use crate::suites::{append, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{archive, calm, chaos, failover, group, paths};
+use crate::suites::{archive, calm, chaos, failover, group, paths, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -29,6 +29,10 @@ pub(crate) enum Bench {
     /// Measure how long writers wait when a cluster loses a primary, a mirror or a host
     #[cfg(feature = "cluster")]
     Failover(failover::Options),
+    /// Measure the coordinator of clusters with up to 2,048 instances, for which this process
+    /// stands in
+    #[cfg(feature = "cluster")]
+    Scale(scale::Options),
     /// Write through a group of nodes, next to bare records through a replica
     #[cfg(feature = "cluster")]
     Group(group::Options),
@@ -76,6 +80,8 @@ impl Bench {
             Self::Stream(options) => stream::run(options),
             #[cfg(feature = "cluster")]
             Self::Failover(options) => failover::run(options),
+            #[cfg(feature = "cluster")]
+            Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
             #[cfg(feature = "cluster")]

@@ -131,7 +131,7 @@ def the_coordinators_host_is_lost():
     check_layout("outdated")
     phone.ask("/url", {"url": url("sdw2", 7000, "/")})
     shows("the standby's page shows the outage, and the command", lambda: phone.text("body"),
-          f"(?s)coordinator does not answer.*activate-standby --standby {HOSTS['sdw2']}:7000")
+          f"(?s)coordinator does not answer.*standby activate --standby {HOSTS['sdw2']}:7000")
     check_layout("standby")
     run(OUTRIGGER, "activate-standby", "--standby", f"{HOSTS['sdw2']}:7000", "-a")
     shows("its page becomes the coordinator's", lambda: phone.text("#hosts"), "no answer")

@@ -64,7 +64,7 @@ def a_machine_is_replaced_in_place(cluster):
     has_coordinator = machine is cluster.catalog_machine("primary")
     machine.power_off()
     if has_coordinator:
-        cluster.type(f"activate-standby --standby {standby.name}:7000 -a")
+        cluster.type(f"standby activate --standby {standby.name}:7000 -a")
     last_a_while(cluster)
     machine.erase()
     machine.boot()
@@ -90,7 +90,7 @@ def a_host_is_replaced_by_another(cluster):
 def the_standby_is_activated(cluster):
     old, new = cluster.catalog_machine("primary"), cluster.catalog_machine("mirror")
     old.power_off()
-    cluster.type(f"activate-standby --standby {new.name}:7000 -a")
+    cluster.type(f"standby activate --standby {new.name}:7000 -a")
     last_a_while(cluster)
     old.boot()
 
@@ -133,7 +133,7 @@ def the_cluster_file_gets_other_addresses(cluster):
 
 @day
 def half_of_the_voters_are_lost_for_good(cluster):
-    coordinator, standby = cluster.catalog_machine("primary"), cluster.catalog_machine("mirror")
+    coordinator = cluster.catalog_machine("primary")
     pairs = [{it["host"] for it in cluster.replicas(content)} for content in range(4)]
     # No content has both of its replicas on these two.
     lost = [it for it in cluster.machines if {it.name, coordinator.name} in pairs]
@@ -143,16 +143,10 @@ def half_of_the_voters_are_lost_for_good(cluster):
     for machine in lost:
         machine.power_off()
         machine.erase()
-    cluster.type(f"activate-standby --standby {coordinator.name}:7000 --force -a")
-    cluster.type(f"votes --take {names}")
-    cluster.type("remove-standby -a")
-    for content in range(4):
-        cluster.type(f"promote --content {content} --accept-data-loss --old-primary-is-fenced -a")
+    cluster.type(f"standby activate --lost {names} -a")
     for machine in lost:
         machine.boot()
     cluster.recover()
-    cluster.type(f"votes --give {names}")
-    cluster.type(f"init-standby --host {standby.name} -a")
 
 
 @day
@@ -238,10 +232,10 @@ def the_coordinators_disk_hangs(cluster):
     disk, standby = cluster.catalog_machine("primary").disk, cluster.catalog_machine("mirror")
     run(f"fsfreeze -f {disk}")
     try:
-        advice = f"outrigger activate-standby --standby {standby.name}:7000"
+        advice = f"outrigger standby activate --standby {standby.name}:7000"
         eventually("`state -e` names the way out",
                    lambda: advice in cluster.type("state -e", may_fail=True).stdout)
-        cluster.type(f"activate-standby --standby {standby.name}:7000 -a")
+        cluster.type(f"standby activate --standby {standby.name}:7000 -a")
         last_a_while(cluster)
     finally:
         run(f"fsfreeze -u {disk}")

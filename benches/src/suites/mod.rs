@@ -27,6 +27,8 @@ mod latency;
 pub(crate) mod paths;
 mod raw;
 mod row;
+#[cfg(feature = "cluster")]
+pub(crate) mod scale;
 pub(crate) mod stream;
 
 use std::path::{Path, PathBuf};

@@ -35,7 +35,7 @@ pub enum Rule {
     /// A manifest stops naming an object before that is deleted.
     FloorBeforeDeletion,
     /// A manifest accepts only objects that were uploaded since the last deletion began.
-    SameGeneration,
+    SameSeries,
     /// A snapshot enters a timeline only if both have the same history.
     SameHistory,
 }

@@ -18,6 +18,7 @@ use crate::archive::Archive;
 use crate::document::{Checked, Flaw};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
+use crate::owner::check_writer;
 use crate::target::Time;
 use crate::timeline::Position;
 
@@ -102,6 +103,12 @@ impl Period {
         position
     }
 
+    /// Returns whether a shard of the cut is before this period. That happens when an earlier
+    /// generation has begun the period with commits that no survivor has.
+    fn begins_after(&self, cut: &Cut) -> bool {
+        cut.positions.iter().any(|(shard, at)| self.first.positions.get(shard) > Some(at))
+    }
+
     /// Returns whether retention has removed all states that a shard had in this closed period.
     fn has_expired(&self, manifest: &Manifest) -> bool {
         if self.is_open {
@@ -122,8 +129,9 @@ impl Period {
 
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct ClusterManifest {
-    pub(crate) cluster: u128,
-    /// The epoch of the newest coordinator that has written here.
+    /// The latest generation that has written here.
+    pub(crate) cluster: ClusterId,
+    /// The epoch of its newest coordinator that has written here.
     pub(crate) epoch: u64,
     pub(crate) periods: Vec<Period>,
     pub(crate) points: Vec<RestorePoint>,
@@ -144,7 +152,8 @@ impl Checked for ClusterManifest {
 impl ClusterManifest {
     fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&Cut>) {
         if let Some(period) = self.periods.last_mut() {
-            let is_same = period.layout.fingerprint() == layout.fingerprint();
+            let is_same = period.layout.fingerprint() == layout.fingerprint()
+                && cut.is_none_or(|cut| !period.begins_after(cut));
             period.is_open = is_same && is_open;
             if is_same {
                 if let Some(cut) = cut {
@@ -198,31 +207,32 @@ impl Archive {
     /// Checks that the archive belongs to this cluster.
     ///
     /// # Errors
-    /// [`ArchiveError::Foreign`], [`ArchiveError::NoArchive`], or it cannot be read.
+    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], [`ArchiveError::NoArchive`], or it
+    /// cannot be read.
     pub fn check_owner(&self, cluster: ClusterId) -> Result<()> {
-        if self.cluster_manifest()?.cluster == cluster.0 {
-            Ok(())
-        } else {
-            Err(ArchiveError::Foreign)
-        }
+        check_writer(self.cluster_manifest()?.cluster, cluster)
     }
 
     /// Changes the manifest of this cluster, and claims an empty archive for it.
     pub(crate) fn change_cluster(
         &self,
-        cluster: u128,
+        cluster: ClusterId,
         mut change: impl FnMut(&mut ClusterManifest) -> Result<()>,
     ) -> Result<ClusterManifest> {
         let claim_and_change = |found: Option<ClusterManifest>| {
             let mut manifest = match found {
                 Some(manifest) => manifest,
                 None => {
-                    self.check_conditions(&format!("probe-{cluster:x}-{}", Time::now().0))?;
+                    self.check_conditions(&format!("probe-{cluster}-{}", Time::now().0))?;
                     ClusterManifest { cluster, ..ClusterManifest::default() }
                 }
             };
+
+            check_writer(manifest.cluster, cluster)?;
             if manifest.cluster != cluster {
-                return Err(ArchiveError::Foreign);
+                // The epochs of two generations cannot be compared.
+                manifest.cluster = cluster;
+                manifest.epoch = 0;
             }
 
             change(&mut manifest)?;
@@ -234,9 +244,9 @@ impl Archive {
     /// Claims the archive for a shard without a coordinator. Its rows never move.
     ///
     /// # Errors
-    /// [`ArchiveError::Foreign`], or the manifest cannot be replaced.
+    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], or the manifest cannot be replaced.
     pub fn claim(&self, cluster: ClusterId, shard: i32) -> Result<()> {
-        self.change_cluster(cluster.0, |manifest| {
+        self.change_cluster(cluster, |manifest| {
             let mut period = manifest.periods.pop().unwrap_or_default();
             period.layout.shards.insert(shard);
             manifest.periods.push(Period { is_open: true, ..period });
@@ -251,7 +261,7 @@ impl Archive {
     /// With `is_open`, no rows may move until a later call without it has succeeded.
     ///
     /// # Errors
-    /// [`ArchiveError::Foreign`], or the manifest cannot be replaced.
+    /// [`ArchiveError::Foreign`], [`ArchiveError::Superseded`], or the manifest cannot be replaced.
     pub fn record_layout(
         &self,
         cluster: ClusterId,
@@ -260,7 +270,7 @@ impl Archive {
         is_open: bool,
         cut: Option<&Cut>,
     ) -> Result<()> {
-        self.change_cluster(cluster.0, |manifest| {
+        self.change_cluster(cluster, |manifest| {
             if manifest.epoch > epoch {
                 return Err(ArchiveError::local(
                     "a newer coordinator writes to the archive. If it is that of a copy of this \
@@ -318,6 +328,14 @@ mod tests {
         observe(&mut manifest, 2, OPEN, Some(40));
         let clamped = manifest.periods.iter().map(|period| period.clamp(0, at(35)).lsn);
         assert_eq!(Vec::from_iter(clamped), [20, 40]);
+    }
+
+    #[test]
+    fn a_cut_before_its_period_begins_another_one() {
+        let mut manifest = ClusterManifest::default();
+        observe(&mut manifest, 1, OPEN, Some(30));
+        observe(&mut manifest, 1, OPEN, Some(10));
+        assert_eq!(manifest.periods.last().unwrap().clamp(0, at(15)), at(15));
     }
 
     #[test]

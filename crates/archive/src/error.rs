@@ -33,6 +33,12 @@ pub enum ArchiveError {
     /// Another cluster writes to this archive.
     #[error("the archive belongs to another cluster; give each cluster a URL of its own")]
     Foreign,
+    /// A later generation of this cluster writes to the archive.
+    #[error(
+        "a later generation of this cluster writes to the archive, so this host was named as lost; \
+         stop its processes, and bring it back with `outrigger recover`"
+    )]
+    Superseded,
     /// The archive has the ids of this shard, and another history.
     #[error(
         "the archive has commits that this primary lacks: a copy of the cluster's disks runs, or \

@@ -150,7 +150,7 @@ impl Inventory {
         for shard in before.periods.last().iter().flat_map(|period| &period.layout.shards) {
             let name = Manifest::name(*shard);
             match archive.check_manifest::<Manifest>(&name, findings)? {
-                Some(found) if found.cluster != before.cluster => {
+                Some(found) if !found.cluster.is_same_cluster(before.cluster) => {
                     findings.push(ArchiveError::corrupt(&name, "belongs to another cluster"));
                 }
                 Some(found) => {

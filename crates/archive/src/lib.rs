@@ -31,6 +31,7 @@ mod maintenance;
 mod manifest;
 mod objects;
 mod options;
+mod owner;
 mod redact;
 mod replica_source;
 pub mod restore;

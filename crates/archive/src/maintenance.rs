@@ -75,8 +75,8 @@ impl Maintenance {
                 self.delete_garbage(&manifest)?;
             }
             self.has_garbage = true;
-            manifest =
-                self.archive.change(manifest.shard, |latest| self.raise_floor(latest, now))?;
+            let raise_floor = |latest: &mut Manifest| self.raise_floor(latest, now);
+            manifest = self.archive.change_as(manifest.cluster, manifest.shard, raise_floor)?;
         }
 
         // ORDER: objects are deleted only once a durable manifest no longer names them.
@@ -180,11 +180,11 @@ impl Maintenance {
 
     fn raise_floor(&self, manifest: &mut Manifest, now: Time) {
         expire(manifest, &self.options, now);
-        manifest.raise_generation();
+        manifest.raise_series();
         manifest.swept = manifest.uptime.elapsed;
     }
 
-    /// Deletes the objects of earlier generations that this manifest does not name.
+    /// Deletes the objects of earlier series that this manifest does not name.
     fn delete_garbage(&self, manifest: &Manifest) -> Result<()> {
         let needed = self.needed_objects(manifest)?;
 
@@ -192,8 +192,8 @@ impl Maintenance {
         for kind in ["log", "state", "index"] {
             let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
             self.archive.objects.list(&directory, &mut |name, _| {
-                let is_old = Manifest::generation_of(&name).is_some_and(|generation| {
-                    needed.spared_generation < generation && generation < manifest.generation
+                let is_old = Manifest::series_of(&name).is_some_and(|series| {
+                    needed.spared_series < series && series < manifest.series
                 });
                 if is_old && !needed.names.contains(&name_hash(&name)) {
                     garbage.push(name);
@@ -231,8 +231,8 @@ impl Maintenance {
 struct NeededObjects {
     /// The hashes of their names. A collision only spares garbage.
     names: BTreeSet<u64>,
-    /// All objects up to this generation stay, because a corrupt index may name any of them.
-    spared_generation: u64,
+    /// All objects up to this series stay, because a corrupt index may name any of them.
+    spared_series: u64,
 }
 
 impl NeededObjects {
@@ -250,8 +250,8 @@ impl NeededObjects {
                 self.names.extend(entries.iter().map(|entry| name_hash(&object_of(entry).name)));
             }
             Err(ArchiveError::Corrupt { .. }) => {
-                let generation = Manifest::generation_of(&index.name).unwrap_or(u64::MAX);
-                self.spared_generation = self.spared_generation.max(generation);
+                let series = Manifest::series_of(&index.name).unwrap_or(u64::MAX);
+                self.spared_series = self.spared_series.max(series);
             }
             Err(error) => return Err(error),
         }

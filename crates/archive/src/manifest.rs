@@ -3,30 +3,33 @@
 //! An object belongs to the archive only once the manifest names it. So a missing object is
 //! corruption, and never the end of the log.
 //!
-//! Each name ends with the manifest's *generation* at the upload. A deletion first raises the
-//! generation, and touches only older objects. A deleted name never enters a manifest again.
+//! Each name ends with the manifest's *series* at the upload. A deletion first raises the
+//! series, and touches only older objects. A deleted name never enters a manifest again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, ObjectRef, Rule};
 use crate::clock::Uptime;
 use crate::document::{Checked, Flaw, MAX_INDEX_BYTES, encode};
 use crate::error::{ArchiveError, Result};
+use crate::owner::check_writer;
 use crate::target::Time;
 use crate::timeline::{Position, Timeline, Window};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    pub(crate) cluster: u128,
+    /// The latest generation whose primary has written here.
+    pub(crate) cluster: ClusterId,
     pub(crate) shard: i32,
     pub(crate) log: u128,
     pub(crate) segment_bytes: u64,
     /// An early position. Groups with equal peers have equal ids, but do not share this.
     pub(crate) origin: Position,
-    pub(crate) generation: u64,
+    pub(crate) series: u64,
     pub(crate) uptime: Uptime,
     /// The pause between two rounds of the primary, each of which changes the uptime.
     pub(crate) interval: Duration,
@@ -83,26 +86,38 @@ impl Manifest {
     /// Returns the name of the object whose log starts at this position.
     pub(crate) fn log_name(&self, start: Position) -> String {
         let Position { epoch, lsn, .. } = start;
-        format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::directory(self.shard), self.generation)
+        format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::directory(self.shard), self.series)
     }
 
-    /// Returns the generation in which an object was uploaded, or `None` for a name that no
+    /// Returns the series in which an object was uploaded, or `None` for a name that no
     /// uploader gives.
-    pub(crate) fn generation_of(name: &str) -> Option<u64> {
-        let (stem, generation) = name.rsplit('/').next()?.split_once('.')?;
+    pub(crate) fn series_of(name: &str) -> Option<u64> {
+        let (stem, series) = name.rsplit('/').next()?.split_once('.')?;
         let is_ours =
             stem.len() > 24 && stem.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
-        if is_ours { generation.parse().ok() } else { None }
+        if is_ours { series.parse().ok() } else { None }
     }
 
-    pub(crate) const fn raise_generation(&mut self) {
-        self.generation = self.generation.saturating_add(1);
+    pub(crate) const fn raise_series(&mut self) {
+        self.series = self.series.saturating_add(1);
+    }
+
+    /// Ends the current timeline, and begins the next one at `start`.
+    pub(crate) fn begin_timeline(&mut self, start: Position, now: Time) {
+        if self.current.was_clock_ahead(now) {
+            self.current.complete = self.current.skipped.start;
+        }
+
+        let next = Timeline::new(self.current.number.saturating_add(1), start, now);
+        self.earlier.push(std::mem::replace(&mut self.current, next));
+        self.uploader = 0;
+        self.raise_series();
     }
 
     /// Returns whether objects that were uploaded under `seen` may enter this manifest.
     pub(crate) fn accepts_uploads(&self, seen: &Self, archive: &Archive) -> bool {
         self.current.number == seen.current.number
-            && (self.generation == seen.generation || !archive.enforces(Rule::SameGeneration))
+            && (self.series == seen.series || !archive.enforces(Rule::SameSeries))
     }
 
     pub(crate) fn timelines(&self) -> impl DoubleEndedIterator<Item = &Timeline> {
@@ -158,6 +173,21 @@ impl Archive {
         })
     }
 
+    /// As [`Self::change`], unless a later generation than `writer` has taken the shard over.
+    pub(crate) fn change_as(
+        &self,
+        writer: ClusterId,
+        shard: i32,
+        mut change: impl FnMut(&mut Manifest),
+    ) -> Result<Manifest> {
+        self.update(&Manifest::name(shard), |manifest: Option<Manifest>| {
+            let mut manifest = manifest.ok_or_else(|| not_archived(shard))?;
+            check_writer(manifest.cluster, writer)?;
+            change(&mut manifest);
+            Ok(manifest)
+        })
+    }
+
     /// Names an object by its contents.
     pub(crate) fn hashed(
         &self,
@@ -168,10 +198,7 @@ impl Archive {
         let object = ObjectRef::new(String::new(), payload);
         let directory = Manifest::directory(manifest.shard);
         let hash = self.keys()?.name(&object.hash)?;
-        Ok(ObjectRef {
-            name: format!("{directory}/{kind}/{hash}.{}", manifest.generation),
-            ..object
-        })
+        Ok(ObjectRef { name: format!("{directory}/{kind}/{hash}.{}", manifest.series), ..object })
     }
 
     /// Uploads a list of extents or chunks.
@@ -193,7 +220,7 @@ impl Archive {
     pub fn request_snapshot(&self, shard: i32) -> Result<()> {
         let request = |manifest: &mut Manifest| {
             manifest.wants_snapshot = true;
-            manifest.raise_generation();
+            manifest.raise_series();
         };
         self.change(shard, request)?;
         Ok(())

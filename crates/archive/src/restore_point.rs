@@ -45,7 +45,7 @@ impl Archive {
         for (shard, position) in &point.cut.positions {
             let pin =
                 Pin { name: point.name.clone(), position: *position, deletions: before.deletions };
-            let manifest = self.change(*shard, |manifest| {
+            let manifest = self.change_as(cluster, *shard, |manifest| {
                 if !manifest.pins.contains(&pin) && manifest.restores(*position) {
                     manifest.pins.push(pin.clone());
                 }
@@ -55,7 +55,7 @@ impl Archive {
             }
         }
 
-        self.change_cluster(cluster.0, |manifest| {
+        self.change_cluster(cluster, |manifest| {
             check_free(manifest, point)?;
             if manifest.points.contains(point) {
                 return Ok(());

@@ -49,7 +49,7 @@ pub(crate) fn upload(
             let created = archive.create_hashed(&object, payload);
             if matches!(created, Err(ArchiveError::Corrupt { .. })) {
                 // A corrupt object has taken the name, so the next attempt needs other names.
-                archive.change(manifest.shard, Manifest::raise_generation)?;
+                archive.change(manifest.shard, Manifest::raise_series)?;
             }
             created?;
         }

@@ -14,6 +14,7 @@ use crate::error::{ArchiveError, Result};
 use crate::log_reader::for_each_block;
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;
+use crate::owner::check_writer;
 use crate::source::{Source, View};
 use crate::target::Time;
 use crate::timeline::{Extent, Position, Timeline, Tip};
@@ -33,6 +34,8 @@ enum Relation {
     Gap,
     /// An administrator has given up archived commits, or the replica is too far ahead to tell.
     Forked,
+    /// An earlier generation has written the manifest last.
+    Inherited,
 }
 
 fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Relation> {
@@ -42,8 +45,15 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
     let committed_at = |lsn| {
         if lsn <= view.commit.0 { source.position(Lsn(lsn)) } else { None }
     };
-    let is_same_log = (manifest.cluster, manifest.log) == (identity.cluster.0, identity.log.0);
-    if !is_same_log || committed_at(origin.lsn).is_some_and(|own| own != origin) {
+
+    check_writer(manifest.cluster, identity.cluster)?;
+    if manifest.log != identity.log.0 {
+        return Err(ArchiveError::Foreign);
+    }
+    if manifest.cluster != identity.cluster {
+        return Ok(Relation::Inherited);
+    }
+    if committed_at(origin.lsn).is_some_and(|own| own != origin) {
         return Err(ArchiveError::Foreign);
     }
     if committed_at(end.lsn) == Some(end) {
@@ -57,6 +67,14 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
     let may_fork = view.accepted_loss_epoch > end.epoch
         || (view.start.0 > end.lsn && committed_at(end.lsn).is_none());
     if is_newer && may_fork { Ok(Relation::Forked) } else { Ok(Relation::Behind) }
+}
+
+/// Returns an early position of a log that reaches `end`.
+fn origin_of(source: &dyn Source, end: Position) -> Position {
+    // The first page of a restored log is the same in every restore of that state.
+    let after_first_page = source.view().start.saturating_add(PAGE_BYTES + 1);
+    let candidates = [Lsn(1), after_first_page.min(Lsn(end.lsn))];
+    candidates.into_iter().find_map(|lsn| source.position(lsn)).unwrap_or(end)
 }
 
 /// Returns whether a replica has all commits of the current timeline.
@@ -165,6 +183,11 @@ impl Uploader {
         if relation == Relation::Behind && is_primary {
             return Err(ArchiveError::Diverged);
         }
+        if relation == Relation::Inherited
+            && let Some(confirmed) = confirmed
+        {
+            return self.take_over(source, confirmed.position);
+        }
         self.keep(source, seen.clone());
 
         let rounds = match stalled {
@@ -181,7 +204,7 @@ impl Uploader {
             Relation::Continues => seen.current.was_clock_ahead(now),
             Relation::Gap => has_turn,
             Relation::Forked => true,
-            Relation::Behind => false,
+            Relation::Behind | Relation::Inherited => false,
         };
         if needs_timeline && let Some(confirmed) = confirmed {
             return self.begin_timeline(source, Some(&seen), confirmed.position);
@@ -196,7 +219,7 @@ impl Uploader {
         let extended =
             if wants_upload { self.upload(source, &seen, view.commit).map(Some) } else { Ok(None) };
 
-        let manifest = self.archive.change(seen.shard, |manifest| {
+        let manifest = self.archive.change_as(identity.cluster, seen.shard, |manifest| {
             if let Ok(Some(log)) = &extended
                 && self.can_extend(manifest, &seen)
             {
@@ -214,7 +237,7 @@ impl Uploader {
             manifest.current.raise_complete(complete);
         })?;
 
-        let has_moved = manifest.current != seen.current || manifest.generation != seen.generation;
+        let has_moved = manifest.current != seen.current || manifest.series != seen.series;
         let has_more = wants_upload && has_moved && manifest.current.tip.lsn < view.commit.0;
         self.keep(source, manifest);
         extended?;
@@ -268,8 +291,9 @@ impl Uploader {
         confirmed: Option<Time>,
     ) -> Result<bool> {
         let Some(end) = source.position(source.view().commit) else { return Ok(false) };
+        let identity = source.identity();
         let Manifest { current, wants_snapshot, .. } =
-            self.archive.change(source.identity().shard.0, |manifest| {
+            self.archive.change_as(identity.cluster, identity.shard.0, |manifest| {
                 if let Some(time) = confirmed
                     && end == manifest.current.end()
                 {
@@ -288,6 +312,34 @@ impl Uploader {
         self.manifest = Some(manifest);
     }
 
+    /// Makes the manifest that of this primary's generation. `end` is after all its commits.
+    ///
+    /// The earlier generation may have archived commits that no survivor has. They stay restorable
+    /// in their timeline, and this log begins the next one.
+    fn take_over(&mut self, source: &dyn Source, end: Position) -> Result<bool> {
+        let identity = source.identity();
+        let now = source.now();
+
+        let manifest = self.archive.change_as(identity.cluster, identity.shard.0, |manifest| {
+            if manifest.cluster == identity.cluster {
+                return;
+            }
+            manifest.cluster = identity.cluster;
+            manifest.uploader = 0;
+
+            // An upload of the earlier generation may be under way, and must not take our names.
+            manifest.raise_series();
+
+            let archived = manifest.current.end();
+            if archived.lsn > end.lsn || source.position(Lsn(archived.lsn)) != Some(archived) {
+                manifest.origin = origin_of(source, end);
+                manifest.begin_timeline(end, now);
+            }
+        })?;
+        self.keep(source, manifest);
+        Ok(true)
+    }
+
     fn begin_timeline(
         &mut self,
         source: &dyn Source,
@@ -297,21 +349,18 @@ impl Uploader {
         let identity = source.identity();
         let now = source.now();
         source.retain(Lsn(start.lsn));
-        // The first page of a restored log is the same in every restore of that state.
-        let after_first_page = source.view().start.saturating_add(PAGE_BYTES + 1);
-        let candidates = [Lsn(1), after_first_page.min(Lsn(start.lsn))];
-        let origin = candidates.into_iter().find_map(|lsn| source.position(lsn)).unwrap_or(start);
+        let origin = origin_of(source, start);
 
         let name = Manifest::name(identity.shard.0);
         let manifest = self.archive.update(&name, |found: Option<Manifest>| {
             let Some(mut manifest) = found else {
                 return Ok(Manifest {
-                    cluster: identity.cluster.0,
+                    cluster: identity.cluster,
                     shard: identity.shard.0,
                     log: identity.log.0,
                     segment_bytes: identity.segment_bytes,
                     origin,
-                    generation: 1,
+                    series: 1,
                     uptime: Uptime::new(now),
                     interval: self.options.interval,
                     closed_at: None,
@@ -324,14 +373,9 @@ impl Uploader {
                 });
             };
 
+            check_writer(manifest.cluster, identity.cluster)?;
             if seen.is_some_and(|seen| seen.current.tip == manifest.current.tip) {
-                if manifest.current.was_clock_ahead(now) {
-                    manifest.current.complete = manifest.current.skipped.start;
-                }
-                let next = Timeline::new(manifest.current.number.saturating_add(1), start, now);
-                manifest.earlier.push(std::mem::replace(&mut manifest.current, next));
-                manifest.uploader = 0;
-                manifest.raise_generation();
+                manifest.begin_timeline(start, now);
             }
             Ok(manifest)
         })?;
@@ -405,7 +449,7 @@ impl Uploader {
         });
         if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {
             // A corrupt object has taken the name, so the next round needs other names.
-            self.archive.change(seen.shard, Manifest::raise_generation)?;
+            self.archive.change(seen.shard, Manifest::raise_series)?;
         }
         adopted
     }

@@ -23,8 +23,10 @@ mod config;
 mod coordinator;
 mod daemon;
 mod failover;
+mod founding;
 pub mod placement;
 mod service;
+mod timers;
 
 pub use agent::{
     Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
@@ -50,7 +52,7 @@ pub use catalog::{
     Operation, PartitionMap, Record, ShardEntry, Ticket,
 };
 pub use client::admin_rpc::{ask_coordinator, ask_coordinator_once, locate_shard};
-pub use client::agent_rpc::{AgentTarget, ask_agent, read_voters};
+pub use client::agent_rpc::{AgentTarget, VoterAnswer, ask_agent, read_voters};
 pub use client::comparison::compare_replicas;
 pub use client::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
@@ -63,14 +65,9 @@ pub use config::{
     AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, InvalidValue, Key,
     describe_archive_error, key_help, read_config,
 };
-pub use coordinator::catalog_recovery::{
-    CatalogRecoveryError, CatalogRecoveryPlan, ClusterInventory, CoordinatorTarget, Force,
-    HostInventory, QuorumState, RecoveredShard, RecoveryCaveat, newest_backup,
-    plan_catalog_recovery,
-};
 pub use coordinator::{
     Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Counters,
-    Event, Input,
+    Event, Input, first_voters,
 };
 pub use daemon::agent::run_agent;
 pub use daemon::cluster_instance::ClusterInstance;
@@ -92,8 +89,12 @@ pub use failover::heartbeat::{
     HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
 pub use failover::{
-    CatalogTrust, Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView,
-    SwitchoverAnswer, decide_failover,
+    Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView, SwitchoverAnswer,
+    decide_failover,
+};
+pub use founding::{
+    ClusterFounding, ClusterFoundingError, FoundingAction, FoundingInput, FoundingOptions,
+    FoundingOutcome, FoundingPlan,
 };
 pub use service::application::{
     Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,

@@ -1,5 +1,7 @@
 //! Tests of the agent: which orders it executes, how often, and from whom.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use outrigger_cluster::{
     Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
@@ -8,6 +10,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::Denial;
+use outrigger_replica::generation::{Seal, SealedLog, Standing};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::support::{self, CLUSTER};
@@ -86,7 +89,7 @@ impl Host {
                         specs.iter().map(|(dbid, _)| (*dbid, "gone".to_owned())).collect();
                     self.step(AgentInput::DataDirsChecked { op, unusable });
                 }
-                AgentAction::InspectDataDirs { op, specs } => {
+                AgentAction::InspectDataDirs { op, specs, .. } => {
                     let nothing = |(dbid, _)| (dbid, DataDirState::Empty);
                     self.step(AgentInput::DataDirsInspected {
                         op,
@@ -448,18 +451,18 @@ fn an_interrupted_removal_is_finished_after_a_restart() {
 fn a_watcher_is_notified_only_of_changes() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    let Some(AgentResponse::Status { generation, .. }) =
-        host.ask(AgentRequest::Watch { known_generation: 0 })
+    let Some(AgentResponse::Status { revision, .. }) =
+        host.ask(AgentRequest::Watch { known_revision: 0 })
     else {
         panic!()
     };
 
-    assert_eq!(host.ask(AgentRequest::Watch { known_generation: generation }), None);
+    assert_eq!(host.ask(AgentRequest::Watch { known_revision: revision }), None);
     host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     let (_, response) = host.responses.pop().unwrap();
-    let AgentResponse::Status { generation: later, instances, .. } = response else { panic!() };
+    let AgentResponse::Status { revision: later, instances, .. } = response else { panic!() };
 
-    assert!(later > generation);
+    assert!(later > revision);
     assert_eq!(instances[0].process, ProcessState::Running { pid: 77 });
 }
 
@@ -567,52 +570,6 @@ fn the_newest_catalog_backup_is_kept() {
 }
 
 #[test]
-fn a_stopped_coordinator_can_be_forgotten_and_its_dbid_reused() {
-    let mut host = Host::claimed();
-    let catalog = |instance, wanted, run| {
-        let shard = ShardId(-1);
-        vec![(
-            Dbid(1),
-            InstanceSpec { shard, instance: InstanceId(instance), ..order(wanted, run) },
-        )]
-    };
-
-    let forget = |coordinator_epoch, dbid| AgentRequest::Forget {
-        cluster: CLUSTER,
-        coordinator_epoch,
-        dbid,
-    };
-
-    host.ask(want_all(3, catalog(1, DesiredState::Up, 7)));
-    host.step(AgentInput::Started { dbid: Dbid(1), pid: 5 });
-    host.save();
-    host.want(3, DesiredState::Up, 1);
-    assert!(
-        matches!(host.ask(forget(4, Dbid(1))), Some(AgentResponse::Denied(_))),
-        "it is running"
-    );
-    assert!(matches!(host.ask(forget(4, ONE)), Some(AgentResponse::Denied(_))), "it has data");
-
-    host.step(AgentInput::Exited {
-        dbid: Dbid(1),
-        cause: ExitCause::Interrupted,
-        text: "signal 9".to_owned(),
-    });
-    host.save();
-    assert!(matches!(host.ask(forget(2, Dbid(1))), Some(AgentResponse::Denied(_))), "S0");
-
-    host.asked();
-    assert_eq!(host.ask(forget(4, Dbid(1))), Some(AgentResponse::Accepted { number: 0 }));
-    assert_eq!(host.ask(forget(4, Dbid(1))), Some(AgentResponse::Accepted { number: 0 }), "again");
-    assert_eq!(host.asked(), [""; 0], "its data stays");
-
-    // The old coordinator is refused from now on.
-    assert!(matches!(host.ask(want_all(3, Vec::new())), Some(AgentResponse::Denied(_))));
-    host.ask(want_all(4, catalog(2, DesiredState::New, 1)));
-    assert_eq!(host.asked(), ["start 1 New"]);
-}
-
-#[test]
 fn an_inspection_reports_everything_and_changes_nothing() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
@@ -642,10 +599,10 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
             segment_bytes: 1 << 20,
         },
         epoch: config.epoch,
-        version: config.version,
         coordinator_epoch: 9,
-        durable: Default::default(),
-        commit: Default::default(),
+        is_lost: false,
+        log: Some(SealedLog::default()),
+        catalog_checkpoint: Bytes::from_static(b"image"),
         config: Some(config),
     };
 
@@ -664,7 +621,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     };
 
     let response = AgentResponse::Inventory {
-        cluster: CLUSTER,
+        standing: Standing::new(CLUSTER),
         host: "h1".to_owned(),
         coordinator_epoch: 9,
         catalog_backup: StoredCatalogBackup {
@@ -681,10 +638,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         assert!(AgentResponse::decode(&bytes.slice(..len)).is_err());
     }
 
-    for request in [
-        AgentRequest::Inspect,
-        AgentRequest::Forget { cluster: CLUSTER, coordinator_epoch: 4, dbid: Dbid(1) },
-    ] {
+    for request in [AgentRequest::Inspect, AgentRequest::Readmit { cluster: CLUSTER }] {
         assert_eq!(AgentRequest::decode(&request.encode().unwrap()).unwrap(), request);
     }
 }
@@ -700,4 +654,32 @@ fn a_running_rebuild_is_stopped_for_the_next_order() {
         host.want(3, next, 2);
         assert_eq!(host.asked(), ["stop 2"], "{next:?}");
     }
+}
+
+fn seal_for(generation: ClusterId) -> AgentRequest {
+    let excluded = BTreeSet::new();
+    AgentRequest::Seal(Seal { parent: CLUSTER, generation, excluded, adopted: BTreeMap::new() })
+}
+
+#[test]
+fn a_seal_is_answered_only_when_no_instance_runs_and_the_old_coordinator_is_refused_then() {
+    let mut host = Host::claimed();
+    host.want(3, DesiredState::Up, 1);
+    host.step(AgentInput::Started { dbid: ONE, pid: 77 });
+    host.save();
+    host.asked();
+    host.responses.clear();
+
+    host.step(AgentInput::Request { op: 90, request: seal_for(CLUSTER.next_generation(1, 0)) });
+    assert!(host.asked().is_empty(), "the seal is not durable yet");
+    host.save();
+    assert_eq!(host.asked(), ["stop 2"]);
+    assert!(host.responses.is_empty());
+
+    host.step(AgentInput::Exited { dbid: ONE, cause: ExitCause::Completed, text: String::new() });
+    assert!(matches!(host.responses[..], [(90, AgentResponse::Inventory { .. })]));
+
+    let late = host.ask(want_all(3, vec![(ONE, order(DesiredState::Up, 2))]));
+    assert!(matches!(late, Some(AgentResponse::Denied(_))), "{late:?}");
+    assert!(host.asked().is_empty());
 }

@@ -3,8 +3,6 @@
 
 mod agent_orders;
 mod authorization;
-mod catalog_recovery;
-mod catalog_recovery_voters;
 mod catalog_store;
 mod catalog_tables;
 mod codecs_are_total;
@@ -21,6 +19,7 @@ mod detection;
 mod detector_world;
 mod failover_decisions;
 mod failover_page;
+mod founding;
 mod fuzz_corpus;
 mod heartbeats;
 mod local_cluster;

@@ -5,6 +5,7 @@ use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request,
 use outrigger_cluster::{AgentRequest, Dbid};
 use outrigger_net::rpc::{Call, Encoding, Principal, Service};
 use outrigger_net::{PeerIdentity, Role};
+use outrigger_replica::generation::Seal;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 const PRINCIPALS: [(Principal, char); 4] = [
@@ -42,7 +43,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Diagnostics, "o"),
         (Request::History { limit: 1 }, "o"),
         (Request::Set { key: "a".to_owned(), value: 1 }, "o"),
-        (Request::Activate { force: true }, "o"),
+        (Request::Activate, "o"),
         (Request::Restore { body: body.clone() }, "o"),
         (Request::HeartbeatKey { key: 1 }, "i"),
     ];
@@ -72,8 +73,9 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::CreateVoter { body: body.clone() }, "oi"),
         (AgentRequest::Inspect, "o"),
         (AgentRequest::CheckNewDirs { dirs: Vec::new() }, "o"),
-        (AgentRequest::Forget { cluster, coordinator_epoch, dbid }, "o"),
-        (AgentRequest::Watch { known_generation: 0 }, "oi"),
+        (AgentRequest::Seal(Seal::default()), "o"),
+        (AgentRequest::Readmit { cluster }, "oi"),
+        (AgentRequest::Watch { known_revision: 0 }, "oi"),
     ];
     for (request, letters) in &agent {
         assert_eq!(allowed(request.service()), *letters, "{request:?}");

@@ -210,7 +210,7 @@ fn a_request() -> impl Strategy<Value = Request> {
         Just(Request::State),
         a_cluster_spec().prop_map(Request::CreateCluster),
         a_cluster_spec().prop_map(|spec| Request::Submit(Task::Expand(spec))),
-        any::<bool>().prop_map(|force| Request::Activate { force }),
+        Just(Request::Activate),
         any::<u128>().prop_map(|key| Request::HeartbeatKey { key }),
         a_recover_mode().prop_map(|mode| Request::Submit(Task::Recover(mode))),
         "\\PC{0,20}".prop_map(|host| Request::Submit(Task::StopHost(host))),
@@ -352,6 +352,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         refusal: agent_connected.then(|| host.name.clone()),
         host,
         agent_connected,
+        has_returned: !agent_connected,
     });
 
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
@@ -376,6 +377,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 name: "sales".to_owned(),
                 cluster: ClusterId(cluster),
                 coordinator_epoch,
+                is_outdated: expanding.is_some(),
                 run_state: up,
                 votes: hosts.iter().map(vote).collect(),
                 caveats: instances.iter().map(caveat).collect(),

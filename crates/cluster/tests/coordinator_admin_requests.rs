@@ -116,7 +116,7 @@ fn promotion_without_a_candidate_is_refused() {
     assert!(
         world
             .denied(&Request::Promote { shard: CATALOG, loss: LossPolicy::None })
-            .contains("activate-standby")
+            .contains("standby activate")
     );
 
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };

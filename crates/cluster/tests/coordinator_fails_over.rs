@@ -5,24 +5,14 @@ use std::time::Duration;
 use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, Change, Input, Mirrors};
-use outrigger_net::{ConfigVersion, Envelope, Message, Role, ShardConfig};
+use outrigger_net::{ConfigVersion, Envelope, Role, ShardConfig};
 use outrigger_replica::{Denial, Initiator, LinkId};
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_wal::ShardId;
 
-use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of, loss_in, own};
+use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of};
 use crate::support::{self, create, epoch, hello, next};
 
 const SHARD: ShardId = ShardId(0);
-
-/// The catalog's configuration of this epoch, which started without force.
-fn own_config_in(number: u64) -> ShardConfig {
-    ShardConfig { version: ConfigVersion(number * 10), epoch: epoch(number), ..own() }
-}
-
-/// The same, started by force.
-fn forced_in(number: u64) -> ShardConfig {
-    ShardConfig { accepted_loss: Some(loss_in(number)), ..own_config_in(number) }
-}
 
 fn pair() -> Fleet {
     Fleet::mirrored(1, 2)
@@ -390,48 +380,13 @@ fn a_changed_timeout_applies_immediately() {
 // S8.
 
 #[test]
-fn after_a_forced_activation_nothing_fails_over_before_each_replica_has_reported() {
-    for before_serving in [true, false] {
-        let mut fleet = pair();
-        fleet.shrinks = false;
-
-        // The new coordinator does not hear the mirror. Only the primary reports, and then dies.
-        fleet.fake(0, Mirror).silent = true;
-        if before_serving {
-            fleet.restart_forced(4);
-        } else {
-            // The coordinator's replica is primary before the coordinator learns the voters' value.
-            fleet.begin_epoch(4, own_config_in(3));
-            fleet.run(Duration::from_millis(500));
-            assert!(!fleet.is_unverified());
-            assert_eq!(fleet.primary(0), instance_of(0, Primary));
-            fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
-        }
-
-        fleet.run(Duration::from_secs(1));
-        assert!(fleet.is_unverified());
-        fleet.kill(dbid_of(0, Primary));
-        fleet.fake(0, Mirror).silent = false;
-        fleet.fake(0, Mirror).fails = None;
-        fleet.run(Duration::from_millis(200));
-        fleet.applies = true;
-        fleet.run(Duration::from_secs(3));
-
-        // The mirror has reported now, so the shard fails over.
-        assert_eq!(fleet.primary(0), instance_of(0, Mirror), "before: {before_serving}");
-        assert!(!fleet.is_unverified(), "every shard is verified");
-    }
-}
-
-#[test]
-fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
+fn a_coordinator_that_meets_a_newer_configuration_fails_over_nothing() {
     // Voters that were restored from a disk snapshot let an old coordinator start again.
     let mut fleet = Fleet::mirrored(2, 2);
     fleet.shrinks = false;
-    fleet.fake(0, Mirror).forgets = true;
     fleet.restart(4);
     fleet.run(Duration::from_secs(1));
-    assert!(!fleet.is_unverified());
+    assert!(!fleet.state().is_outdated);
 
     let link = LinkId(999);
     let instance = instance_of(1, Primary);
@@ -439,209 +394,11 @@ fn an_instance_that_knows_a_newer_catalog_stops_unproved_failovers() {
     let ahead = Envelope { shard: ShardId(1), version, ..fleet.world.envelope(link) };
     fleet.world.frame(link, ahead, hello(Role::Instance, instance));
     fleet.run(Duration::from_millis(500));
-    assert!(fleet.is_unverified());
+    assert!(fleet.state().is_outdated);
 
     fleet.kill(dbid_of(0, Primary));
     fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
-
-    fleet.fake(0, Mirror).forgets = false;
-    fleet.run(Duration::from_secs(3));
-    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-}
-
-#[test]
-fn a_replica_that_never_reports_keeps_its_shard_from_failing_over() {
-    let mut fleet = Fleet::mirrored(2, 2);
-    fleet.shrinks = false;
-    fleet.kill(dbid_of(0, Primary));
-    fleet.run(Duration::from_millis(100));
-
-    // Shard 0: B is primary and A is dead. The new coordinator never hears A.
-    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(5));
-    assert!(fleet.is_unverified());
-    assert!(fleet.note(0).starts_with("unverified: dbid"), "{}", fleet.note(0));
-    assert_eq!(fleet.note(1), "ok");
-
-    fleet.kill(dbid_of(1, Primary));
-    fleet.run(Duration::from_millis(100));
-    assert_eq!(fleet.primary(1), instance_of(1, Mirror), "the other shard is verified");
-
-    let text = fleet.denied(&Request::Promote { shard: SHARD, loss: LossPolicy::None });
-    assert!(text.contains("every replica"), "{text}");
-
-    // The next coordinator, which started without force, remembers it.
-    fleet.restart(5);
-    fleet.run(Duration::from_secs(3));
-    assert!(fleet.is_unverified());
-}
-
-#[test]
-fn reports_from_before_the_force_do_not_verify_the_catalog_of_a_living_coordinator() {
-    let mut fleet = pair();
-    fleet.shrinks = false;
-    fleet.fake(0, Mirror).silent = true;
-
-    // The coordinator hears from the voters before its replica has left the old epoch.
-    let forced = ShardConfig { accepted_loss: Some(loss_in(4)), ..own_config_in(4) };
-    fleet.world.step(Input::CatalogConfig { config: forced.clone() });
-    fleet.run(Duration::from_millis(100));
-    fleet.begin_epoch(4, forced);
-    fleet.run(Duration::from_secs(5));
-    assert!(fleet.is_unverified());
-}
-
-#[test]
-fn a_report_counts_only_once_the_coordinator_epoch_is_durable() {
-    // An epoch that is not durable is forgotten in a crash, and the earlier coordinator may still
-    // be active.
-    let mut fleet = pair();
-    fleet.shrinks = false;
-    fleet.fake(0, Mirror).forgets = true;
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(3));
-    assert!(fleet.is_unverified());
-
-    fleet.kill(dbid_of(0, Primary));
-    fleet.run(Duration::from_secs(3));
-    assert_eq!(fleet.primary(0), instance_of(0, Primary), "no failover");
-
-    fleet.fake(0, Mirror).forgets = false;
-    fleet.run(Duration::from_secs(3));
-    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-}
-
-#[test]
-fn recovering_an_unverified_shard_starts_replicas_and_changes_no_configuration() {
-    // The mirror was dropped without notice, and its old primary serves. Then the catalog lost some
-    // records.
-    let mut fleet = pair();
-    fleet.grows = false;
-    fleet.kill(dbid_of(0, Mirror));
-    fleet.run(Duration::from_secs(2));
-    assert!(fleet.config(0).is_excluded(instance_of(0, Mirror)));
-
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(2));
-    let before = fleet.config(0);
-    fleet.done(&Request::Submit(Task::Recover(RecoverMode::Auto)));
-    assert_eq!(
-        fleet.config(0),
-        before,
-        "a new version would hide that a replica knows of a newer one"
-    );
-
-    fleet.run(Duration::from_secs(3));
-    assert!(!fleet.is_unverified(), "it was started, and has reported");
-    assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)), "it is readmitted now");
-}
-
-#[test]
-fn only_an_administrator_can_resolve_a_shard_with_a_lost_replica() {
-    let mut fleet = Fleet::mirrored(1, 2);
-    // The mirror is lost, together with everything it had accepted, when the catalog loses records.
-    fleet.shrinks = false;
-    fleet.fake(0, Mirror).silent = true;
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(5));
-    assert!(fleet.is_unverified());
-
-    let promote = |loss| Request::Promote { shard: SHARD, loss };
-    let text = fleet.denied(&promote(LossPolicy::Accepted));
-    assert!(text.contains("have not reported"), "{text}");
-    assert!(text.contains("is-fenced"), "{text}");
-
-    let before = fleet.config(0);
-    let answer = fleet.ask(&promote(LossPolicy::AcceptedAndFenced));
-    assert!(
-        matches!(answer, Answer::Promoted { primary, .. } if primary == instance_of(0, Primary))
-    );
-
-    let settled = fleet.config(0);
-    assert!(settled.epoch.number > before.epoch.number);
-    assert!(settled.accepted_loss.is_some());
-    assert_eq!(settled.members().collect::<Vec<_>>(), [instance_of(0, Primary)]);
-
-    fleet.run(Duration::from_secs(3));
-    assert!(!fleet.is_unverified(), "every shard is verified");
-    assert!(fleet.history("data loss is accepted") > 0);
-}
-
-#[test]
-fn a_repeated_notice_of_a_forced_activation_counts_once() {
-    let mut fleet = pair();
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(5));
-    assert!(!fleet.is_unverified(), "both have reported");
-
-    // The voters' value keeps the forced activation: through a repetition, a change in the same
-    // epoch and a later start.
-    fleet.world.step(Input::CatalogConfig { config: forced_in(4) });
-    fleet.world.step(Input::CatalogConfig {
-        config: ShardConfig { version: ConfigVersion(41), ..forced_in(4) },
-    });
-    fleet.run(Duration::from_millis(100));
-    fleet.begin_epoch(
-        5,
-        ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
-    );
-    fleet.run(Duration::from_secs(3));
-    assert!(!fleet.is_unverified());
-    assert_eq!(fleet.history("activated by force"), 1);
-
-    // A second forced activation counts again.
-    fleet.restart_forced(6);
-    fleet.run(Duration::from_secs(5));
-    assert!(!fleet.is_unverified());
-    assert_eq!(fleet.history("activated by force"), 2);
-}
-
-#[test]
-fn a_forced_activation_is_known_to_the_next_coordinator_after_an_early_crash() {
-    // The coordinator loses its standby, records that the mirror is dropped, and is lost together
-    // with that record. The standby is activated by force, and dies before its catalog records
-    // anything. It restarts with every voter present, so this start needs no force. The catalog
-    // still lists the mirror as in sync, but the mirror lacks commits.
-    let mut fleet = pair();
-    fleet.shrinks = false;
-    fleet.fake(0, Mirror).silent = true;
-    fleet.applies = false;
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_secs(1));
-    assert!(!fleet.is_unverified(), "the catalog has no record of it");
-
-    fleet.applies = true;
-    fleet.begin_epoch(
-        5,
-        ShardConfig { accepted_loss: forced_in(4).accepted_loss, ..own_config_in(5) },
-    );
-    fleet.run(Duration::from_secs(1));
-    fleet.kill(dbid_of(0, Primary));
-    fleet.run(Duration::from_secs(3));
-    assert!(fleet.is_unverified());
-    assert_eq!(fleet.primary(0), instance_of(0, Primary), "nothing fails over");
-
-    fleet.fake(0, Mirror).silent = false;
-    fleet.fake(0, Mirror).fails = None;
-    fleet.run(Duration::from_secs(3));
-    assert_eq!(fleet.primary(0), instance_of(0, Mirror), "{}", fleet.note(0));
-    assert!(!fleet.is_unverified());
-}
-
-#[test]
-fn a_coordinator_without_its_own_configuration_fails_over_nothing() {
-    let mut fleet = pair();
-    fleet.begin_epoch(4, own_config_in(3));
-    fleet.kill(dbid_of(0, Primary));
-    fleet.run(Duration::from_secs(3));
-
-    let before = fleet.config(0);
-    assert_eq!(before.primary, instance_of(0, Primary));
-    fleet.world.step(Input::CatalogConfig { config: own_config_in(4) });
-    fleet.run(Duration::from_millis(200));
-    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
 
 // S10.
@@ -656,54 +413,40 @@ fn a_loss_is_not_accepted_while_a_replica_that_has_everything_is_up() {
 }
 
 #[test]
-fn a_loss_is_not_accepted_while_a_replica_runs_that_is_ahead_of_the_catalog() {
-    for datagrams_are_blocked in [false, true] {
-        let mut fleet = pair();
-        fleet.shrinks = false;
-        fleet.fake(0, Mirror).connects = false;
-        fleet.fake(0, Mirror).silent = datagrams_are_blocked;
-        fleet.restart_forced(4);
-        fleet.settle();
+fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reported() {
+    let mut fleet = with_readmitted_mirror();
+    fleet.fake(0, Primary).connects = false;
+    fleet.fake(0, Primary).disk_hangs = true;
+    fleet.restart(4);
+    fleet.settle();
 
-        // The mirror was promoted by a configuration that the forced catalog lacks.
-        let before = fleet.config(0);
-        let link = LinkId(9_000);
-        let envelope = Envelope { version: before.version.next(), ..fleet.world.envelope(link) };
-        fleet.world.frame(link, envelope, hello(Role::Instance, instance_of(0, Mirror)));
+    let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
+    let text = fleet.denied(&promote);
+    assert!(text.contains("dbid 10"), "{text}");
+    assert!(text.contains("where its log"), "{text}");
 
-        let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
-        let text = fleet.denied(&promote);
-        assert!(text.contains("dbid 11"), "{text}");
-        assert!(text.contains("rebuild-catalog"), "{text}");
-        assert_eq!(fleet.config(0), before);
-
-        fleet.kill(dbid_of(0, Mirror));
-        let answer = fleet.ask(&promote);
-        assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
-    }
+    fleet.kill(dbid_of(0, Primary));
+    let answer = fleet.ask(&promote);
+    assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
 }
 
 #[test]
-fn a_loss_is_not_accepted_while_a_replica_answers_heartbeats_but_has_not_reported() {
-    for is_forced in [false, true] {
-        let mut fleet = if is_forced { pair() } else { with_readmitted_mirror() };
-        fleet.fake(0, Primary).connects = false;
-        fleet.fake(0, Primary).disk_hangs = true;
-        if is_forced {
-            fleet.restart_forced(4);
-        } else {
-            fleet.restart(4);
-        }
-        fleet.settle();
+fn of_two_replicas_that_have_lost_data_the_better_log_is_kept() {
+    for (better, worse) in [(Primary, Mirror), (Mirror, Primary)] {
+        let mut fleet = pair();
+        fleet.shrinks = false;
+        fleet.fake(0, better).durable = 500_000;
+        fleet.fake(0, worse).durable = 500_000;
+        fleet.run(Duration::from_secs(2));
 
-        let promote = Request::Promote { shard: SHARD, loss: LossPolicy::AcceptedAndFenced };
-        let text = fleet.denied(&promote);
-        assert!(text.contains("dbid 10"), "{text}");
-        assert!(text.contains("where its log"), "{text}");
+        fleet.fake(0, better).durable = 400_000;
+        fleet.fake(0, worse).durable = 300_000;
+        fleet.run(Duration::from_secs(2));
 
-        fleet.kill(dbid_of(0, Primary));
-        let answer = fleet.ask(&promote);
+        let loss = LossPolicy::AcceptedAndFenced;
+        let answer = fleet.ask(&Request::Promote { shard: SHARD, loss });
         assert!(matches!(answer, Answer::Promoted { .. }), "{answer:?}");
+        assert_eq!(fleet.primary(0), instance_of(0, better));
     }
 }
 
@@ -836,37 +579,4 @@ fn instances_that_are_slow_to_start_for_the_first_time_are_no_double_fault_in_th
 
     assert!(fleet.note(0).contains("double fault"), "{}", fleet.note(0));
     assert_eq!(fleet.history("double fault"), 0);
-}
-
-/// The forced catalog may have committed this version itself, from the end of a log that a later
-/// coordinator had discarded.
-#[test]
-fn no_replica_learns_a_new_version_from_a_forced_catalog_before_all_have_reported() {
-    let mut fleet = pair();
-    fleet.shrinks = false;
-    fleet.fake(0, Primary).silent = true;
-    fleet.fake(0, Mirror).silent = true;
-    fleet.restart_forced(4);
-    fleet.run(Duration::from_millis(100));
-
-    let link = LinkId(9_000);
-    let config = fleet.config(0);
-    let version = ConfigVersion(config.version.0 - 1);
-    let envelope = Envelope { version, coordinator_epoch: 4, ..fleet.world.envelope(link) };
-    let at = Lsn(4096);
-
-    for message in [
-        hello(Role::Instance, instance_of(0, Mirror)),
-        Message::ReadConfig { op: 0 },
-        Message::CompareAndSwap { op: 1, expected: version, new: config.clone() },
-        Message::Report { durable: at, commit: at, applied: at, truncated_to: None },
-    ] {
-        fleet.world.frame(link, envelope, message);
-    }
-
-    assert_eq!(fleet.world.pushed(link), [0]);
-    assert_eq!(fleet.world.swapped(link, 1).unwrap().1.version, ConfigVersion(0));
-    fleet.fake(0, Primary).silent = false;
-    fleet.run(Duration::from_millis(100));
-    assert_eq!(fleet.world.pushed(link), [0, config.version.0]);
 }

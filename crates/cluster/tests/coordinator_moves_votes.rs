@@ -11,7 +11,7 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;
-use crate::support::fleet::{Fleet, host, instance_of, loss_in, own};
+use crate::support::fleet::{Fleet, host, instance_of, own};
 use crate::support::operations::removal;
 
 /// A cluster with one pair on sdw1 and sdw2. These two and cdw vote at first.
@@ -77,7 +77,7 @@ impl Cluster {
             }
             AgentRequest::ReadVoter if self.fleet.hosts.get(&host) == Some(&true) => {
                 let body = self.files.get(&host).cloned().unwrap_or_default();
-                let response = AgentResponse::Voted { body };
+                let response = AgentResponse::Voted { body, founded: CLUSTER };
                 self.fleet.world.step(Input::AgentResponse { host, response });
             }
             _ => {}
@@ -163,19 +163,13 @@ fn a_vote_that_was_taken_or_given_stays_so() {
 }
 
 #[test]
-fn no_vote_changes_without_a_majority_unless_the_coordinator_was_forced() {
+fn no_vote_changes_without_a_majority() {
     let mut cluster = Cluster::new(3);
     cluster.fleet.lose_host("sdw2");
     assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("no majority would be left"));
 
     cluster.fleet.lose_host("sdw1");
-    assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("activate-standby --force"));
-    cluster.value.config.accepted_loss = Some(loss_in(3));
-    cluster.record(cluster.value.voters.clone());
-    cluster.fleet.denied(&take_vote("cdw"));
-    cluster.fleet.done(&take_vote("sdw1"));
-    cluster.fleet.done(&take_vote("sdw2"));
-    assert_eq!(cluster.voters(), "cdw");
+    assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("standby activate --lost"));
 }
 
 #[test]
@@ -188,7 +182,7 @@ fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     cluster.fleet.done(&removal(instance_of(0, Mirror)));
     cluster.voters();
     cluster.fleet.done(&remove);
-    assert_eq!(cluster.voters(), "cdw sdw1");
+    assert_eq!(cluster.voters(), "cdw", "of two hosts, only the coordinator's votes");
 
     let state = cluster.fleet.state();
     assert_eq!((state.hosts.len(), state.instances.len()), (2, 2));

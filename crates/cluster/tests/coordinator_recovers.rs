@@ -147,6 +147,18 @@ fn a_repeated_rebuild_request_starts_one_rebuild() {
     assert_eq!(fleet.row(dbid_of(0, Mirror)).desired_state, FULL);
 }
 
+/// Its agent may be starting the killed process again, which would join with the old data.
+#[test]
+fn a_killed_replica_is_ordered_down_before_it_is_readmitted_for_a_rebuild() {
+    let mut fleet = with_excluded_mirror();
+    fleet.done(&recover_request(RecoverMode::Full));
+    fleet.run(Duration::from_secs(3));
+
+    let orders = orders_of(&fleet, dbid_of(0, Mirror));
+    assert!(orders.windows(2).any(|pair| pair == [DesiredState::Down, FULL]), "{orders:?}");
+    assert_eq!(fleet.note(0), "ok");
+}
+
 #[test]
 fn a_replica_that_came_in_sync_meanwhile_is_not_rebuilt() {
     // The rebuild follows the change in the log that brings the replica in sync.

@@ -367,6 +367,20 @@ fn a_rebalance_switches_one_pair_at_a_time() {
 }
 
 #[test]
+fn a_switchover_is_not_done_before_the_old_primary_streams_from_the_new_one() {
+    let mut fleet = unbalanced();
+    fleet.fake(0, Mirror).stream_age = None;
+    let operation = fleet.submit(Task::Switchover(ShardId(0)));
+    fleet.run(Duration::from_secs(3));
+    assert_eq!(fleet.primary(0), instance_of(0, Primary));
+    assert_eq!(fleet.state().operations.len(), 1, "it still runs");
+
+    fleet.fake(0, Mirror).stream_age = Some(0);
+    fleet.finish(operation);
+    assert_eq!(fleet.config(0).members().count(), 2);
+}
+
+#[test]
 fn a_rebalance_skips_a_pair_that_is_not_in_sync_with_the_reason() {
     let mut fleet = unbalanced();
     fleet.kill(dbid_of(0, Primary));

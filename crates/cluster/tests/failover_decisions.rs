@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outrigger_cluster::{
-    CatalogTrust, Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat,
-    Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
+    Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat, Mirrors,
+    PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
 };
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -53,7 +53,6 @@ struct Case {
     replicas: Vec<ReplicaView>,
     pending_change: Option<PrimaryChange>,
     mirrors: Mirrors,
-    proof: CatalogTrust,
 }
 
 impl Case {
@@ -64,7 +63,6 @@ impl Case {
             replicas: vec![replica_view(A, primary), replica_view(B, mirror)],
             pending_change: None,
             mirrors: Mirrors::Configured,
-            proof: CatalogTrust::Verified,
         }
     }
 
@@ -85,7 +83,6 @@ impl Case {
             replicas: &self.replicas,
             pending_change: self.pending_change,
             mirrors: self.mirrors,
-            catalog_trust: self.proof,
             now: NOW,
         };
 
@@ -132,16 +129,13 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
         case(Duration::from_secs(10)).mirror(|mirror| mirror.primary_last_heard = Some(ago(1)));
     assert_eq!(hears.decide(), PROMOTE_B);
 
-    // S3, S6 and S8 still apply.
+    // S3 and S6 still apply.
     let mut lacks = Case::out_of_sync(UP, UP);
     lacks.replicas[0].idle_for = Duration::from_secs(10);
     assert!(matches!(lacks.decide(), Decision::DoubleFault { .. }));
 
     let below = case(Duration::from_secs(10)).mirror(|mirror| mirror.below_floor = true);
     assert!(matches!(below.decide(), Decision::DoubleFault { .. }));
-    let mut unproved = case(Duration::from_secs(10));
-    unproved.proof = CatalogTrust::Unverified;
-    assert!(matches!(unproved.decide(), Decision::Unverified { .. }));
 }
 
 #[test]
@@ -345,17 +339,6 @@ fn silence_of_both_replicas_points_to_the_coordinator() {
 }
 
 #[test]
-fn nothing_is_promoted_before_a_forced_catalog_is_verified() {
-    let mut case = Case::of(dead(FailureReason::Exited), UP);
-    case.proof = CatalogTrust::Unverified;
-    assert_eq!(case.decide(), Decision::Unverified { candidates: vec![B] });
-    let since = ago(10);
-    case.pending_change =
-        Some(PrimaryChange::Switchover { to: B, since, answer: SwitchoverAnswer::SteppedDown });
-    assert_eq!(case.decide(), Decision::Unverified { candidates: vec![B] });
-}
-
-#[test]
 fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
     for reason in [
         FailureReason::Exited,
@@ -452,7 +435,6 @@ fn decided(world: &World, config: &ShardConfig) -> Decision {
         replicas: &ReplicaView::of_shard(&world.detector, config),
         pending_change: None,
         mirrors: Mirrors::Configured,
-        catalog_trust: CatalogTrust::Verified,
         now: Micros(world.now),
     };
     decide_failover(&shard_view, world.detector.options())
@@ -638,7 +620,6 @@ proptest! {
         in_sync in prop::array::uniform2(any::<bool>()),
         pending_change in begun(),
         configured: bool,
-        proved: bool,
     ) {
         let config = next(&pair(), |new| {
             let mut third = in_sync_replica(C, 0);
@@ -650,8 +631,7 @@ new.replicas.push(third);
         let replicas: Vec<_> =
             all.iter().zip(watched).filter(|(_, is_watched)| *is_watched).map(|(replica, _)| *replica).collect();
         let mirrors = if configured { Mirrors::Configured } else { Mirrors::Absent };
-        let catalog_trust = if proved { CatalogTrust::Verified } else { CatalogTrust::Unverified };
-        let shard_view = ShardView { config: &config, replicas: &replicas, pending_change, mirrors, catalog_trust, now: NOW };
+        let shard_view = ShardView { config: &config, replicas: &replicas, pending_change, mirrors, now: NOW };
         let stepped_down = matches!(
             pending_change,
             Some(PrimaryChange::Switchover { answer: SwitchoverAnswer::SteppedDown, .. })
@@ -664,12 +644,12 @@ new.replicas.push(third);
         match decide_failover(&shard_view, &DetectOptions::default()) {
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
-                prop_assert!(to != A && config.is_member(to) && !replica.below_floor && proved);
+                prop_assert!(to != A && config.is_member(to) && !replica.below_floor);
                 prop_assert!(stepped_down || primary.is_some_and(|health| health.is_dead()));
                 prop_assert!(replica.health == UP || replica.was_heard);
             }
             Decision::SwitchoverThrough { mirror } => {
-                prop_assert!(mirror != A && config.is_member(mirror) && proved);
+                prop_assert!(mirror != A && config.is_member(mirror));
                 prop_assert!(configured && primary.is_some_and(|health| health.is_dead()));
             }
             Decision::Shutdown { instance, .. } => prop_assert!(!configured && instance == A),
@@ -680,7 +660,7 @@ new.replicas.push(third);
             Decision::MirrorDown { .. } | Decision::DropMirror { .. } => {
                 prop_assert_eq!(primary, Some(UP));
             }
-            Decision::WaitFor { .. } | Decision::Nothing | Decision::Unverified { .. } => {}
+            Decision::WaitFor { .. } | Decision::Nothing => {}
         }
     }
 }

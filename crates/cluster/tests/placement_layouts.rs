@@ -385,20 +385,20 @@ fn hundreds_of_hosts_on_shared_storage_are_planned() {
         (Mirroring::Group, 2),
         (Mirroring::Block { hosts: 300 }, 2),
     ] {
-        let mut wanted = layout_request(300, 15, mirroring);
+        let mut wanted = layout_request(300, 4, mirroring);
         wanted.standby = None;
         for (index, host) in wanted.hosts.iter_mut().enumerate() {
             host.storage = Some(format!("s{}", index * systems / 300));
         }
         let layout = plan(&wanted).unwrap();
-        assert!(layout.hosts.iter().all(|host| mirrors_on(&layout, &host.name) == 15));
+        assert!(layout.hosts.iter().all(|host| mirrors_on(&layout, &host.name) == 4));
     }
 }
 
 #[test]
-fn more_instances_than_the_catalog_has_numbers_for_are_refused() {
-    for (primaries, mirroring) in [(17, Mirroring::Group), (33, Mirroring::None)] {
+fn more_instances_than_the_catalog_can_hold_are_refused() {
+    for (primaries, mirroring) in [(2, Mirroring::Group), (3, Mirroring::None)] {
         let refusal = plan(&layout_request(1000, primaries, mirroring)).map(|_| ()).unwrap_err();
-        assert!(matches!(refusal, PlacementError::TooMany { most: 32_767, .. }), "{refusal}");
+        assert!(matches!(refusal, PlacementError::TooMany { most: 2560, .. }), "{refusal}");
     }
 }

@@ -42,7 +42,8 @@ fn report(
     };
     fleet.world.frame(LinkId(link), envelope, hello(Role::Instance, instance_of(0, role)));
 
-    let report = Message::Report { durable: at, commit: at, applied: at, truncated_to: None };
+    let report =
+        Message::Report { log_epoch: 1, durable: at, commit: at, applied: at, truncated_to: None };
     fleet.world.frame(LinkId(link), Envelope { epoch, ..envelope }, report);
     fleet.carry_out();
     caveats(fleet)

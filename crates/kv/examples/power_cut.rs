@@ -481,7 +481,7 @@ impl ConfigStore for SingleReplicaConfig {
         self.read();
     }
 
-    fn report(&self, _: Epoch, _: Lsn, _: Lsn, _: Lsn, _: Option<Lsn>) {}
+    fn report(&self, _: outrigger_replica::LogReport) {}
 
     /// There is no other replica.
     fn report_step_down(&self, _: Epoch, _: Lsn) {}

@@ -1,8 +1,8 @@
 //! The encoding of everything that this crate sends or stores, except for the log records of
 //! clients' writes: a version byte, then the value in [`postcard`].
 //!
-//! Other requests use CBOR. Here, a message passes with every write and the bucket map has a
-//! thousand entries, so the names of the fields would make up much of the bytes. Postcard goes by
+//! Other requests use CBOR. Here, a message passes with every write and the bucket map has
+//! thousands of entries, so the names of the fields would make up much of the bytes. Postcard goes by
 //! position instead: add a variant at the end of its enum, and raise [`VERSION`] for any other
 //! change.
 
@@ -13,6 +13,8 @@ use bytes::Bytes;
 use outrigger_net::CodecError;
 use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::bucket_hash::BucketCount;
 
 pub(crate) const VERSION: u8 = 3;
 pub(crate) const MAX_LIST_ITEMS: usize = 4096;
@@ -49,23 +51,35 @@ where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    deserializer.deserialize_seq(BoundedList(PhantomData))
+    deserializer.deserialize_seq(BoundedList { limit: MAX_LIST_ITEMS, item: PhantomData })
 }
 
-struct BoundedList<T>(PhantomData<T>);
+/// As [`bounded_list`], for a list with up to one item for each bucket.
+pub(crate) fn bucket_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    deserializer.deserialize_seq(BoundedList { limit: BucketCount::MAX.get(), item: PhantomData })
+}
+
+struct BoundedList<T> {
+    limit: usize,
+    item: PhantomData<T>,
+}
 
 impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a list of at most {MAX_LIST_ITEMS} items")
+        write!(f, "a list of at most {} items", self.limit)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Vec<T>, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = sequence.next_element()? {
-            if items.len() == MAX_LIST_ITEMS {
-                return Err(de::Error::invalid_length(MAX_LIST_ITEMS + 1, &self));
+            if items.len() == self.limit {
+                return Err(de::Error::invalid_length(self.limit + 1, &self));
             }
             items.push(item);
         }

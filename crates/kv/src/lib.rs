@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+mod bucket_hash;
 mod buckets;
 mod client;
 mod connection_pool;
@@ -21,8 +22,8 @@ mod service;
 mod store;
 
 pub use buckets::{
-    BUCKETS, Bucket, BucketAssignment, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
-    MoveStep, bucket_of,
+    Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion,
+    MoveState, MoveStep,
 };
 pub use client::{Client, ClientError, ClientOptions, MAX_OPEN_WRITES, PendingWrite, WriteAck};
 pub use connector::Route;

@@ -194,7 +194,7 @@ mod tests {
     fn an_abandoned_read_stops_at_its_next_scan() {
         let buckets = Some(BucketSet::EMPTY);
         for read in [
-            RangeRead::Count { buckets },
+            RangeRead::Count { buckets: buckets.clone() },
             RangeRead::Scan { from: Bytes::new(), limit: 1, buckets },
         ] {
             let rows = EndlessRows::default();

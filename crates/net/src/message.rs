@@ -75,7 +75,7 @@ impl Capabilities {
 }
 
 /// Epochs and watermarks of a replica's log.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct History {
     /// Recent epochs, oldest first.
     pub epochs: Vec<EpochEntry>,
@@ -274,7 +274,7 @@ pub enum Message {
     ConfigUpdate {
         /// Id of the request; 0 if sent unasked.
         op: u64,
-        /// `None` if the shard is unknown. Version 0 only announces the epoch of the coordinator.
+        /// `None` if the shard is unknown.
         config: Option<ShardConfig>,
     },
     /// Asks the configuration store to replace the configuration if its version is still
@@ -299,6 +299,8 @@ pub enum Message {
     /// Progress of an instance's replica. The configuration store keeps the highest durable LSN
     /// (S6); only `truncated_to` lowers it.
     Report {
+        /// The number of the last epoch that has a block in the durable log.
+        log_epoch: u64,
         durable: Lsn,
         commit: Lsn,
         applied: Lsn,

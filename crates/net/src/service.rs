@@ -108,7 +108,7 @@ services! {
     32 AgentSurvey: Operator, Nothing;
     /// Takes the orders of a coordinator.
     33 AgentOrders: Operator | Instance, Instance;
-    /// Starts, stops and forgets coordinators.
+    /// Starts and stops coordinators, and seals a host for a new generation.
     34 AgentAdmin: Operator, Instance;
     /// Restores data directories from an archive.
     35 Restore: Operator, Instance;

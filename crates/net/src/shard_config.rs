@@ -101,7 +101,7 @@ pub struct ReplicaInfo {
 }
 
 /// Data loss that an administrator accepted: by promoting a replica that may lack commits (S10), or
-/// by activating a standby by force (S8).
+/// by founding a generation on one that knows that it has lost data (S11).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct AcceptedDataLoss {
     /// The promoted replica's instance.

@@ -3,6 +3,7 @@
 //! Existing files are never overwritten, except those of an unfinished creation, which can be
 //! started again at any step. It keeps the instance id, because others may already know it.
 
+use std::fs::DirEntry;
 use std::path::Path;
 
 use outrigger_replica::{ControlError, Identity, Replica, ReplicaError};
@@ -12,6 +13,9 @@ use outrigger_wal::disk::{DirLock, make_dir, remove_all};
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::process::replica_error;
+
+/// The beginning of the name under which the files of an earlier generation are kept.
+pub(crate) const SET_ASIDE_PREFIX: &str = "set-aside.";
 
 /// Entries that exist before the control file does. Until then they hold nothing that was
 /// acknowledged.
@@ -56,10 +60,18 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
         ));
     }
 
-    for entry in ownership::directory_entries(dir).map_err(unreadable)? {
+    // What stays when an earlier generation is set aside belongs to the same instance.
+    let entries = ownership::directory_entries(dir).map_err(unreadable)?;
+    let is_set_aside =
+        |entry: &DirEntry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE_PREFIX);
+    let is_successor = ownership::directory_owner(dir) == Some(wanted)
+        && entries.iter().any(is_set_aside)
+        && (marker_id.is_some() || !dir.join("wal").exists());
+
+    for entry in entries {
         let name = entry.file_name();
         let unfinished = marker_id.is_some() && PARTIAL_ENTRIES.iter().any(|ours| name == *ours);
-        if !unfinished && !ownership::is_without_data(&entry) {
+        if !unfinished && !ownership::is_without_data(&entry) && !is_successor {
             return Err(Error::path(
                 dir,
                 "is not empty",

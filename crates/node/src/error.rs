@@ -56,6 +56,11 @@ pub enum ErrorKind {
     CorruptState,
     /// A snapshot did not read back as the state from which it was taken.
     UnreadableSnapshot,
+    /// A replica is of another generation than its node, and has to be compared with its primary.
+    OtherGeneration,
+    /// A replica of an earlier generation has commits that the present one lacks. It may be their
+    /// only copy.
+    HasOtherCommits,
     /// A peer does not answer.
     Unreachable,
     /// The request was refused, and has changed nothing.

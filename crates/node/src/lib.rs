@@ -9,6 +9,7 @@ mod backup_service;
 mod data_dir;
 mod disk_probe;
 mod error;
+mod generation;
 mod group;
 mod host;
 mod identity;
@@ -31,6 +32,7 @@ mod voter_host;
 
 pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
 pub use error::{Error, ErrorKind};
+pub use generation::{admit_replica, primary_history, seal_replica, set_generation_aside};
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]
@@ -42,7 +44,9 @@ pub use identity::dev_ca::{CertificateAuthority, Subject};
 pub use identity::{Certificates, ProcessKind, check_exposure};
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, credentials};
-pub use node_core::{Divergence, Failure, NodeRole, NodeStatus, Staleness, Waiting, WaitingFor};
+pub use node_core::{
+    Divergence, Failure, NewGeneration, NodeRole, NodeStatus, Staleness, Waiting, WaitingFor,
+};
 pub use ownership::{
     OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
     remove_owned, write_owner_marker,

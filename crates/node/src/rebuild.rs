@@ -119,6 +119,7 @@ pub(crate) async fn fetch_replica(
     options: &RebuildOptions,
     is_only_behind: bool,
 ) -> Result<(), Error> {
+    set_other_generation_aside(dir, options)?;
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
@@ -167,6 +168,30 @@ pub(crate) async fn fetch_replica(
                 source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
             }
         }
+    }
+}
+
+/// Empties a directory that holds this replica in another generation. Its promises mean nothing in
+/// the present one, and it may have commits of which there is no other copy.
+fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<(), Error> {
+    let Some(wanted) = options.identity else { return Ok(()) };
+
+    let failed = |error: RebuildError| rebuild_error(dir, &error);
+    let open_store = Arc::clone(&options.open_store);
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))
+        .map_err(|error| failed(error.into()))?;
+    let found = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
+    drop(staging);
+
+    match found {
+        Some(found)
+            if found.instance == wanted.instance
+                && found.cluster != wanted.cluster
+                && found.cluster.is_same_cluster(wanted.cluster) =>
+        {
+            crate::generation::set_generation_aside(dir, found.cluster)
+        }
+        _ => Ok(()),
     }
 }
 

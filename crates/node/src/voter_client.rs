@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_net::rpc::{RpcConnection, RpcTarget};
 use outrigger_net::{ConfigVersion, Role, ShardConfig, Tls};
+use outrigger_replica::LogReport;
 use outrigger_replica::voters::{
     Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
@@ -55,10 +56,7 @@ enum TaskCommand {
     /// The replica has closed or failed.
     Stop,
     Input(Input),
-    Activate {
-        force: bool,
-        answer: oneshot::Sender<Result<String, Denial>>,
-    },
+    Activate(oneshot::Sender<Result<String, Denial>>),
     /// A voter's answer, or the voter that did not answer.
     VoterResponse(Result<VoterReply, VoterId>),
 }
@@ -124,9 +122,9 @@ impl VoterClient {
     }
 
     /// Makes this process's replica the primary. Returns the result.
-    pub async fn activate(&self, force: bool) -> Result<String, Denial> {
+    pub async fn activate(&self) -> Result<String, Denial> {
         let (answer, outcome) = oneshot::channel();
-        self.send(TaskCommand::Activate { force, answer });
+        self.send(TaskCommand::Activate(answer));
         outcome.await.unwrap_or_else(|_| Err("the process is ending".to_owned().into()))
     }
 
@@ -163,14 +161,7 @@ impl ConfigStore for VoterClient {
         self.send(TaskCommand::Input(Input::Swap { seen, new, by }));
     }
 
-    fn report(
-        &self,
-        epoch: Epoch,
-        durable: Lsn,
-        _commit: Lsn,
-        _applied: Lsn,
-        _truncated_at: Option<Lsn>,
-    ) {
+    fn report(&self, LogReport { epoch, durable, .. }: LogReport) {
         let instance = self.identity.instance;
         let report = DurableReport { instance, epoch: epoch.number, durable };
         self.send(TaskCommand::Input(Input::Report(report)));
@@ -247,11 +238,11 @@ impl VoterTask {
             }
             TaskCommand::Stop => None,
             TaskCommand::Input(input) => self.has_begun.then_some(input),
-            TaskCommand::Activate { force, answer } => {
+            TaskCommand::Activate(answer) => {
                 let op = self.next_op;
                 self.next_op += 1;
                 self.activations.insert(op, answer);
-                Some(Input::Activate { op, force })
+                Some(Input::Activate { op })
             }
             TaskCommand::VoterResponse(Ok(reply)) => Some(Input::Reply(reply)),
             TaskCommand::VoterResponse(Err(voter)) => {

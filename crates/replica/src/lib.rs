@@ -53,6 +53,7 @@ pub mod conformance;
 mod control;
 mod core;
 mod epoch_table;
+pub mod generation;
 mod if_missing;
 mod log_recovery;
 mod panic;
@@ -95,8 +96,8 @@ pub use rules::{Rule, Rules};
 pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
 pub use runtime::{
     AcceptedVersion, BaseBackupNeed, ClientService, CommitOutcome, ConfigSink, ConfigStore,
-    InvalidToken, Join, PendingCommit, ReadLevel, ReadToken, Replay, Replica, ReplicaError,
-    ReplicaMetrics, ReplicaOptions, RequestPort, Status, UnrepairedRange,
+    InvalidToken, Join, LogReport, PendingCommit, ReadLevel, ReadToken, Replay, Replica,
+    ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status, UnrepairedRange,
 };
 pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]

@@ -89,9 +89,6 @@ pub enum Rule {
     S8OldEpoch,
     /// S8: a change of the voters needs a majority of the old and one of the new ones.
     S8BothLists,
-    /// S8: after a forced activation, a shard fails over only when all of its replicas have
-    /// reported.
-    S8Proof,
     /// S8: a replica becomes and stays primary only in an epoch that its own process holds at the
     /// voters. Without this rule nothing is lost, but a failover may never finish.
     S8OwnEpoch,
@@ -109,6 +106,22 @@ pub enum Rule {
     /// S9: an epoch is durably ended before that is announced, and nothing is served in it
     /// afterwards.
     S9StepDown,
+    /// S11: every host takes part in a founding, or is named as lost.
+    S11Name,
+    /// S11: a survivor stops its replicas before it tells where their logs end.
+    S11Seal,
+    /// S11: a survivor refuses a seal that is not later than its last one.
+    S11Order,
+    /// S11: only logs of one generation are compared with each other.
+    S11OneParent,
+    /// S11: the logs choose the primary of a new generation.
+    S11ByLog,
+    /// S11: they rank by their last epoch first, and only then by their length.
+    S11ByEpoch,
+    /// S11: a replica that returns is truncated to its primary's log before it takes the generation.
+    S11TruncateFirst,
+    /// S11: a replica with commits that the new generation lacks stays out of it.
+    S11KeepCommits,
 }
 
 impl Rule {
@@ -172,8 +185,17 @@ impl Rule {
     /// Rules of a node. The simulator of groups leaves them out one by one.
     pub const NODE: [Self; 1] = [Self::S8FailedVote];
 
-    /// Rules of the coordinator. The cluster simulator leaves them out one by one.
-    pub const COORDINATOR: [Self; 1] = [Self::S8Proof];
+    /// Rules of a founding. The model check of generations leaves them out one by one.
+    pub const GENERATIONS: [Self; 8] = [
+        Self::S11Name,
+        Self::S11Seal,
+        Self::S11Order,
+        Self::S11OneParent,
+        Self::S11ByLog,
+        Self::S11ByEpoch,
+        Self::S11TruncateFirst,
+        Self::S11KeepCommits,
+    ];
 }
 
 /// The set of enforced rules: all of them, except in the test-only build.

@@ -235,36 +235,3 @@ fn a_truncation_mark_is_cleared_before_the_log_end_is_reported() {
     assert!(matches!(last_answer(&world, LinkId(2)), Message::Welcome { .. }));
     assert_eq!(world.restarted().core.log().end(), end);
 }
-
-#[test]
-fn a_forced_catalog_with_another_configuration_under_the_same_version_is_not_followed() {
-    let mut world = World::started();
-    world.give(config_event(2, PEER));
-    let Input::Config { config, .. } = config_event(2, PEER) else { unreachable!() };
-
-    let promotion = ShardConfig { epoch: epoch(3), ..config.clone() };
-    let mut removal = config.clone();
-    removal.replicas[0].is_member = false;
-
-    let by_its_primary =
-        Envelope { version: config.version, coordinator_epoch: 5, ..envelope(LinkId(2), 3) };
-    world.hear(LinkId(2), by_its_primary, world::hello());
-    assert_eq!(world.core.control().coordinator_epoch, 1);
-
-    for config in [promotion, removal] {
-        world.give(Input::Config { config, coordinator_epoch: 5 });
-        assert_eq!(world.core.control().coordinator_epoch, 1);
-        world = world.restarted();
-    }
-
-    world.give(Input::Config { config, coordinator_epoch: 5 });
-    assert_eq!(world.core.control().coordinator_epoch, 5);
-}
-
-#[test]
-fn version_zero_from_a_forced_catalog_announces_only_its_coordinator() {
-    let mut world = World::started();
-    world.give(config_event(0, ME));
-    let control = world.core.control();
-    assert_eq!((control.coordinator_epoch, &control.config), (1, &None));
-}

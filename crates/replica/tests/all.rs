@@ -9,6 +9,7 @@ mod conformance_faults;
 mod control_file_config;
 mod dual_slot_files;
 mod epoch_proposals;
+mod generations_model;
 mod invalid_positions;
 mod linearizable;
 mod lost_segments;

@@ -38,7 +38,7 @@ impl Voters {
     fn restored() -> Self {
         let mut voters = Self { acceptors: [0, 1, 2].map(snapshot), followed: [0; 3] };
         let activated =
-            voters.run(&mut candidate(B), &[1, 2], |standby, out| standby.activate(7, false, out));
+            voters.run(&mut candidate(B), &[1, 2], |standby, out| standby.activate(7, out));
         assert_eq!(activated.unwrap().epoch.number, 2);
         voters.acceptors[2] = snapshot(2);
         voters
@@ -122,17 +122,6 @@ fn a_voter_that_has_missed_an_epoch_counts_beside_one_that_has_it() {
         snapshot(0).caught_up(std::slice::from_ref(&voters.acceptors[1]), Rules::all());
     let started = voters.run(&mut standby, &[0, 2], |standby, out| standby.resend(out)).unwrap();
     assert_eq!((started.primary, started.accepted_loss), (B, None));
-}
-
-#[test]
-fn force_passes_a_missed_epoch_and_records_the_loss() {
-    let mut voters = Voters::restored();
-    voters.followed[2] = 5_000_000;
-    let forced = voters
-        .run(&mut candidate(A), &[0, 2], |coordinator, out| coordinator.activate(9, true, out))
-        .unwrap();
-    assert!(forced.epoch.number > 5_000_000, "{forced:?}");
-    assert!(forced.accepted_loss.is_some(), "{forced:?}");
 }
 
 #[test]

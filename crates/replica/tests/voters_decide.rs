@@ -1,10 +1,7 @@
-//! Tests of the quorum client: starts, activations, changes, refusals, competing candidates and
-//! force.
+//! Tests of the quorum client: starts, activations, changes, refusals and competing candidates.
 //!
 //! Three of them replay counterexamples that the model checker found in earlier drafts of the
 //! rules.
-
-mod forced_activation;
 
 use std::time::Duration;
 
@@ -197,8 +194,7 @@ fn without(config: &ShardConfig, gone: InstanceId) -> ShardConfig {
 }
 
 const ALL: [u64; 3] = [0, 1, 2];
-const ACTIVATE: Input = Input::Activate { op: 1, force: false };
-const FORCE: Input = Input::Activate { op: 1, force: true };
+const ACTIVATE: Input = Input::Activate { op: 1 };
 
 #[test]
 fn a_start_takes_a_new_epoch_and_version_with_the_requested_nonce() {
@@ -332,12 +328,10 @@ fn a_refused_activation_changes_nothing() {
 fn an_instance_without_a_catalog_replica_is_refused_with_advice() {
     let mut quorum = TestQuorum::new(3);
     let mut c = quorum.candidate(C);
-    for event in [ACTIVATE, FORCE] {
-        quorum.step(&mut c, event);
-        quorum.deliver(&mut c, &ALL);
-        assert!(c.denied().unwrap().contains("init-standby"));
-        c.out.clear();
-    }
+    quorum.step(&mut c, ACTIVATE);
+    quorum.deliver(&mut c, &ALL);
+    assert!(c.denied().unwrap().contains("was removed as a replica"));
+    c.out.clear();
 
     quorum.step(&mut c, Input::Read);
     quorum.deliver(&mut c, &ALL);
@@ -498,7 +492,7 @@ fn a_version_is_never_used_for_two_values() {
 }
 
 #[test]
-fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
+fn an_activation_without_a_majority_is_refused_and_changes_nothing() {
     let mut quorum = TestQuorum::new(3);
     let mut b = quorum.candidate(B);
     quorum.step(&mut b, ACTIVATE);
@@ -507,137 +501,8 @@ fn activation_without_a_majority_needs_force_and_reports_what_is_unverified() {
     assert!(b.denied().unwrap().contains("1 of 3 voters answered, not 0, 1"));
     assert_eq!(quorum.voters[2].promised(), epoch(1), "no voter promised anything");
 
-    b.requests.clear();
-    quorum.step(&mut b, FORCE);
-    quorum.deliver_once(&mut b, &[2]);
-
-    for _ in 0..3 {
-        for voter_id in [0, 1] {
-            quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
-        }
-        quorum.deliver_once(&mut b, &[2]);
-    }
-
-    let (config, text) = b.activated().unwrap();
-    assert!(text.contains("1 of 3 voters promised"));
-    assert!(text.contains("not proved"));
-    assert_eq!(
-        config.accepted_loss.map(|loss| (loss.instance, loss.epoch)),
-        Some((B, config.epoch.number))
-    );
-    assert!(b.out.contains(&Action::Recorded { config: config.clone() }));
-    assert!(
-        config.epoch.number > 1000 && config.version.0 > 1000,
-        "above everything that the \
-        missing voters may hold"
-    );
-
-    // The other voters return and accept the value. A majority is required again from now on.
-    quorum.advance(&mut b, Duration::from_millis(200));
-    quorum.deliver(&mut b, &ALL);
-    assert!(b.out.contains(&Action::Event(Event::MajorityRestored)));
-
-    // A majority for the value does not restore what the catalog may lack. The value keeps the loss
-    // for later coordinators, through changes, a start and an activation without force.
-    let forced = config.accepted_loss;
-    let mut again = quorum.candidate(B);
-    let started = quorum.start(&mut again, 43, &ALL).unwrap();
-    assert!(
-        started.epoch.number > config.epoch.number && started.accepted_loss == forced,
-        "{started:?}"
-    );
-
-    let mut a = quorum.candidate(A);
-    quorum.step(&mut a, ACTIVATE);
-    quorum.deliver(&mut a, &ALL);
-
-    let (activated, _) = a.activated().unwrap();
-    assert!(activated.primary == A, "{activated:?}");
-    assert!(activated.accepted_loss == forced, "{activated:?}");
-    quorum.swap(&mut a, &activated, &without(&activated, B));
-    quorum.deliver(&mut a, &ALL);
-    let changed = a.recorded().unwrap();
-    assert!(!changed.is_member(B), "{changed:?}");
-    assert!(changed.accepted_loss == forced, "{changed:?}");
-}
-
-#[test]
-fn a_forced_activation_with_every_voter_records_no_loss() {
-    let mut quorum = TestQuorum::new(3);
-    let mut b = quorum.candidate(B);
-    quorum.step(&mut b, FORCE);
-    quorum.deliver(&mut b, &ALL);
-    let (config, _) = b.activated().unwrap();
-    assert_eq!(config.accepted_loss, None, "it was in sync, and every voter promised");
-}
-
-#[test]
-fn a_deposed_forced_coordinator_does_not_force_itself_back() {
-    let mut quorum = TestQuorum::new(3);
-    let mut a = quorum.candidate(A);
-    let mut b = quorum.candidate(B);
-    quorum.step(&mut b, FORCE);
-
-    for _ in 0..4 {
-        for voter_id in [0, 1] {
-            quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
-        }
-        quorum.deliver_once(&mut b, &[2]);
-    }
-
-    assert!(b.is_coordinator());
-
-    // All voters are back, and A is activated without force.
-    quorum.step(&mut a, ACTIVATE);
-    quorum.deliver(&mut a, &ALL);
-    quorum.advance(&mut a, Duration::from_millis(200));
-    quorum.deliver(&mut a, &ALL);
-    assert!(a.is_coordinator());
-
-    b.requests.clear();
-    for _ in 0..4 {
-        quorum.advance(&mut b, Duration::from_secs(1));
-        quorum.deliver(&mut b, &ALL);
-    }
-
-    assert!(!b.is_coordinator());
-    assert!(a.is_coordinator());
-    assert_eq!(b.deposed_by(), Some(A));
-}
-
-#[test]
-fn force_needs_at_least_one_voter() {
-    let mut quorum = TestQuorum::new(3);
-    let mut b = quorum.candidate(B);
-    quorum.step(&mut b, FORCE);
-
-    for voter_id in ALL {
-        quorum.step(&mut b, Input::Unreachable(VoterId(voter_id)));
-    }
-
-    quorum.advance(&mut b, Duration::from_secs(3));
-    assert!(b.denied().unwrap().contains("without any voter"));
-    assert!(!b.is_coordinator());
-}
-
-#[test]
-fn with_two_voters_activation_needs_force_and_later_changes_succeed() {
-    let mut quorum = TestQuorum::new(2);
-    let mut b = quorum.candidate(B);
-    quorum.step(&mut b, ACTIVATE);
-    assert!(b.denied().unwrap().contains("--force"));
-    assert!(b.requests.is_empty());
-
-    quorum.step(&mut b, FORCE);
-    for _ in 0..4 {
-        quorum.step(&mut b, Input::Unreachable(VoterId(0)));
-        quorum.deliver_once(&mut b, &[1]);
-    }
-
-    let (config, _) = b.activated().unwrap();
-    quorum.swap(&mut b, &config, &without(&config, A));
-    quorum.deliver(&mut b, &[1]);
-    assert!(!b.recorded().unwrap().is_member(A), "it serves alone");
+    let lacks_majority = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == outrigger_replica::DenialReason::NoMajority);
+    assert!(b.out.iter().any(lacks_majority));
 }
 
 #[test]
@@ -701,38 +566,6 @@ fn a_voter_that_has_moved_is_asked_at_its_new_address() {
     quorum.deliver(&mut a, &ALL);
     assert_eq!(voter_ids(&a), ALL);
     assert_eq!(a.client.addresses(VoterId(1)), ["new:1"]);
-}
-
-#[test]
-fn a_serving_coordinator_without_a_majority_can_be_forced() {
-    let mut quorum = TestQuorum::new(3);
-    let mut a = quorum.candidate(A);
-    quorum.start(&mut a, 42, &ALL).unwrap();
-    quorum.step(&mut a, FORCE);
-
-    for _ in 0..4 {
-        for voter in [1, 2] {
-            quorum.step(&mut a, Input::Unreachable(VoterId(voter)));
-        }
-        quorum.deliver_once(&mut a, &[0]);
-    }
-
-    let recorded = a.activated().unwrap().0;
-
-    // The lost voters are replaced, although no majority of the old ones is left.
-    let mut new = quorum.join();
-    for lost in [1, 2] {
-        quorum.step(&mut a, replace(lost, new));
-        quorum.deliver(&mut a, &[0, 3, 4]);
-        assert!(voter_ids(&a).contains(&new.0), "{lost}");
-        assert!(!voter_ids(&a).contains(&lost), "{lost}");
-        new = quorum.join();
-    }
-
-    let last = a.recorded().unwrap();
-    quorum.swap(&mut a, &last, &without(&last, B));
-    quorum.deliver(&mut a, &[0, 3]);
-    assert!(a.recorded().unwrap().version > recorded.version);
 }
 
 #[test]

@@ -370,7 +370,7 @@ fn a_primary_on_a_slow_link_learns_that_it_was_deposed() {
 
     // A round trip takes longer than the interval of its watch.
     group.delay_millis = |index, _| if index == 0 { 80 } else { 1 };
-    group.step(1, Input::Activate { op: 1, force: false });
+    group.step(1, Input::Activate { op: 1 });
     group.run(Duration::from_secs(2));
     assert_eq!(group.process(0).notified().unwrap().primary, B);
 }
@@ -462,25 +462,14 @@ fn a_rolled_back_mirror_of_a_pair_says_why_it_does_not_take_over() {
 }
 
 #[test]
-fn only_force_activates_a_rolled_back_mirror_and_it_records_the_loss() {
+fn a_rolled_back_mirror_is_not_activated() {
     let mut group = rolled_back_mirror(position(2, 3_000));
-    group.step(1, Input::Activate { op: 1, force: false });
+    group.step(1, Input::Activate { op: 1 });
     group.run(Duration::from_millis(50));
 
     let is_data_loss = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == DenialReason::DataLoss);
     assert!(group.process(1).actions.iter().any(is_data_loss));
-    group.step(1, Input::Activate { op: 2, force: true });
-    group.run(Duration::from_millis(50));
-
-    let config = group.process(1).client.recorded().unwrap();
-    let loss = config.accepted_loss.unwrap();
-    assert_eq!((loss.instance, loss.epoch, loss.end), (B, config.epoch.number, Lsn(3_000)));
-
-    // The lost commits do not stand in its way if it restarts before its first block.
-    group.start(1, position(2, 3_000));
-    let mirror = group.process(1);
-    assert!(mirror.client.recorded().unwrap().replica(B).unwrap().durable.lsn <= Lsn(3_000));
-    assert_eq!(mirror.count(|event| matches!(event, Event::RolledBack { .. })), 0);
+    assert_eq!(group.process(1).client.recorded(), None);
 }
 
 #[test]

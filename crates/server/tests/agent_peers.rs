@@ -26,7 +26,7 @@ fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
 
 /// Sends specifications as a coordinator would whose epoch is higher by `epoch_step`.
 fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) -> AgentResponse {
-    let AgentResponse::Inventory { cluster: id, coordinator_epoch, .. } =
+    let AgentResponse::Inventory { standing, coordinator_epoch, .. } =
         ask(cluster, &AgentRequest::Inspect)
     else {
         panic!("no inventory");
@@ -34,7 +34,7 @@ fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) 
 
     let request = AgentRequest::SetDesiredStates {
         number: 1,
-        cluster: id,
+        cluster: standing.generation(),
         coordinator_epoch: coordinator_epoch.saturating_add(epoch_step),
         specs,
         catalog_backup: bytes::Bytes::new(),
@@ -90,12 +90,12 @@ fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
 #[test]
 #[ignore = "slow"]
 fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
-    let cluster = Hosts::cluster(2, 2, PATIENT);
+    let cluster = Hosts::cluster(3, 3, PATIENT);
     let answer = instruct(&cluster, u64::MAX, Vec::new());
     assert!(matches!(answer, AgentResponse::Denied(_)), "{answer:?}");
 
     let voter = || match ask(&cluster, &AgentRequest::ReadVoter) {
-        AgentResponse::Voted { body } => Acceptor::decode(&body).unwrap(),
+        AgentResponse::Voted { body, .. } => Acceptor::decode(&body).unwrap(),
         other => panic!("{other:?}"),
     };
     eventually("the voter has promised an epoch", || voter().promised().number > 0);
@@ -146,11 +146,11 @@ fn an_agent_that_follows_a_forged_epoch_is_named_and_can_be_reset() {
 
 #[test]
 #[ignore = "slow"]
-fn a_coordinator_that_waits_for_a_forged_epoch_can_be_forced_past_it() {
+fn a_new_generation_ends_a_forged_epoch() {
     let mut cluster = Hosts::cluster(2, 2, PATIENT);
     instruct(&cluster, 1000, Vec::new());
     cluster.kill(1);
-    cluster.ask_until_ok("activate-standby --standby sdw1:7000 --force -a");
+    cluster.ask_until_ok("standby activate --agent sdw1:7070 -a --lost");
     eventually("every agent obeys the coordinator", || {
         !cluster.ask("state -e").out.contains("refuses")
     });

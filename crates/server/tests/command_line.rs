@@ -27,7 +27,10 @@ fn a_cluster_is_named_once_and_only_real_changes_reach_it() {
         assert_eq!(bare(&cluster, read).json(), [json!({ "key": "a", "value": "1" })]);
     }
 
-    let settings = cluster.ask("config --set recovery_stall=9s").ok();
+    let changed = cluster.ask("config --set recovery_stall=9s").ok();
+    assert!(changed.contains("recovery_stall") && !changed.contains("mirroring"), "{changed}");
+
+    let settings = cluster.ask("config").ok();
     let settings = settings.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(settings.contains("mirroring group"));
     assert!(settings.contains("max_connections 32"));
@@ -114,14 +117,6 @@ fn a_dry_run_is_refused_if_the_operation_would_be() {
     cluster.expect_refusal("switchover --content 9 --dry-run", "content 9");
     cluster.ask("stop --host sdw2 --dry-run").ok();
     assert!(!cluster.ask("operations").ok().contains("sdw2"));
-}
-
-#[test]
-#[ignore = "slow"]
-fn with_two_voters_the_coordinators_host_is_refused_before_anything_moves() {
-    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
-    cluster.ask("standby init --host sdw2 -a").ok();
-    cluster.expect_refusal("stop --host sdw1 -a", "three voting agents");
 }
 
 #[test]

@@ -59,8 +59,8 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["switchover"]).ok();
     wait_for_roles(["mirror", "primary", "witness"]);
 
-    let force = |index: usize| group(&["force-primary", &peers[index], "--accept-data-loss"]);
-    assert!(force(0).error(2).contains("is the primary; stop it first"));
+    let force = group(&["force-primary", "--lost", &peers[1], "--accept-data-loss"]);
+    assert!(force.error(2).contains("is named as lost, but it answers"));
     first.shutdown_blocking().unwrap();
     let state = group(&["state"]);
     assert_eq!(state.code, Some(1));
@@ -89,11 +89,12 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     third.shutdown_blocking().unwrap();
     fourth.shutdown_blocking().unwrap();
     let fourth = open(3, &peers[2..]);
-    let force = ["group", "--peers", &peers[3], "force-primary", &peers[3], "--accept-data-loss"];
-    let unconfirmed = run(&force[..5]);
+    let force =
+        ["group", "--peers", &peers[3], "force-primary", "--lost", &peers[2], "--accept-data-loss"];
+    let unconfirmed = run(&force[..6]);
     assert!(unconfirmed.code == Some(2));
     assert!(unconfirmed.out.contains("1 of 2 nodes answer"));
     let forced = run(&force);
-    assert!(forced.out.contains("not proved") && !forced.out.contains("catalog"), "{}", forced.out);
+    assert!(forced.out.contains("no write is lost"), "{}", forced.out);
     assert_eq!(fourth.write_blocking(1), Ok(7));
 }

@@ -5,10 +5,10 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_cluster::AgentRequest;
 use outrigger_cluster::admin::{Request, Task};
-use outrigger_cluster::{AgentRequest, AgentResponse, CatalogBackup, Dbid};
 use outrigger_net::Role;
-use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::rpc::{Call, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_testkit::{LoopbackNetwork, PORTS, Process, eventually};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
@@ -55,7 +55,7 @@ async fn every_listener_serves_only_connections_that_name_it() {
         ("sdw1:7000", -1, Role::Client, rows.clone()),
         ("sdw1:6000", 0, Role::Client, rows),
         // A standby serves nothing else.
-        ("sdw2:7000", -1, Role::Operator, encoded(&Request::Activate { force: false })),
+        ("sdw2:7000", -1, Role::Operator, encoded(&Request::Activate)),
     ];
 
     let mut served = Vec::new();
@@ -127,7 +127,7 @@ fn copies_start_no_process_and_say_why() {
     assert!(state.contains("this machine stays out of the cluster"), "{state}");
 
     cluster.expect_refusal(&format!("start {copy} --timeout 1"), "stays out");
-    cluster.expect_refusal(&format!("rebuild-catalog {copy} --force -a"), "stays out");
+    cluster.expect_refusal(&format!("standby activate {copy} -a --lost"), "stays out");
     assert_eq!(cluster.shell("ls copy?/instances/*.log").out, "");
 }
 
@@ -265,42 +265,4 @@ fn copies_become_a_cluster_that_touches_neither_the_original_nor_its_archive() {
     cluster.assert_all_rows();
     old_addresses.assert_untouched();
     assert_eq!(cluster.shell(list).ok(), archive);
-}
-
-/// A coordinator that ran on a copy leaves such backups with the agents of the original.
-#[tokio::test]
-#[ignore = "slow"]
-async fn the_catalog_is_rebuilt_although_the_agents_have_wrong_addresses_for_the_voters() {
-    let mut cluster = Hosts::cluster(3, 3, PATIENT);
-    let target = nameless(&cluster, "sdw1:7070", -1, Role::Operator);
-    let agent = RpcClient::new(None).connect(&target).await.unwrap();
-    let stop = AgentRequest::SetRunning { dbid: Dbid(1), up: false };
-    agent.call(&stop).await.unwrap();
-    cluster.wait_for_state("--agent sdw1:7070", "was stopped");
-    std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
-
-    // Nothing kept the first connection alive while this thread waited.
-    let agent = RpcClient::new(None).connect(&target).await.unwrap();
-    let Ok(AgentResponse::Inventory { cluster: id, coordinator_epoch, catalog_backup, .. }) =
-        agent.call(&AgentRequest::Inspect).await
-    else {
-        panic!("no inventory")
-    };
-    let mut backup = CatalogBackup::decode(&catalog_backup.body).unwrap();
-    backup.voters = (1..=3).map(|host| vec![cluster.localize(&format!("sdw{host}:1"))]).collect();
-    let order = AgentRequest::SetDesiredStates {
-        number: u64::MAX,
-        cluster: id,
-        coordinator_epoch,
-        specs: Vec::new(),
-        catalog_backup: backup.encode().unwrap(),
-    };
-    agent.call(&order).await.unwrap();
-
-    cluster.shell("mkdir -p /data/other && touch /data/other/photo").ok();
-    let rebuild = "rebuild-catalog --cluster cluster.toml --force -a";
-    cluster.expect_refusal(&format!("{rebuild} --data-dir /data/other"), "the agent of host");
-    cluster.ask(rebuild).ok();
-    cluster.write(20);
-    cluster.assert_all_rows();
 }

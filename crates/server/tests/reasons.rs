@@ -128,13 +128,13 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
 
 #[test]
 #[ignore = "slow"]
-fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
+fn a_lost_coordinator_and_its_return_are_explained() {
     let mut cluster = Hosts::cluster(3, 3, KEYS);
     cluster.kill_host(2);
     cluster.ask("config --set fts_probe_interval=90ms --timeout 60").ok();
     cluster.kill_host(1);
     cluster.start_agent(2);
-    let activate = cluster.localize("activate-standby --standby sdw2:7000");
+    let activate = cluster.localize("standby activate --standby sdw2:7000");
     eventually("the error suggests the activation", || {
         cluster.ask("config").error(2).contains(&activate)
     });
@@ -143,13 +143,10 @@ fn a_lost_coordinator_and_a_standby_that_cannot_follow_are_explained() {
     assert_says(&shown, "start the agent of sdw1");
     assert_says(&shown, "sdw3");
 
-    cluster.ask(&format!("{activate} --force -a")).ok();
-    let line = "dbid 8 (sdw2:7000) replaces dbid 1 (sdw1:7000) as the coordinator: ";
+    cluster.expect_refusal(&format!("{activate} -a"), "standby activate --lost sdw1");
+    cluster.ask("standby activate --lost sdw1 -a").ok();
     cluster.start_agent(1);
-    for log in ["sdw2/agent/instances/8.log", "sdw1/etc/agent.log", "sdw3/etc/agent.log"] {
-        assert_one_warning(&cluster, &format!("data/{log}"), line);
-    }
-    assert_says(&finding(&cluster, "why", "cannot follow the coordinator")["next"], "init-standby");
+    assert_says(&finding(&cluster, "what", "has returned")["next"], "outrigger recover");
 }
 
 #[test]
@@ -161,7 +158,7 @@ fn a_coordinator_reports_its_failed_disk_before_a_failover_is_due() {
 
     let failure = finding(&cluster, "what", "the coordinator's disk accepts no writes");
     assert_says(&failure["where"], "data/sdw1/coordinator");
-    finding(&cluster, "next", &cluster.localize("activate-standby --standby sdw2:7000"));
+    finding(&cluster, "next", &cluster.localize("standby activate --standby sdw2:7000"));
     assert_one_warning(&cluster, "data/sdw3/etc/agent.log", "(sdw1:7000), accepts no writes");
 
     cluster.shell("rmdir data/sdw1/coordinator/probe").ok();

@@ -218,22 +218,22 @@ fn the_standby_takes_over() {
     commits_wait_for_a_dead_mirror_while_the_coordinator_is_down(&cluster, row.trim());
     cluster.assert_all_rows();
     cluster.expect_refusal(
-        "activate-standby --standby sdw1:7000 -a",
+        "standby activate --standby sdw1:7000 -a",
         "this is the acting coordinator",
     );
-    cluster.expect_refusal("init-standby --host sdw3 -a", "there is a standby on host sdw2");
+    cluster.expect_refusal("standby init --host sdw3 -a", "there is a standby on host sdw2");
 
     let mut book = situation("The coordinator's host is lost");
     cluster.kill_host(1);
-    book.run(&mut cluster, "activate-standby");
+    book.run(&mut cluster, "standby activate");
     cluster.wait_for_state("-e", "Roles Switched");
     cluster.write(50);
     book.run(&mut cluster, "state -e");
     let shown = book.run(&mut cluster, "state -f");
     assert!(shown.contains("Status could not be determined"), "{shown}");
-    book.run(&mut cluster, "remove-standby -a");
-    book.run(&mut cluster, "init-standby --host sdw2 -a");
-    book.run(&mut cluster, "init-standby --host sdw3 -a");
+    book.run(&mut cluster, "standby remove -a");
+    book.run(&mut cluster, "standby init --host sdw2 -a");
+    book.run(&mut cluster, "standby init --host sdw3 -a");
     let shown = book.run(&mut cluster, "state -f");
     assert!(shown.contains("streaming"), "{shown}");
     cluster.assert_all_rows();
@@ -290,28 +290,26 @@ fn a_lost_or_corrupt_standby_is_replaced() {
 
     // Its agent tries again and again, so at times it has a process.
     cluster.wait_for_state("-f", "not running");
-    // A standby that cannot open cannot become the coordinator, not even by force. The cluster
-    // works without it.
-    for force in ["", "--force"] {
-        cluster.expect_refusal(
-            &format!("activate-standby --standby sdw2:7000 {force} -a --timeout 2"),
-            "",
-        );
-    }
+    // A standby that cannot open cannot become the coordinator. The cluster works without it.
+    cluster.expect_refusal("standby activate --standby sdw2:7000 -a --timeout 2", "");
     cluster.write(20);
-    book.run(&mut cluster, "remove-standby");
-    book.run(&mut cluster, "init-standby");
+    book.run(&mut cluster, "standby remove");
+    book.run(&mut cluster, "standby init");
     book.run(&mut cluster, "state -e");
 
-    for (how, at) in [("control file", "coordinator"), ("everything", "another")] {
+    let damages = [
+        ("control file", "coordinator", refused_to_open),
+        ("everything", "another", "is missing or empty"),
+    ];
+    for (how, at, cause) in damages {
         let dir = cluster.path(&format!("data/sdw2/{at}"));
         cluster.kill(standby);
         corrupt(&dir, how);
         cluster.ask("start --agent sdw2:7070").ok();
-        cluster.wait_for_state("-e", refused_to_open);
+        cluster.wait_for_state("-e", cause);
         cluster.write(20);
-        cluster.ask("remove-standby -a").ok();
-        cluster.ask("init-standby --host sdw2 --data-dir /data/sdw2/another -a").ok();
+        cluster.ask("standby remove -a").ok();
+        cluster.ask("standby init --host sdw2 --data-dir /data/sdw2/another -a").ok();
         assert!(cluster.ask("state -f").ok().contains("streaming"), "{how}");
         assert!(cluster.path("data/sdw2/another/control-0").exists());
     }
@@ -387,75 +385,44 @@ fn all_addresses_can_change() {
 
 #[test]
 #[ignore = "slow"]
-fn a_lost_catalog_is_rebuilt() {
+fn half_of_the_hosts_are_named_as_lost_and_return_all_the_same() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    cluster.expect_refusal("rebuild-catalog --agent sdw3:7070 -a", "serves");
-    cluster.ask("remove-standby -a").ok();
-    cluster.kill(1);
-    std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
+    let mut book = situation("Found a new generation");
+    cluster.kill_host(1);
+    cluster.kill_host(3);
 
-    let mut lost = situation("The catalog is lost");
-    let output = lost.run(&mut cluster, "rebuild-catalog");
-    assert!(output.contains("there is no standby"), "{output}");
-
-    cluster.wait_in_sync();
-    lost.run(&mut cluster, "state -e");
-    lost.run(&mut cluster, "init-standby");
-    cluster.write(20);
-    cluster.assert_all_rows();
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_standby_can_be_forced_without_a_voter_majority() {
-    let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    let mut book = situation("The voters have no majority");
-    for host in [1, 3, 4] {
-        cluster.kill_host(host);
-    }
-
-    let refused = book.run(&mut cluster, "activate-standby");
-    assert!(refused.contains("voters"), "{refused}");
-    let report = book.run(&mut cluster, "activate-standby --standby sdw2:7000 --force");
-    assert!(report.contains("voters"), "{report}");
-
+    let refused = book.run(&mut cluster, "standby activate --standby");
+    assert!(refused.contains("standby activate --lost sdw1,sdw3"), "{refused}");
+    let plan = book.run(&mut cluster, "--dry-run");
+    assert!(plan.contains("Contents that may lose commits"), "{plan}");
+    book.run(&mut cluster, "--lost sdw1,sdw3 -a");
     book.run(&mut cluster, "state -e");
-
-    // The old coordinator returns with a majority of the agents and learns that it was replaced.
-    for host in [3, 4, 1] {
-        cluster.start_agent(host);
-    }
-
-    cluster.ask("recover -a").ok();
-    cluster.ask("recover -r -a").ok();
-    eventually("the catalog has two replicas", || cluster.replicas(-1).len() == 2);
-    cluster.assert_all_rows();
     cluster.write(20);
+
+    book.run(&mut cluster, "outrigger agent");
+    book.run(&mut cluster, "outrigger agent");
+    cluster.wait_for_state("-e", "has returned");
+    book.run(&mut cluster, "recover -a");
+    book.run(&mut cluster, "recover -r");
+    cluster.wait_in_sync();
     cluster.assert_all_rows();
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
+fn a_cluster_gets_over_a_majority_that_is_lost_for_good() {
     let mut cluster = Hosts::cluster(6, 4, &mirrored());
     cluster.write_cluster_file("cluster6.toml", 6, &mirrored());
-    let mut lost = situation("The coordinator has lost its majority");
     cluster.kill_host(4);
     cluster.kill_host(2);
-    cluster.wait_for_state("-e", "2 of 4 agents vote");
-    cluster.expect_refusal("votes --take sdw2", "activate-standby --force");
-    lost.run(&mut cluster, "votes");
-    lost.run(&mut cluster, "activate-standby");
-    eventually("two of four agents vote", || cluster.ask("votes").out.contains("2 of 4"));
-    lost.run(&mut cluster, "votes --take");
-    lost.run(&mut cluster, "remove-standby");
-    lost.run(&mut cluster, "state -e");
-    for content in 0..4 {
-        lost.run(&mut cluster, &format!("promote --content {content}"));
-    }
+    cluster.wait_for_state("-e", "standby activate --lost sdw2,sdw4");
+    cluster.expect_refusal("votes --take sdw2", "standby activate --lost");
+
+    cluster.ask("standby activate --lost sdw2,sdw4 -a").ok();
+    cluster.ask("standby remove -a").ok();
     cluster.write(20);
     cluster.expect_refusal("remove-host sdw2 -a", "recover -p");
-    lost.run(&mut cluster, "recover -p");
+    cluster.ask("recover -p sdw5,sdw6 --cluster cluster6.toml -a").ok();
 
     let mut book = situation("Remove a host");
     book.run(&mut cluster, "remove-host sdw2");
@@ -466,14 +433,12 @@ fn a_living_coordinator_gets_over_a_majority_that_is_lost_for_good() {
     let mut votes = situation("Give and take votes");
     let shown = votes.run(&mut cluster, "votes --give sdw5,sdw6 --take sdw3");
     assert!(shown.contains("3 of 3") && !shown.contains("sdw3"), "{shown}");
-    // Most voters have new ids now. A lost catalog is rebuilt with them all the same.
+    // Most voters have new ids now. A lost catalog is replaced with them all the same.
     cluster.kill_host(1);
     std::fs::remove_dir_all(cluster.path("data/sdw1/coordinator")).unwrap();
 
     cluster.start_agent(1);
-    eventually("the rebuild is no longer refused", || {
-        cluster.ask("rebuild-catalog --agent sdw1:7070 -a").code != Some(2)
-    });
+    cluster.ask_until_ok("standby activate --agent sdw1:7070 -a --lost");
     cluster.write(20);
     cluster.assert_all_rows();
 }

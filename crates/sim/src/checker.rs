@@ -148,7 +148,7 @@ impl Shadow {
 }
 
 /// The checker of one shard.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Checker {
     /// Every block boundary of the committed log.
     committed: BTreeMap<Lsn, RunningHash>,
@@ -181,7 +181,7 @@ pub(crate) struct Checker {
 }
 
 /// The checker's records of a part of the log that was accepted as lost.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct LostHistory {
     committed: BTreeMap<Lsn, RunningHash>,
     records: BTreeMap<Lsn, u64>,
@@ -232,11 +232,6 @@ impl Checker {
             return Ok(());
         }
         self.check_contains_committed(node, from, shadow)
-    }
-
-    /// Returns whether a replica holds all commits.
-    pub(crate) fn has_all_commits(&self, shadow: &Shadow) -> bool {
-        self.check_contains_committed(0, shadow.durable, shadow).is_ok()
     }
 
     /// Checks that the log of a replica up to `end` contains all commits.
@@ -500,6 +495,24 @@ impl Checker {
         // A replica that is forced back brings along the commits that an earlier loss gave up.
         if next.holds_lost_commits && next.commit > committed_end {
             self.commit_up_to(next.commit, next);
+        }
+    }
+
+    /// Returns the checker of a generation that begins with this log (S11). The epochs of the old
+    /// one say nothing about the new one's.
+    pub(crate) fn inherited(&self, chosen: &Shadow) -> Self {
+        let mut old = self.clone();
+        old.record_loss(chosen.durable, chosen);
+
+        let Self { committed, committed_end, records, effects, write_positions, acked, .. } = old;
+        Self {
+            committed,
+            committed_end,
+            records,
+            effects,
+            write_positions,
+            acked,
+            ..Self::default()
         }
     }
 

@@ -201,7 +201,7 @@ fn rules_without(name: &str) -> io::Result<Rules> {
         &Rule::VOTERS,
         &Rule::TAKEOVER,
         &Rule::NODE,
-        &Rule::COORDINATOR,
+        &Rule::GENERATIONS,
     ]
     .concat();
     find_by_name(&rules, name).map(Rules::without)

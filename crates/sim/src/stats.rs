@@ -111,7 +111,17 @@ counters! {
     outvoted_nodes [Group] "nodes whose states were outvoted";
     healed_nodes [Group] "damaged nodes that have healed";
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
-    lost_groups [] "groups with too few intact members left to elect a primary";
+    lost_groups [] "groups without any replica that can be read";
+
+    generations [Group Cluster] "generations founded";
+    interrupted_foundings [Group Cluster] "foundings of a generation that ended after a seal";
+    double_foundings [Group Cluster] "foundings begun while another one was under way";
+    two_host_generations [Cluster] "generations founded in a cluster of two hosts";
+    seals [] "replicas sealed";
+    lossy_generations [Group Cluster] "shards whose new generation lacks commits of lost hosts";
+    running_lost_hosts [Group Cluster] "hosts that were named as lost, and kept running";
+    admissions [Group Cluster] "replicas admitted to a generation after their return";
+    kept_replicas [Group Cluster] "returning replicas that kept their files";
 
     failovers [] "failovers";
     rebuilds [] "rebuilds";
@@ -119,8 +129,6 @@ counters! {
     refused_rebuilds [] "rebuilds refused by the primary";
     activations [] "activations of the standby";
     refused_activations [] "activations refused";
-    forced_activations [] "activations by force";
-    lost_catalogs [] "catalogs that lost records";
     killed_agents [] "agents killed";
     paused_agents [] "agents paused";
     late_orders [] "late orders to agents and instances";

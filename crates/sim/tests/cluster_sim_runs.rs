@@ -74,12 +74,6 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_failover_before_every_replica_has_reported_is_detected() {
-    assert_detected(Bug::FailoverUnproved, 300);
-}
-
-#[test]
 fn an_agent_that_trusts_its_snapshot_is_detected() {
     assert_detected(Bug::TrustImage, 500);
 }

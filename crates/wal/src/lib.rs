@@ -36,6 +36,7 @@
 
 mod append;
 mod buffer_pool;
+mod cluster_id;
 mod continuity;
 mod create;
 pub mod disk;
@@ -54,13 +55,14 @@ mod watermark;
 
 pub use append::{AppendEpoch, Appender, DurableRange, LsnRange};
 pub use buffer_pool::BufferPool;
+pub use cluster_id::ClusterId;
 pub use create::{CreateOptions, create};
 pub use error::Error;
 pub use format::compress::Compress;
 pub use index::BlockIndex;
 pub use log::{Fetch, Log, LogOptions};
 pub use lsn::{
-    ClusterId, Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
+    Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
 };
 pub use recover::{
     CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, SavedRange,

@@ -193,10 +193,6 @@ id128!(
     /// Id of one instance: the process that serves one replica of one shard.
     InstanceId
 );
-id128!(
-    /// Id of one cluster.
-    ClusterId
-);
 
 /// Running hash of a log up to a block boundary. Equal hashes mean equal logs up to there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]

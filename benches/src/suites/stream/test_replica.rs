@@ -122,7 +122,7 @@ impl ConfigStore for ConfigRegister {
         self.notify();
     }
 
-    fn report(&self, _: Epoch, _: Lsn, _: Lsn, _: Lsn, _: Option<Lsn>) {}
+    fn report(&self, _: outrigger_replica::LogReport) {}
 
     /// These replicas are never asked for a switchover.
     fn report_step_down(&self, _: Epoch, _: Lsn) {}

@@ -15,6 +15,7 @@ use futures_util::{Stream, stream};
 use outrigger_wal::disk::{DiskError, link, make_dir, private_options, replace};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::reserve;
 use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
 
 /// Returns the version of a file with these contents. Times and inodes of files can repeat.
@@ -59,7 +60,8 @@ pub(super) fn write(
     };
 
     // The slow part comes first. Otherwise two swaps would keep removing each other's files.
-    let result = stage(root, &staged, bytes).and_then(|()| publish(&staged, &path, condition));
+    let result = stage_within_reserve(root, &staged, bytes, condition)
+        .and_then(|()| publish(&staged, &path, condition));
     // The staged name is gone already after a rename, and one that stays is never listed.
     drop(fs::remove_file(&staged));
 
@@ -86,6 +88,28 @@ fn publish(staged: &Path, path: &Path, condition: &Condition) -> io::Result<bool
         }
         Condition::Absent => link(staged, path).map_err(io::Error::other),
         Condition::Unchanged(expected) => swap(path, staged, expected),
+    }
+}
+
+/// Stages a file. Only the successor of a manifest may use the [`reserve`].
+fn stage_within_reserve(
+    root: &Path,
+    staged: &Path,
+    bytes: &[u8],
+    condition: &Condition,
+) -> io::Result<()> {
+    if !matches!(condition, Condition::Unchanged(_)) {
+        reserve::keep(root)?;
+        return stage(root, staged, bytes);
+    }
+
+    match stage(root, staged, bytes) {
+        Err(error) if reserve::is_out_of_space(&error) => {
+            drop(fs::remove_file(staged));
+            reserve::release(root);
+            stage(root, staged, bytes)
+        }
+        result => result,
     }
 }
 
@@ -145,6 +169,8 @@ fn swap(path: &Path, staged: &Path, expected: &Version) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]
@@ -194,6 +220,37 @@ mod tests {
         assert_eq!([create(b"1"), create(b"2")], [true, false]);
         assert_eq!(fs::read(dir.path().join("log/object")).unwrap(), b"1");
         assert_eq!(fs::read_dir(dir.path().join("log")).unwrap().count(), 1);
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_manifest_is_replaced_on_a_full_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let run = |program, args: &[&str]| {
+            assert!(Command::new(program).args(args).arg(root).status().unwrap().success());
+        };
+        run("mount", &["-t", "tmpfs", "-o", "size=4m", "tmpfs"]);
+        let _unmount = Unmount(root);
+
+        assert!(write(root, "manifest", &[0], &Condition::Absent).unwrap());
+        fs::write(root.join("of another program"), vec![0; 4 << 20]).unwrap_err();
+
+        for number in 0..3 {
+            let unchanged = Condition::Unchanged(version(&[number]));
+            assert!(write(root, "manifest", &[number + 1], &unchanged).unwrap());
+
+            let upload = write(root, &format!("log/{number}"), &[0; 1 << 20], &Condition::Absent);
+            assert_eq!(upload.unwrap_err().kind(), ErrorKind::StorageFull);
+        }
+    }
+
+    struct Unmount<'a>(&'a Path);
+
+    impl Drop for Unmount<'_> {
+        fn drop(&mut self) {
+            drop(Command::new("umount").arg("-l").arg(self.0).status());
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod aws;
 #[cfg(feature = "cloud")]
 mod cloud;
 mod directory;
+mod reserve;
 #[cfg(test)]
 mod tests;
 

@@ -5,6 +5,7 @@
 
 mod chunk_names;
 mod forgery;
+mod generations;
 mod health;
 mod site;
 
@@ -128,7 +129,7 @@ fn sweeps_are_rarer_than_snapshots_and_expired_periods_go_too() {
 
     site.write((1500..2000).step_by(10));
     assert_eq!(record(&site, 3, OPEN), [2, 3]);
-    let sweeps = site.archive.manifest(0).unwrap().generation - 1;
+    let sweeps = site.archive.manifest(0).unwrap().series - 1;
     assert!((1..=10).contains(&sweeps), "{sweeps} for 39 snapshots that have expired");
 }
 
@@ -274,7 +275,7 @@ fn a_snapshot_sends_only_the_chunks_that_changed() {
     let chunks = || site.bucket.names("/state/").len();
     let before = chunks();
     let mut manifest = site.archive.manifest(0).unwrap();
-    manifest.raise_generation();
+    manifest.raise_series();
     snapshot::upload(&site.archive, &manifest, &rows(site.replica.end(), u32::MAX)).unwrap();
     assert!(before > 4 && chunks() == before + 1, "{before}, then {}", chunks());
 }
@@ -285,8 +286,8 @@ fn a_corrupt_index_neither_stops_retention_nor_loses_its_objects() {
     let before = site.bucket.names("/state/");
     site.bucket.delete(site.bucket.names("/index/")).unwrap();
     (1050..=1650).step_by(50).for_each(|at| site.round(at).unwrap());
-    let generation = site.archive.manifest(0).unwrap().generation;
-    assert_eq!((generation, site.bucket.names("/state/")), (2, before));
+    let series = site.archive.manifest(0).unwrap().series;
+    assert_eq!((series, site.bucket.names("/state/")), (2, before));
 }
 
 #[test]

@@ -102,6 +102,7 @@ impl Objects for Bucket {
 
 #[derive(Default)]
 pub(super) struct Replica {
+    pub(super) cluster: ClusterId,
     pub(super) is_mirror: bool,
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
@@ -150,7 +151,8 @@ impl Replica {
 
 impl Source for Replica {
     fn identity(&self) -> Identity {
-        Identity { instance: InstanceId(1 + u128::from(self.is_mirror)), ..Identity::default() }
+        let instance = InstanceId(1 + u128::from(self.is_mirror));
+        Identity { cluster: self.cluster, instance, ..Identity::default() }
     }
 
     fn now(&self) -> Time {

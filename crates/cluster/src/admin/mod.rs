@@ -87,12 +87,8 @@ pub enum Request {
     /// Change a setting.
     Set { key: String, value: u64 },
     /// Activate a standby as coordinator (S8). Only the standby handles this.
-    Activate {
-        /// Activate it even if it cannot be shown to be in sync.
-        force: bool,
-    },
-    /// Restore a catalog that was rebuilt from instances and agents. Only an empty catalog accepts
-    /// it.
+    Activate,
+    /// Restore the first catalog of a new generation (S11). Only an empty catalog accepts it.
     Restore {
         /// The body of [`Change::Restore`](crate::catalog::Change::Restore).
         body: Bytes,

@@ -20,6 +20,9 @@ pub struct ClusterState {
     /// The `name` of its cluster file.
     pub name: String,
     pub coordinator_epoch: u64,
+    /// Whether an instance or an agent knows more than this coordinator's catalog. No configuration
+    /// changes then, until a new generation is founded.
+    pub is_outdated: bool,
     /// Whether the cluster should run.
     pub run_state: ClusterRunState,
     /// Its shards, by id. The catalog's own (-1) comes first.
@@ -46,6 +49,8 @@ pub struct HostState {
     pub agent_connected: bool,
     /// Why its agent refuses the orders of this coordinator, if it does.
     pub refusal: Option<String>,
+    /// Whether it was lost when this generation was founded, and now waits to be recovered.
+    pub has_returned: bool,
 }
 
 /// The state of an instance.

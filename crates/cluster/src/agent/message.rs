@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
 use outrigger_net::rpc::{Call, Service};
-use outrigger_net::{ConfigVersion, ShardConfig, derive_encoding};
+use outrigger_net::{ShardConfig, derive_encoding};
+use outrigger_replica::generation::{Seal, SealedLog, Standing};
 use outrigger_replica::{Denial, Identity};
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;
@@ -72,19 +73,14 @@ pub enum AgentRequest {
     /// Return the state of this host's voter in [`AgentResponse::Voted`]; empty if it has none that
     /// works. Nothing changes.
     ReadVoter,
-    /// Return the agent's persistent state and the contents of the instances' control files. A
-    /// catalog recovery needs them. Nothing changes.
+    /// Return the agent's persistent state and the contents of the instances' control files. Nothing
+    /// changes.
     Inspect,
-    /// Forget a stopped coordinator or standby that another instance replaces. Its data remains on
-    /// disk.
-    Forget {
-        cluster: ClusterId,
-        /// The epoch of the replacing coordinator. The agent refuses epochs lower than the highest
-        /// it has seen (S0).
-        coordinator_epoch: u64,
-        /// The instance, of shard -1.
-        dbid: Dbid,
-    },
+    /// Leave the present generation for one that is being founded (S11). The answer is that of
+    /// [`Self::Inspect`] with the logs, once all processes have exited.
+    Seal(Seal),
+    /// Enter a generation that was founded without this host.
+    Readmit { cluster: ClusterId },
     /// Remove the data of all instances, none of which may run, and leave the cluster. The answer
     /// is [`AgentResponse::Wiped`].
     Wipe,
@@ -93,10 +89,10 @@ pub enum AgentRequest {
         /// Names or IP addresses, without ports.
         names: Vec<String>,
     },
-    /// Return the status as soon as its generation differs from this one; 0 returns it at once.
+    /// Return the status as soon as its revision differs from this one; 0 returns it at once.
     Watch {
-        /// The generation that the sender knows.
-        known_generation: u64,
+        /// The revision that the sender knows.
+        known_revision: u64,
     },
 }
 
@@ -172,6 +168,10 @@ pub enum ExitCause {
     Interrupted,
     /// It was a rebuild, and no replica served it a base backup.
     SourceUnavailable,
+    /// It is of an earlier generation, and has commits that the present one lacks.
+    HasOtherCommits,
+    /// Its data directory is missing or empty, as when a disk is not mounted.
+    NoData,
     /// It exited with an error that may lie in its data.
     Failed,
 }
@@ -213,14 +213,14 @@ pub struct ControlState {
     pub identity: Identity,
     /// The highest accepted epoch.
     pub epoch: Epoch,
-    /// The highest configuration version it has heard of.
-    pub version: ConfigVersion,
     /// The highest accepted epoch of a coordinator.
     pub coordinator_epoch: u64,
-    /// The highest LSN that was durable, with its epoch.
-    pub durable: DurableMark,
-    /// The highest LSN known to be committed, with its epoch.
-    pub commit: DurableMark,
+    /// Whether it may lack records that it has acknowledged (S6).
+    pub is_lost: bool,
+    /// The log of a replica of data that is sealed into a new generation.
+    pub log: Option<SealedLog>,
+    /// The last checkpoint of a replica of the catalog, if its host is sealed; otherwise empty.
+    pub catalog_checkpoint: Bytes,
     /// The newest configuration that it has received.
     pub config: Option<ShardConfig>,
     /// What the archive had when the instance last stopped as a primary.
@@ -273,6 +273,8 @@ pub enum AgentResponse {
     Voted {
         /// The encoded `Acceptor`.
         body: Bytes,
+        /// The latest generation that the agent knows to have been founded.
+        founded: ClusterId,
     },
     /// The result of a check of the data directories.
     DataDirsChecked {
@@ -281,8 +283,8 @@ pub enum AgentResponse {
     },
     /// The agent's persistent state, and the control files of its instances.
     Inventory {
-        /// The cluster that claimed it; nil if none did yet.
-        cluster: ClusterId,
+        /// The generation of the cluster that claimed it; nil if none did yet.
+        standing: Standing,
         /// The name of its host in the cluster.
         host: String,
         /// The highest epoch of a coordinator that it has seen.
@@ -299,9 +301,11 @@ pub enum AgentResponse {
     Network(NetworkView),
     Status {
         /// Increases with every change of the status.
-        generation: u64,
+        revision: u64,
         /// The cluster that claimed the agent; nil if none did yet.
         cluster: ClusterId,
+        /// Whether it works in that generation. It does not if it is sealed or was left out.
+        is_active: bool,
         /// The name of its host in the cluster.
         host: String,
         /// The highest epoch of a coordinator that it has seen.
@@ -334,11 +338,12 @@ impl Call for AgentRequest {
             Self::Claim { .. }
             | Self::CreateVoter { .. }
             | Self::SetDesiredStates { .. }
+            | Self::Readmit { .. }
             | Self::Restart { .. }
             | Self::CheckDataDirs
             | Self::LogEvent { .. }
             | Self::Certificate => Service::AgentOrders,
-            Self::SetRunning { .. } | Self::Forget { .. } | Self::Wipe => Service::AgentAdmin,
+            Self::SetRunning { .. } | Self::Seal(_) | Self::Wipe => Service::AgentAdmin,
         }
     }
 }

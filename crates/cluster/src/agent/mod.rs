@@ -11,17 +11,20 @@
 //!   responds (S0).
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
+//! - An agent that is sealed for a new generation, or left out of one, runs nothing (S11).
 //!
 //! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
 //! voter of the host.
 
 pub(crate) mod certificate;
+mod generations;
 mod message;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_net::derive_encoding;
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::generation::Standing;
+use outrigger_replica::{Denial, DenialReason, Rules};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -48,8 +51,8 @@ pub(crate) const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
 /// The persistent state of an agent.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct AgentState {
-    /// The cluster that claimed the agent; nil if none did yet.
-    pub cluster: ClusterId,
+    /// The generation of the cluster that claimed the agent; nil if none did yet.
+    pub standing: Standing,
     /// The name of its host in the cluster.
     pub host: String,
     /// The highest epoch of a coordinator that it has seen (S0).
@@ -60,6 +63,14 @@ pub struct AgentState {
     pub done: BTreeMap<Dbid, u64>,
     /// The newest catalog backup that a coordinator has stored here.
     pub catalog_backup: StoredCatalogBackup,
+}
+
+impl AgentState {
+    /// Returns the id of its cluster, in the last generation that it has entered.
+    #[must_use]
+    pub const fn cluster(&self) -> ClusterId {
+        self.standing.generation()
+    }
 }
 
 /// An event for the agent.
@@ -75,6 +86,8 @@ pub enum AgentInput {
         /// The number of the save.
         number: u64,
     },
+    /// Another agent knows that this generation was founded.
+    Founded(ClusterId),
     /// A process was started.
     Started { dbid: Dbid, pid: u32 },
     /// A process exited, or could not be started.
@@ -150,6 +163,9 @@ pub enum AgentAction {
         /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
+        /// If present, no process runs. Seal the replicas of data by it, and read their logs and
+        /// the checkpoint of a catalog too.
+        sealed: Option<Standing>,
     },
     /// Send a response.
     Respond {
@@ -203,7 +219,7 @@ struct PendingResponse {
 #[derive(Debug)]
 struct Watcher {
     op: u64,
-    known_generation: u64,
+    known_revision: u64,
 }
 
 /// The agent of a host. See the module documentation.
@@ -212,18 +228,23 @@ pub struct Agent {
     state: AgentState,
     processes: BTreeMap<Dbid, LocalProcess>,
     /// Increases with every change of the status, so that watchers can wait for the next one.
-    generation: u64,
+    revision: u64,
     last_save: u64,
     last_durable_save: u64,
     pending_responses: Vec<PendingResponse>,
     watchers: Vec<Watcher>,
+    /// The requests for a seal that have no answer yet, oldest first.
+    seal_requests: VecDeque<u64>,
+    /// Whether the driver is sealing the data directories for the oldest one.
+    is_sealing: bool,
+    rules: Rules,
 }
 
 impl Agent {
     /// Creates an agent with this persistent state.
     #[must_use]
     pub fn new(state: AgentState) -> Self {
-        Self { state, generation: 1, ..Self::default() }
+        Self { state, revision: 1, ..Self::default() }
     }
 
     /// Returns the persistent state.
@@ -234,8 +255,8 @@ impl Agent {
 
     /// Assigns the agent of a copied machine to the cluster that the copies become. The caller
     /// saves the state.
-    pub const fn set_cluster(&mut self, cluster: ClusterId) {
-        self.state.cluster = cluster;
+    pub fn set_cluster(&mut self, cluster: ClusterId) {
+        self.state.standing = Standing::new(cluster);
     }
 
     /// Starts the agent. `found` lists the running processes of its instances. The others that
@@ -273,6 +294,7 @@ impl Agent {
             AgentInput::Saved { number } => {
                 self.last_durable_save = self.last_durable_save.max(number)
             }
+            AgentInput::Founded(generation) => self.hear_of(generation, out),
             AgentInput::Started { dbid, pid } => {
                 self.set_process(dbid, ProcessState::Running { pid })
             }
@@ -298,6 +320,7 @@ impl Agent {
                 response: AgentResponse::DataDirsChecked { unusable },
             }),
             AgentInput::DataDirsInspected { op, data } => {
+                self.finish_seal(op);
                 out.push(AgentAction::Respond { op, response: self.inventory(data) })
             }
         }
@@ -308,9 +331,9 @@ impl Agent {
     fn handle_request(&mut self, op: u64, request: AgentRequest, out: &mut Vec<AgentAction>) {
         match request {
             AgentRequest::Claim { cluster, host } => {
-                let own = self.state.cluster;
+                let own = self.state.cluster();
                 if own == ClusterId::default() {
-                    self.state.cluster = cluster;
+                    self.state.standing = Standing::new(cluster);
                     self.state.host = host;
                 } else if own != cluster || self.state.host != host {
                     let text = format!(
@@ -330,11 +353,12 @@ impl Agent {
                 specs,
                 catalog_backup: body,
             } => {
+                let before = self.state.clone();
+                self.meet(cluster, out);
                 if let Err(denial) = self.fence(cluster, coordinator_epoch) {
                     return deny(op, denial, out);
                 }
 
-                let before = self.state.clone();
                 self.state.coordinator_epoch = coordinator_epoch;
 
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
@@ -378,20 +402,12 @@ impl Agent {
                 });
             }
             AgentRequest::Inspect => {
-                let specs = self.state.specs.iter();
-                let specs = specs.map(|(dbid, spec)| (*dbid, spec.clone())).collect();
-                out.push(AgentAction::InspectDataDirs { op, specs });
+                out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), sealed: None });
             }
-            AgentRequest::Forget { cluster, coordinator_epoch, dbid } => {
-                match self.forget(cluster, coordinator_epoch, dbid) {
-                    Ok(()) => {
-                        self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out)
-                    }
-                    Err(denial) => deny(op, denial, out),
-                }
-            }
-            AgentRequest::Watch { known_generation } => {
-                self.watchers.push(Watcher { op, known_generation });
+            AgentRequest::Seal(seal) => self.seal(op, seal, out),
+            AgentRequest::Readmit { cluster } => self.readmit(op, cluster, out),
+            AgentRequest::Watch { known_revision } => {
+                self.watchers.push(Watcher { op, known_revision });
             }
             AgentRequest::CreateVoter { .. } | AgentRequest::ReadVoter => {
                 // The driver handles these requests itself, since it has the voter's file.
@@ -419,6 +435,10 @@ impl Agent {
 
     /// Starts or stops a coordinator or standby for an administrator.
     fn set_running(&mut self, op: u64, dbid: Dbid, up: bool, out: &mut Vec<AgentAction>) {
+        if let Err(denial) = self.check_active() {
+            return deny(op, denial, out);
+        }
+
         let is_running = self.is_running(dbid);
         let Some(spec) = self.state.specs.get_mut(&dbid) else {
             return deny(op, format!("instance {dbid} is not on this host"), out);
@@ -450,7 +470,8 @@ impl Agent {
                 .processes
                 .get(&dbid)
                 .is_some_and(|local| local.process == ProcessState::Removed);
-            if known.desired_state != DesiredState::Removed || !gone {
+            let is_removed = known.desired_state == DesiredState::Removed && gone;
+            if !is_removed && known.run != generations::NO_ORDER {
                 return;
             }
 
@@ -459,35 +480,6 @@ impl Agent {
             self.state.specs.insert(dbid, spec);
         } else if known.run < spec.run || (known.run == spec.run && !is_late) {
             self.state.specs.insert(dbid, spec);
-        }
-    }
-
-    /// Removes a lost coordinator or standby that an administrator replaces.
-    fn forget(
-        &mut self,
-        cluster: ClusterId,
-        coordinator_epoch: u64,
-        dbid: Dbid,
-    ) -> Result<(), Denial> {
-        self.fence(cluster, coordinator_epoch)?;
-        let busy = self.processes.get(&dbid).is_some_and(|local| {
-            local.busy
-                || matches!(local.process, ProcessState::Running { .. } | ProcessState::Starting)
-        });
-
-        match self.state.specs.get(&dbid) {
-            Some(spec) if spec.shard.0 >= 0 => {
-                Err("only a coordinator or standby can be forgotten".into())
-            }
-            Some(_) if busy => Err(format!("instance {dbid} is running; stop it first").into()),
-            _ => {
-                self.state.coordinator_epoch = coordinator_epoch;
-                self.state.specs.remove(&dbid);
-                self.state.done.remove(&dbid);
-                self.processes.remove(&dbid);
-                self.generation = self.generation.saturating_add(1);
-                Ok(())
-            }
         }
     }
 
@@ -502,7 +494,7 @@ impl Agent {
         };
 
         AgentResponse::Inventory {
-            cluster: self.state.cluster,
+            standing: self.state.standing.clone(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             catalog_backup: self.state.catalog_backup.clone(),
@@ -510,23 +502,28 @@ impl Agent {
         }
     }
 
-    /// S0: refuses other clusters, and coordinators of a lower epoch.
+    fn specs(&self) -> Vec<(Dbid, InstanceSpec)> {
+        self.state.specs.iter().map(|(dbid, spec)| (*dbid, spec.clone())).collect()
+    }
+
+    /// S0: refuses other clusters and generations, and coordinators of a lower epoch.
     fn fence(&self, cluster: ClusterId, coordinator_epoch: u64) -> Result<(), Denial> {
-        let own = self.state.cluster;
+        let own = self.state.cluster();
         if own == ClusterId::default() {
             let text = "this agent belongs to no cluster yet; `outrigger init` claims it";
             return Err(Denial { reason: DenialReason::Unclaimed, text: text.to_owned() });
         }
-        if cluster != own {
+        if !cluster.is_same_cluster(own) {
             return Err(format!("this agent belongs to cluster {own}, not {cluster}").into());
         }
+        self.check_generation(cluster)?;
 
         let known_epoch = self.state.coordinator_epoch;
         if coordinator_epoch < known_epoch {
             let text = format!(
                 "refused a coordinator of epoch {coordinator_epoch}: this agent follows a newer \
                  one of epoch {known_epoch}; make the old one a standby with `outrigger \
-                 init-standby`"
+                 standby init`"
             );
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }
@@ -548,9 +545,13 @@ impl Agent {
     }
 
     fn respond_when_saved(&mut self, op: u64, response: AgentResponse, out: &mut Vec<AgentAction>) {
+        self.save(out);
+        self.pending_responses.push(PendingResponse { save: self.last_save, op, response });
+    }
+
+    fn save(&mut self, out: &mut Vec<AgentAction>) {
         self.last_save = self.last_save.saturating_add(1);
         out.push(AgentAction::Save { number: self.last_save, state: self.state.clone() });
-        self.pending_responses.push(PendingResponse { save: self.last_save, op, response });
     }
 
     /// Returns whether the instance must be started again.
@@ -586,7 +587,7 @@ impl Agent {
         local.busy = false;
         if local.process != process {
             local.process = process;
-            self.generation = self.generation.saturating_add(1);
+            self.revision = self.revision.saturating_add(1);
         }
     }
 
@@ -603,7 +604,11 @@ impl Agent {
 
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
-            self.reconcile(out);
+            if self.state.standing.allows_replicas(self.rules) {
+                self.reconcile(out);
+            } else {
+                self.stand_down(out);
+            }
         }
         self.notify_watchers(out);
     }
@@ -617,10 +622,7 @@ impl Agent {
                 continue;
             }
 
-            let running = matches!(
-                local.process,
-                ProcessState::Running { .. } | ProcessState::Rebuilding { .. }
-            );
+            let running = local.process.is_running();
             let is_new_order = self.state.done.get(dbid).is_none_or(|done| *done < spec.run);
             let starts_again = std::mem::take(&mut local.starts_again);
 
@@ -673,19 +675,18 @@ impl Agent {
 
         let changed = begun.iter().any(|(dbid, run)| self.state.done.get(dbid) != Some(run));
         self.state.done.extend(begun);
-        self.generation = self.generation.saturating_add(1);
+        self.revision = self.revision.saturating_add(1);
         if changed {
             // This save is not waited for. If the agent restarts first, it carries the
             // specification out again, which is harmless.
-            self.last_save = self.last_save.saturating_add(1);
-            out.push(AgentAction::Save { number: self.last_save, state: self.state.clone() });
+            self.save(out);
         }
     }
 
-    /// Responds to the watchers that do not know the current generation.
+    /// Responds to the watchers that do not know the current revision.
     fn notify_watchers(&mut self, out: &mut Vec<AgentAction>) {
         for watcher in std::mem::take(&mut self.watchers) {
-            if watcher.known_generation == self.generation {
+            if watcher.known_revision == self.revision {
                 self.watchers.push(watcher);
             } else {
                 out.push(AgentAction::Respond { op: watcher.op, response: self.status() });
@@ -717,12 +718,20 @@ impl Agent {
         };
 
         AgentResponse::Status {
-            generation: self.generation,
-            cluster: self.state.cluster,
+            revision: self.revision,
+            cluster: self.state.cluster(),
+            is_active: self.state.standing.is_active(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             instances: self.state.specs.iter().map(status_of).collect(),
         }
+    }
+}
+
+impl ProcessState {
+    /// Returns whether a process has the data directory.
+    const fn is_running(&self) -> bool {
+        matches!(self, Self::Running { .. } | Self::Rebuilding { .. })
     }
 }
 
@@ -734,7 +743,7 @@ impl DesiredState {
     }
 
     /// Returns whether an agent starts a process again that exited in this state.
-    const fn is_started_again(self) -> bool {
+    pub(crate) const fn is_started_again(self) -> bool {
         matches!(self, Self::New | Self::Up)
     }
 }

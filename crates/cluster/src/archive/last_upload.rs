@@ -50,7 +50,8 @@ pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> V
 
 /// Returns the report of a shard's last primary, if it is certain which replica that was.
 fn last_status<'a>(replicas: &[&'a ControlState]) -> Option<&'a ArchiveStatus> {
-    let newest = replicas.iter().max_by_key(|replica| (replica.epoch.number, replica.version))?;
+    let version = |replica: &ControlState| replica.config.as_ref().map(|config| config.version);
+    let newest = replicas.iter().max_by_key(|replica| (replica.epoch.number, version(replica)))?;
 
     // An in-sync replica that does not answer may have been promoted since.
     let answers = |instance| replicas.iter().any(|replica| replica.identity.instance == instance);

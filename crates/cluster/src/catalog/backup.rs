@@ -1,13 +1,13 @@
 //! Backup of the catalog that the coordinator leaves with every agent.
 //!
-//! It holds the catalog's rows without configurations and history. If the catalog is lost,
-//! [`crate::coordinator::catalog_recovery`] takes hosts, locations, preferred roles, settings and the bucket map
-//! from it. The configurations come from the instances, which have newer ones. [`crate::agent`]
-//! stores the backup.
+//! It holds the catalog's rows without configurations and history. [`crate::founding`] takes hosts,
+//! locations, preferred roles, settings and the bucket map from it, and lets the logs decide the
+//! rest. [`crate::agent`] stores the backup.
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_net::rpc::{self, Encoding};
+use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::state::CatalogState;
@@ -15,18 +15,18 @@ use super::state::CatalogState;
 /// Maximum size of an encoded backup, in bytes.
 pub(super) const MAX_BACKUP_BYTES: usize = 256 << 10;
 
-/// The rows of a catalog, and the voters for its configuration.
+/// The rows of a catalog, and who served them.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct CatalogBackup {
-    /// Addresses of the voters' agents, in the order of the voter list.
-    pub voters: Vec<Vec<String>>,
+    /// The acting coordinator.
+    pub coordinator: InstanceId,
     /// The catalog without shards and history.
     pub rows: CatalogState,
 }
 
 impl CatalogBackup {
     #[must_use]
-    pub fn from_state(state: &CatalogState, voters: &[Vec<String>]) -> Self {
+    pub fn from_state(state: &CatalogState, coordinator: InstanceId) -> Self {
         let rows = CatalogState {
             cluster: state.cluster,
             name: state.name.clone(),
@@ -36,9 +36,10 @@ impl CatalogBackup {
             run_state: state.run_state.clone(),
             partition_map: state.partition_map.clone(),
             archive_settings: state.archive_settings.clone(),
+            revision: state.revision,
             ..CatalogState::default()
         };
-        Self { voters: voters.to_vec(), rows }
+        Self { coordinator, rows }
     }
 }
 

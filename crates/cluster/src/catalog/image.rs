@@ -5,16 +5,38 @@ use outrigger_net::{CodecError, rpc};
 use outrigger_replica::{Pair, StoreError};
 use outrigger_wal::Lsn;
 
+use super::record::MAX_RESTORED_BYTES;
 use super::state::CatalogState;
 
 /// A catalog is small, so its snapshot is simply its encoding, in numbered pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
 
-pub(crate) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
+pub(super) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
     rpc::encode_compressed(&(state, applied))
 }
 
-pub(super) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
+/// Encodes a state so that it fits into one record, without its older history if need be.
+pub(crate) fn encode_within(mut state: CatalogState) -> Result<Bytes, CodecError> {
+    loop {
+        let body = encode(&state, Lsn::ZERO)?;
+        let found = body.len();
+        if found <= MAX_RESTORED_BYTES {
+            return Ok(body);
+        }
+        if state.history.is_empty() {
+            return Err(CodecError::TooLong {
+                what: "the catalog",
+                found,
+                cap: MAX_RESTORED_BYTES,
+            });
+        }
+
+        let dropped = state.history.drain(..state.history.len().div_ceil(2)).len();
+        state.dropped_history = state.dropped_history.saturating_add(dropped as u64);
+    }
+}
+
+pub(crate) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
     rpc::decode_compressed(body)
 }
 

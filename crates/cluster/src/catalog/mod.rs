@@ -18,6 +18,7 @@ pub(crate) mod tables;
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
     ConfigError, DualSlotFile, FileKind, KeyRange, Pair, Rules, SlotStorage, Snapshot, StateStore,
@@ -28,7 +29,7 @@ use outrigger_wal::{Lsn, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 pub use backup::CatalogBackup;
-pub(crate) use image::encode as encode_image;
+pub(crate) use image::{decode as decode_image, encode_within};
 pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};
@@ -85,6 +86,13 @@ impl Catalog {
         // A plain nested `read` could deadlock: it waits for a queued writer, which waits for the
         // outer read.
         reader(&self.inner.read_recursive().state)
+    }
+
+    /// Returns the applied state for a founding, with as much recent history as a record can hold.
+    /// It is empty if even the rest is too large.
+    #[must_use]
+    pub fn recent_image(&self) -> Bytes {
+        encode_within(self.read(CatalogState::clone)).unwrap_or_default()
     }
 
     /// Collects the outcomes of records with this epoch in their ticket, until they are taken.

@@ -102,7 +102,7 @@ pub enum Change {
     SetName(String),
     /// Starts or stops the cluster.
     SetRunState(ClusterRunState),
-    /// Restores a recovered catalog as a whole, into an empty one.
+    /// Restores the catalog of a founding as a whole, into an empty one.
     Restore {
         /// The catalog, encoded like the body of a checkpoint.
         body: Bytes,
@@ -126,6 +126,20 @@ pub enum Change {
     },
     /// Adds or replaces operations, all at once.
     PutOperations(Vec<Operation>),
+}
+
+impl Change {
+    /// Returns whether the change concerns what the agents keep a backup of.
+    pub(super) const fn affects_backup(&self) -> bool {
+        !matches!(
+            self,
+            Self::CreateCluster { .. }
+                | Self::SwapConfig { .. }
+                | Self::RecordReports { .. }
+                | Self::Note { .. }
+                | Self::PutOperations(_)
+        )
+    }
 }
 
 impl Encoding for Record {

@@ -23,14 +23,6 @@ use super::tables::{
     MAX_INSTANCES, STATUS_ROW_PREFIX,
 };
 
-/// The setting with the last epoch that began with a forced activation or a rebuilt catalog. The
-/// catalog is unverified since then.
-pub(crate) const UNVERIFIED_EPOCH: &str = "unproved";
-/// The setting with the last of these epochs whose catalog was verified.
-pub(crate) const VERIFIED_EPOCH: &str = "proved";
-/// Prefix of the settings that record, for a shard, the unverified epoch in which data loss was
-/// accepted.
-pub(crate) const LOSS_ACCEPTED_PREFIX: &str = "unproved.settled.";
 /// Maximum number of shards in a cluster.
 pub(crate) const MAX_SHARDS: usize = u16::MAX as usize;
 
@@ -163,6 +155,9 @@ pub struct CatalogState {
     pub operations: Vec<Operation>,
     /// The highest id that an operation has had.
     pub last_operation: OperationId,
+    /// Counts the changes of what a [`CatalogBackup`](super::CatalogBackup) holds, so that a founding
+    /// can tell which copy of that is the newest.
+    pub revision: u64,
 }
 
 /// Role, mode and status of an instance, as the WarehousePG tables show them.
@@ -219,6 +214,14 @@ impl CatalogState {
     /// # Errors
     /// Returns why the change has no effect.
     pub fn apply(&mut self, at: u64, change: &Change, rules: Rules) -> Result<(), CatalogError> {
+        self.decide(at, change, rules)?;
+        if change.affects_backup() {
+            self.revision = self.revision.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    fn decide(&mut self, at: u64, change: &Change, rules: Rules) -> Result<(), CatalogError> {
         match change {
             Change::PutHost(host) => {
                 if self.hosts.len() >= MAX_HOSTS && !self.hosts.contains_key(&host.name) {
@@ -325,7 +328,6 @@ impl CatalogState {
                 let after = row.register.config().cloned();
                 if let (Some(before), Some(after)) = (before, after) {
                     check_succession(&before, &after, rules);
-                    self.mark_loss_accepted(*shard, &before, &after);
                     self.record_status_changes(at, *shard, &before, &after);
                     self.finish_builds(*shard, &after);
                 }
@@ -358,7 +360,8 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Restores a recovered catalog completely or not at all.
+    /// Restores the catalog of a founding completely or not at all. History rows without a time get
+    /// that of this record.
     fn restore(&mut self, at: u64, body: &[u8]) -> Result<(), CatalogError> {
         let empty = self.shards.is_empty() && self.instances.is_empty() && self.hosts.is_empty();
         if !empty || self.run_state != ClusterRunState::Creating {
@@ -380,7 +383,7 @@ impl CatalogState {
 
         let before = std::mem::replace(self, restored);
         self.cluster = before.cluster.or(self.cluster);
-        for row in &mut self.history {
+        for row in self.history.iter_mut().filter(|row| row.at == 0) {
             row.at = at;
         }
         Ok(())
@@ -478,32 +481,6 @@ impl CatalogState {
         Ok(())
     }
 
-    /// S8, S10: accepting a loss for an unverified shard also settles what its missing replicas may
-    /// hold.
-    fn mark_loss_accepted(&mut self, shard: ShardId, before: &ShardConfig, after: &ShardConfig) {
-        if before.accepted_loss != after.accepted_loss
-            && let Some(mark) = self.unverified_epoch()
-        {
-            self.settings.insert(format!("{LOSS_ACCEPTED_PREFIX}{}", shard.0), mark);
-        }
-    }
-
-    /// Returns whether a loss was accepted for the shard since the catalog became unverified.
-    #[must_use]
-    pub fn is_loss_accepted(&self, shard: ShardId) -> bool {
-        let Some(epoch) = self.unverified_epoch() else { return false };
-        self.settings.get(&format!("{LOSS_ACCEPTED_PREFIX}{}", shard.0)) == Some(&epoch)
-    }
-
-    /// Returns the epoch that started with a possibly incomplete catalog, until every shard is
-    /// verified (S8).
-    #[must_use]
-    pub fn unverified_epoch(&self) -> Option<u64> {
-        let setting = |key| self.settings.get(key).copied().unwrap_or_default();
-        let unverified = setting(UNVERIFIED_EPOCH);
-        if unverified > setting(VERIFIED_EPOCH) { Some(unverified) } else { None }
-    }
-
     /// Adds a history row for each instance whose status has changed.
     fn record_status_changes(
         &mut self,
@@ -536,7 +513,7 @@ impl CatalogState {
         }
     }
 
-    pub(super) fn add_history(&mut self, at: u64, dbid: Dbid, description: String) {
+    pub(crate) fn add_history(&mut self, at: u64, dbid: Dbid, description: String) {
         self.history.push_back(HistoryEntry { at, dbid, description });
         if self.history.len() > MAX_HISTORY {
             self.history.pop_front();

@@ -6,7 +6,7 @@ use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, Rpc
 use outrigger_net::{Role, agent_id};
 use outrigger_node::Error;
 use outrigger_replica::voters::Acceptor;
-use outrigger_wal::InstanceId;
+use outrigger_wal::{ClusterId, InstanceId};
 use tokio::task::JoinSet;
 
 use crate::agent::{AgentRequest, AgentResponse};
@@ -54,19 +54,27 @@ impl AgentTarget {
     }
 }
 
-/// Returns the voters of those of these agents that have one and answer within `max_wait`, each
-/// with the addresses of its agent.
+/// What an agent has said about its vote.
+#[derive(Clone, Debug)]
+pub struct VoterAnswer {
+    /// `None` if it has no vote that works.
+    pub vote: Option<Acceptor>,
+    /// The latest generation that it knows to have been founded.
+    pub founded: ClusterId,
+}
+
+/// Asks these agents for their votes, and returns the answers that arrive within `max_wait`.
 pub async fn read_voters(
     cluster: &RpcClient,
     agents: Vec<Vec<String>>,
     max_wait: Duration,
-) -> Vec<(Acceptor, Vec<String>)> {
+) -> Vec<VoterAnswer> {
     let read = |addresses: Vec<String>| {
         let agent = AgentTarget::at(cluster, &addresses);
         async move {
             match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
-                Ok(AgentResponse::Voted { body }) => {
-                    Some((Acceptor::decode(&body).ok()?, addresses))
+                Ok(AgentResponse::Voted { body, founded }) => {
+                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), founded })
                 }
                 _ => None,
             }

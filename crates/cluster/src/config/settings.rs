@@ -31,7 +31,7 @@ outrigger_node::settings! {
         auto_rejoin: AutoRejoin = AutoRejoin::Manual;
         /// The number of hosts in a block, if mirrors are placed in blocks.
         block_hosts: u16 = 4, in 2..=1_000;
-        /// Whether the standby waits for `outrigger activate-standby`, or takes over by itself.
+        /// Whether the standby waits for `outrigger standby activate`, or takes over by itself.
         /// It takes effect when a coordinator or standby starts.
         coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
         /// How long the coordinator may be silent before an automatic failover.
@@ -43,7 +43,8 @@ outrigger_node::settings! {
         /// How long a mirror may hear nothing from its primary before `state` shows it as down. It
         /// counts as at least `fts_probe_timeout`.
         fts_mark_mirror_down_grace_period: Duration = ms(500), in ms(10)..=DAY;
-        /// How often each instance is probed.
+        /// How often each instance is probed. Unless it is set, it grows to 300 ms between 670 and
+        /// 2,000 instances, and `fts_probe_timeout` grows by twice as much.
         fts_probe_interval: Duration = ms(100), in ms(10)..=ms(3_600_000);
         /// How many further refused probes it takes after the first before an instance counts as
         /// dead.

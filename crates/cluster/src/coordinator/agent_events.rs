@@ -43,12 +43,17 @@ impl Coordinator {
             AgentResponse::Accepted { number } => self.agents.specs_accepted(host, number),
             AgentResponse::Denied(denial) => {
                 let cluster = self.catalog.identity().cluster;
-                if denial.reason == DenialReason::StaleEpoch {
-                    self.verification.contradict();
-                }
+                self.is_outdated |= denial.reason == DenialReason::StaleEpoch;
                 self.agents.specs_refused(cluster, host, denial, out);
             }
+            // The numbers of another generation mean nothing here.
+            AgentResponse::Status { cluster, is_active, .. }
+                if !is_active || !cluster.accepts(self.catalog.identity().cluster) =>
+            {
+                self.agents.forget_statuses(host);
+            }
             AgentResponse::Status { instances, coordinator_epoch, .. } => {
+                self.note_other_commits(&instances, out);
                 self.agents.set_followed_epoch(host, coordinator_epoch);
                 for event in self.agents.set_statuses(host, instances) {
                     self.detect(event, out);
@@ -59,7 +64,7 @@ impl Coordinator {
                     check.answered(host, unusable);
                 }
             }
-            AgentResponse::Voted { body } => self.voter_read(host, &body, out),
+            AgentResponse::Voted { body, .. } => self.voter_read(host, &body, out),
             // Only commands ask for these.
             AgentResponse::Inventory { .. } | AgentResponse::Network(_) => {}
             // The driver asks for this itself.
@@ -91,7 +96,8 @@ impl Coordinator {
                     .values()
                     .map(|host| (host.name.clone(), host.agent_addresses.clone()))
                     .collect();
-                let backup = CatalogBackup::from_state(state, self.catalog.voters()).encode();
+                let backup =
+                    CatalogBackup::from_state(state, self.catalog.identity().instance).encode();
                 (specs, addresses, backup)
             });
 

@@ -46,6 +46,8 @@ struct Agent {
     last_refusal: Option<String>,
     /// Whether it has refused something since it last accepted specifications.
     is_refusing: bool,
+    /// Whether it has refused because this generation was founded without it.
+    has_returned: bool,
     /// The epoch of the coordinator that it follows, by its last status.
     followed_epoch: u64,
 }
@@ -115,6 +117,7 @@ impl Agents {
         agent.connection_changed = now;
         agent.sent = None;
         agent.last_refusal = None;
+        agent.has_returned = false;
         agent.followed_epoch = 0;
 
         agent.statuses.iter().flatten().map(|(_, status)| status.instance).collect()
@@ -129,6 +132,7 @@ impl Agents {
         {
             sent.delivery = Delivery::Accepted;
             agent.is_refusing = false;
+            agent.has_returned = false;
         }
     }
 
@@ -148,6 +152,9 @@ impl Agents {
         }
 
         let agent = self.hosts.entry(host.to_owned()).or_default();
+        if reason == DenialReason::Superseded {
+            agent.has_returned = true;
+        }
         if agent.sent.as_ref().is_some_and(|sent| sent.delivery != Delivery::Accepted) {
             agent.is_refusing = true;
         }
@@ -164,6 +171,28 @@ impl Agents {
             text: format!("the agent of {host}: {text}"),
         }));
         agent.last_refusal = Some(text);
+    }
+
+    /// S11: lets all hosts that have returned enter this generation.
+    pub(super) fn readmit_returned(&self, cluster: ClusterId, out: &mut Vec<Action>) {
+        for (host, _) in self.hosts.iter().filter(|(_, agent)| agent.has_returned) {
+            let request = AgentRequest::Readmit { cluster };
+            out.push(Action::AskAgent { host: host.clone(), request });
+        }
+    }
+
+    pub(super) fn has_returned(&self, host: &str) -> bool {
+        self.hosts.get(host).is_some_and(|agent| agent.has_returned)
+    }
+
+    /// Forgets the instances of an agent that does not work in this generation. Its specifications
+    /// are sent again, so that it says why.
+    pub(super) fn forget_statuses(&mut self, host: &str) {
+        let Some(agent) = self.hosts.get_mut(host) else { return };
+        if agent.statuses.take().is_some() {
+            agent.sent = None;
+            self.specs_revision = None;
+        }
     }
 
     pub(super) fn set_followed_epoch(&mut self, host: &str, epoch: u64) {
@@ -188,8 +217,14 @@ impl Agents {
         host: &str,
         instances: Vec<InstanceStatus>,
     ) -> Vec<detect::DetectorInput> {
-        self.specs_revision = None;
         let agent = self.hosts.entry(host.to_owned()).or_default();
+
+        // An idle agent repeats its statuses every second.
+        if agent.statuses.as_ref().is_some_and(|known| known.values().eq(&instances)) {
+            return Vec::new();
+        }
+
+        self.specs_revision = None;
         let before = agent.statuses.take().unwrap_or_default();
 
         let mut exits = Vec::new();
@@ -271,6 +306,11 @@ impl Agents {
         self.specs_revision = None;
     }
 
+    /// Returns whether something other than the catalog has outdated the specifications.
+    pub(super) const fn has_news(&self) -> bool {
+        self.specs_revision.is_none()
+    }
+
     /// Returns whether the specifications must be derived again. They depend on the catalog, its
     /// configuration and the agents' statuses. Most steps change none of these.
     pub(super) fn needs_specs(&mut self, revision: Revision, now: Micros) -> bool {
@@ -317,7 +357,8 @@ impl Agents {
         }
     }
 
-    /// Sends the specifications that no agent has accepted yet.
+    /// Sends the specifications that no agent has accepted yet. A host that has returned is
+    /// readmitted with them, once an administrator wants one of its instances to run.
     pub(super) fn send_specs(
         &mut self,
         catalog: &ServedCatalog,
@@ -335,10 +376,17 @@ impl Agents {
                 continue;
             }
 
+            let cluster = catalog.identity().cluster;
+            let is_wanted = sent.specs.iter().any(|(_, spec)| spec.desired_state.should_run());
+            if agent.has_returned && is_wanted {
+                let request = AgentRequest::Readmit { cluster };
+                out.push(Action::AskAgent { host: host.clone(), request });
+            }
+
             sent.delivery = Delivery::SentAt(now);
             let request = AgentRequest::SetDesiredStates {
                 number: sent.number,
-                cluster: catalog.identity().cluster,
+                cluster,
                 coordinator_epoch: catalog.epoch_number(),
                 specs: sent.specs.clone(),
                 catalog_backup: sent.catalog_backup.clone(),

@@ -26,7 +26,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> bool {
         let Some(epoch) = self.catalog.epoch() else { return false };
-        if self.verification.must_wait(&change, &self.catalog, &self.reports) {
+        if self.is_outdated && matches!(change, Change::SwapConfig { .. }) {
             return false;
         }
         let utc_micros = self.utc_micros();
@@ -104,9 +104,6 @@ impl Coordinator {
             Some(PendingRecord::ShutDown) => {
                 self.primary_changes.back_off_all(self.now.plus(RETRY_PAUSE));
             }
-            Some(PendingRecord::MarkUnverified | PendingRecord::MarkVerified) => {
-                self.verification.back_off(self.now)
-            }
             Some(PendingRecord::Batch { id }) => {
                 self.batch_change_decided(id, Err(text.to_owned()), out);
             }
@@ -141,9 +138,6 @@ impl Coordinator {
                 }
                 PendingRecord::FailOver { shard } => self.failover_decided(shard, &result),
                 PendingRecord::ShutDown => {}
-                PendingRecord::MarkUnverified | PendingRecord::MarkVerified => {
-                    self.verification.record_decided(self.now)
-                }
                 PendingRecord::Swap { requester, shard, .. } => {
                     self.send_swap_result(requester, shard, result.is_ok(), out);
                 }

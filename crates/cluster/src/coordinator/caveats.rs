@@ -13,6 +13,7 @@ use super::event::Action;
 use super::handshake::are_rival_epochs;
 use super::replica_reports::ReportedProgress;
 use crate::admin::{Caveat, CaveatKind};
+use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::CatalogState;
 use crate::failover::Decision;
 
@@ -109,7 +110,7 @@ impl Coordinator {
             );
             self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
         } else if is_late && !is_loss_accepted && self.catalog.read(should_run) {
-            self.recovery.await_verification(shard);
+            self.recovery.readmit_late(shard);
         }
     }
 
@@ -208,6 +209,23 @@ impl Coordinator {
                 }
             }
             _ => {}
+        }
+    }
+
+    /// S11: notes the replicas of a host that were not admitted, because of what they have
+    /// committed in an earlier generation.
+    pub(super) fn note_other_commits(
+        &mut self,
+        statuses: &[InstanceStatus],
+        out: &mut Vec<Action>,
+    ) {
+        let kind = CaveatKind::HasLostCommits;
+        for status in statuses {
+            if let ProcessState::Exited { cause: ExitCause::HasOtherCommits, .. } = status.process {
+                let text = "has commits of an earlier generation that the cluster lacks: this \
+                                replica holds acknowledged rows that are not served";
+                self.add_caveat(status.shard, status.instance, kind, text, out);
+            }
         }
     }
 

@@ -46,6 +46,14 @@ impl Coordinator {
             };
         }
 
+        // The hosts have the data of the earlier generation.
+        let cluster = self.catalog.identity().cluster;
+        if cluster != cluster.first_generation() {
+            let text = "the founding of this generation was interrupted; repeat `outrigger standby \
+                        activate --lost`";
+            return self.deny(requester, text.to_owned(), out);
+        }
+
         // An interrupted creation can only be continued, not replaced by another one.
         if let Some((dbid, _)) = foreign {
             let text = format!(

@@ -12,10 +12,11 @@ use outrigger_wal::{InstanceId, ShardId};
 use super::change_batches::BatchOrder;
 use super::connections::Requester;
 use super::event::{Action, Event};
+use super::handshake::OUTDATED_CATALOG;
 use super::operations::Command;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
-use crate::admin::{Answer, LossPolicy, Request};
+use crate::admin::{Answer, LossPolicy, Request, Task};
 use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogError, Change};
 
@@ -75,6 +76,11 @@ impl Coordinator {
             },
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
             Request::Submit(task) => {
+                // A host that has returned may have no instance for which a step would readmit it.
+                if matches!(task, Task::Recover(_)) {
+                    self.agents.readmit_returned(self.catalog.identity().cluster, out);
+                }
+
                 let administrator = self.connections.administrator(requester).unwrap_or_default();
                 self.operations.enqueue(requester, Command::Submit { task, administrator });
             }
@@ -116,12 +122,7 @@ impl Coordinator {
                     self.deny(requester, text, out);
                 }
             }
-            Request::Activate { .. } => {
-                let text = "this is the acting coordinator; use --force only if a majority of its \
-                            voters is lost for good"
-                    .to_owned();
-                self.deny(requester, text, out);
-            }
+            Request::Activate => self.deny(requester, "this is the acting coordinator", out),
             Request::Restore { body } => {
                 let text = "the catalog is restored".to_owned();
                 self.submit_changes(vec![Change::Restore { body }], Some(requester), text, out);
@@ -218,7 +219,10 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), Denial> {
         if shard == CATALOG {
-            return Err("use `outrigger activate-standby` to activate a standby".into());
+            return Err("use `outrigger standby activate` to activate a standby".into());
+        }
+        if self.is_outdated {
+            return Err(OUTDATED_CATALOG.into());
         }
         if loss != LossPolicy::None {
             return self.promote_with_loss(requester, shard, loss, None, out);
@@ -228,14 +232,6 @@ impl Coordinator {
             self.reports.register(shard, &self.catalog).ok_or_else(|| no_shard(shard))?;
         let config = register.config().ok_or_else(|| no_shard(shard))?.clone();
         let primary = config.primary;
-        if !self.is_verified(shard) {
-            return Err(format!(
-                "content {shard} cannot fail over before every replica of it has reported: a \
-                 standby was activated by force"
-            )
-            .into());
-        }
-
         if self.detection.is_up(primary) || self.is_reachable(shard, primary) {
             return Err(format!(
                 "the primary of content {shard}, {}, is alive and in touch with the coordinator; \

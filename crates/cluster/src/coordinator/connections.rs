@@ -13,6 +13,7 @@ use outrigger_wal::{InstanceId, Micros, ShardId};
 use super::event::Action;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, CoordinatorOptions};
+use crate::timers::Timers;
 
 /// The peer of a connection, as its handshake named it.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +22,6 @@ pub(super) struct Peer {
     pub(super) shard: ShardId,
     pub(super) instance: InstanceId,
     pub(super) session: SessionId,
-    pub(super) version: ConfigVersion,
 }
 
 /// A request on a connection, to which the answer belongs.
@@ -45,23 +45,22 @@ struct Connection {
 #[derive(Debug)]
 pub(super) struct Connections {
     open: BTreeMap<LinkId, Connection>,
+    /// The connection to each instance.
+    by_instance: BTreeMap<(ShardId, InstanceId), LinkId>,
+    /// When each connection to an instance is silent or idle for too long.
+    timers: Timers<LinkId>,
     /// The replicas of the catalog that are connected to the coordinator's own replica.
     catalog_replicas: BTreeSet<InstanceId>,
     silence: Duration,
     quiet: Duration,
 }
 
-impl Connection {
-    fn is_to(&self, shard: ShardId, instance: InstanceId) -> bool {
-        self.peer.role == Role::Instance
-            && (self.peer.shard, self.peer.instance) == (shard, instance)
-    }
-}
-
 impl Connections {
     pub(super) const fn new(options: &CoordinatorOptions) -> Self {
         Self {
             open: BTreeMap::new(),
+            by_instance: BTreeMap::new(),
+            timers: Timers::new(),
             catalog_replicas: BTreeSet::new(),
             silence: options.silence,
             quiet: options.quiet,
@@ -77,6 +76,20 @@ impl Connections {
             notified_version: None,
         };
         self.open.insert(link, connection);
+
+        if peer.role == Role::Instance {
+            self.by_instance.insert((peer.shard, peer.instance), link);
+            self.set_timer(link);
+        }
+    }
+
+    fn set_timer(&mut self, link: LinkId) {
+        if let Some(connection) = self.open.get(&link)
+            && connection.peer.role == Role::Instance
+        {
+            let silent = connection.last_received.plus(self.silence);
+            self.timers.set(link, silent.min(connection.last_sent.plus(self.quiet)));
+        }
     }
 
     pub(super) fn set_administrator(&mut self, link: LinkId, name: String) {
@@ -92,11 +105,18 @@ impl Connections {
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {
-        self.open.remove(&link).map(|connection| connection.peer)
+        let peer = self.open.remove(&link)?.peer;
+        if peer.role == Role::Instance {
+            self.by_instance.remove(&(peer.shard, peer.instance));
+            self.timers.remove(link);
+        }
+        Some(peer)
     }
 
     pub(super) fn close_all(&mut self, out: &mut Vec<Action>) {
         out.extend(std::mem::take(&mut self.open).into_keys().map(Action::CloseLink));
+        self.by_instance.clear();
+        self.timers = Timers::new();
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -107,10 +127,9 @@ impl Connections {
         self.open.get(&link).map(|connection| connection.peer)
     }
 
-    /// Returns the connections to an instance, the oldest first.
-    pub(super) fn to(&self, shard: ShardId, instance: InstanceId) -> impl Iterator<Item = LinkId> {
-        let open = self.open.iter();
-        open.filter(move |(_, connection)| connection.is_to(shard, instance)).map(|(id, _)| *id)
+    /// Returns the connection to an instance.
+    pub(super) fn to(&self, shard: ShardId, instance: InstanceId) -> Option<LinkId> {
+        self.by_instance.get(&(shard, instance)).copied()
     }
 
     /// Returns whether an instance is connected and was heard recently.
@@ -118,9 +137,8 @@ impl Connections {
         if shard == CATALOG {
             return self.catalog_replicas.contains(&instance);
         }
-        self.open.values().any(|connection| {
-            connection.is_to(shard, instance) && now < connection.last_received.plus(self.silence)
-        })
+        let connection = self.to(shard, instance).and_then(|link| self.open.get(&link));
+        connection.is_some_and(|connection| now < connection.last_received.plus(self.silence))
     }
 
     /// Records whether a replica of the catalog is connected to the coordinator's own one.
@@ -136,6 +154,7 @@ impl Connections {
     pub(super) fn record_received(&mut self, link: LinkId, now: Micros) {
         if let Some(connection) = self.open.get_mut(&link) {
             connection.last_received = now;
+            self.set_timer(link);
         }
     }
 
@@ -159,58 +178,45 @@ impl Connections {
 
         let envelope = catalog.envelope(connection.peer.shard, connection.peer.session);
         out.push(Action::Send { link, envelope, message });
+        self.set_timer(link);
     }
 
-    /// Sends each instance the newest configuration of its shard, once that is verified.
+    /// Sends each instance the newest configuration of its shard.
     pub(super) fn push_configs(
         &mut self,
-        is_verified: impl Fn(ShardId) -> bool,
         catalog: &ServedCatalog,
         now: Micros,
         out: &mut Vec<Action>,
     ) {
-        let mut due: Vec<(LinkId, ShardId, ShardConfig)> = Vec::new();
+        let mut due: Vec<(LinkId, ShardConfig)> = Vec::new();
         catalog.read(|state| {
             for (link, connection) in self.instances() {
                 let shard = connection.peer.shard;
                 if let Some(config) = catalog.config_in(state, shard)
                     && connection.notified_version < Some(config.version)
                 {
-                    due.push((link, shard, config.clone()));
+                    due.push((link, config.clone()));
                 }
             }
         });
 
-        for (link, shard, config) in due {
-            if shard == CATALOG || is_verified(shard) {
-                let update = Message::ConfigUpdate { op: 0, config: Some(config) };
-                self.send(link, update, catalog, now, out);
-            }
+        for (link, config) in due {
+            let update = Message::ConfigUpdate { op: 0, config: Some(config) };
+            self.send(link, update, catalog, now, out);
         }
     }
 
     /// Returns the connections to instances that were silent for too long, and the idle ones that
     /// need a keepalive.
     pub(super) fn silent_and_idle(&self, now: Micros) -> (Vec<LinkId>, Vec<LinkId>) {
-        let mut silent = Vec::new();
-        let mut idle = Vec::new();
-        for (id, connection) in self.instances() {
-            if now >= connection.last_received.plus(self.silence) {
-                silent.push(id);
-            } else if now >= connection.last_sent.plus(self.quiet) {
-                idle.push(id);
-            }
-        }
-        (silent, idle)
+        self.timers.due(now).partition(|link| {
+            self.open.get(link).is_some_and(|it| now >= it.last_received.plus(self.silence))
+        })
     }
 
     /// Returns when the next connection is silent or idle for too long.
     pub(super) fn deadline(&self) -> Option<Micros> {
-        let due = self.instances().map(|(_, connection)| {
-            let silent = connection.last_received.plus(self.silence);
-            silent.min(connection.last_sent.plus(self.quiet))
-        });
-        due.min()
+        self.timers.next()
     }
 
     fn instances(&self) -> impl Iterator<Item = (LinkId, &Connection)> {
@@ -219,10 +225,9 @@ impl Connections {
     }
 
     pub(super) fn check_invariants(&self, catalog: &ServedCatalog) {
-        let mut connected = BTreeSet::new();
-        for (_, connection) in self.instances() {
+        for (link, connection) in self.instances() {
             let Peer { shard, instance, .. } = connection.peer;
-            assert!(connected.insert((shard, instance)), "{instance} has two connections");
+            assert_eq!(self.to(shard, instance), Some(link), "{instance} has two connections");
 
             let recorded = catalog.read(|state| Some(catalog.config_in(state, shard)?.version));
             assert!(

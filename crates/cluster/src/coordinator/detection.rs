@@ -144,7 +144,7 @@ impl Detection {
         self.watched = wanted;
     }
 
-    pub(super) const fn set_options(&mut self, options: DetectOptions) {
+    pub(super) fn set_options(&mut self, options: DetectOptions) {
         self.detector.set_options(options);
     }
 
@@ -179,6 +179,11 @@ impl Detection {
         let limit = self.options().interval().saturating_mul(3) / 2;
         self.link_only.contains_key(&instance)
             || last_heard.is_none_or(|heard_at| now.since(heard_at) > limit)
+    }
+
+    /// Returns the shard of a watched instance.
+    pub(super) fn shard_of(&self, instance: InstanceId) -> Option<ShardId> {
+        self.watched.get(&instance).copied()
     }
 
     pub(super) fn heard_over_link(&mut self, instance: InstanceId) {
@@ -351,8 +356,9 @@ fn ping(
     counter: u64,
     catalog: &ServedCatalog,
 ) -> Option<Action> {
-    let config = catalog.config(shard)?;
-    let address = config.replica(instance)?.addresses.first()?.clone();
+    let address = catalog.read(|state| {
+        catalog.config_in(state, shard)?.replica(instance)?.addresses.first().cloned()
+    })?;
     Some(Action::Ping { address, ping: heartbeat_request(instance, shard, counter, catalog) })
 }
 

@@ -39,9 +39,6 @@ pub enum Input {
     /// The voters have recorded a value, which names them.
     Voters(RegisterValue),
     /// The voters have recorded a configuration of the catalog.
-    ///
-    /// A serving coordinator changes no shard before it has received the configuration of its own
-    /// epoch. Only then does it know whether the catalog may lack changes.
     CatalogConfig {
         config: ShardConfig,
     },
@@ -142,8 +139,7 @@ pub enum Action {
     },
     /// Ask the voters to change their list. [`Input::Voters`] brings the result.
     ChangeVoters(VoterChange),
-    /// Ask the voters to activate this standby, without force, for the operation of an
-    /// administrator.
+    /// Ask the voters to activate this standby, for the operation of an administrator.
     Activate { administrator: String },
     /// Report an event to administrators.
     Event(Event),

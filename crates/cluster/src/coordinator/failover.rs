@@ -19,14 +19,12 @@ use outrigger_wal::{InstanceId, ShardId};
 use super::catalog_writes::RETRY_PAUSE;
 use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
-use super::verification::VerificationRecord;
 use super::{Coordinator, PendingRecord};
-use crate::catalog::tables::{ClusterRunState, Dbid};
+use crate::catalog::tables::ClusterRunState;
 use crate::catalog::{CatalogError, Change};
 use crate::failover::heartbeat::InstancePhase;
 use crate::failover::{
-    CatalogTrust, Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer,
-    decide_failover, detect,
+    Decision, PrimaryChange, ReplicaFault, ShardView, SwitchoverAnswer, decide_failover, detect,
 };
 
 impl Coordinator {
@@ -45,16 +43,13 @@ impl Coordinator {
 
         self.detect(detect::DetectorInput::Tick, out);
 
-        // ORDER: a decision needs to know whether its shard is verified (S8).
-        self.advance_verification(out);
-
         let mut due = self.detection.take_due();
         if catalog_has_changed {
             due.extend(self.catalog.read(|state| state.shards.keys().copied().collect::<Vec<_>>()));
         }
         due.extend(self.primary_changes.unsettled());
 
-        if !self.catalog.is_running() {
+        if !self.catalog.is_running() || self.is_outdated {
             self.primary_changes.clear();
             return;
         }
@@ -67,21 +62,6 @@ impl Coordinator {
             self.note_below_floor(shard, &decision, out);
             self.primary_changes.set_decision(shard, decision);
         }
-    }
-
-    /// S8: after a forced activation the catalog is verified when every replica of every shard has
-    /// reported.
-    fn advance_verification(&mut self, out: &mut Vec<Action>) {
-        let record = self.verification.advance(&self.catalog, &self.reports, self.now);
-        let Some(VerificationRecord { change, pending, text }) = record else { return };
-        self.add_history(Dbid::WHOLE_CLUSTER, text.to_owned(), out);
-        if !self.append(change, pending, out) {
-            self.verification.back_off(self.now);
-        }
-    }
-
-    pub(super) fn is_verified(&self, shard: ShardId) -> bool {
-        self.verification.is_verified(shard, &self.catalog, &self.reports)
     }
 
     fn decide(&mut self, shard: ShardId) -> Decision {
@@ -97,14 +77,11 @@ impl Coordinator {
             primary.isolated_for = isolated_for;
         }
 
-        let catalog_trust =
-            if self.is_verified(shard) { CatalogTrust::Verified } else { CatalogTrust::Unverified };
         let view = ShardView {
             config,
             replicas: &replicas,
             pending_change: self.primary_changes.pending(shard, config.epoch),
             mirrors: self.primary_changes.mirrors(),
-            catalog_trust,
             now: self.now,
         };
         decide_failover(&view, self.detection.options())
@@ -140,7 +117,7 @@ impl Coordinator {
                 self.drop_mirror(shard, *mirror, *attempts, out);
             }
             Decision::DoubleFault { replicas } => self.note_double_fault(shard, replicas, out),
-            Decision::Nothing | Decision::WaitFor { .. } | Decision::Unverified { .. } => {}
+            Decision::Nothing | Decision::WaitFor { .. } => {}
         }
     }
 
@@ -173,7 +150,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         let Some(config) = self.catalog.config(shard) else { return };
-        let Some(link) = self.connections.to(shard, config.primary).next() else { return };
+        let Some(link) = self.connections.to(shard, config.primary) else { return };
 
         for mirror in mirrors.iter().filter(|mirror| config.is_member(**mirror)) {
             let health = self.detection.observation(*mirror).map(|observation| observation.health);
@@ -195,7 +172,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         let Some(config) = self.catalog.config(shard) else { return };
-        if !self.is_verified(shard) || config.is_member(mirror) || config.is_excluded(mirror) {
+        if config.is_member(mirror) || config.is_excluded(mirror) {
             return;
         }
         if !self.primary_changes.propose_exclusion(shard, config.version) {
@@ -286,7 +263,7 @@ impl Coordinator {
         through: InstanceId,
         out: &mut Vec<Action>,
     ) {
-        let Some(link) = self.connections.to(shard, through).next() else { return };
+        let Some(link) = self.connections.to(shard, through) else { return };
         let Some(config) = self.catalog.config(shard) else { return };
 
         let timeout_millis = millis(self.catalog.settings().switchover_timeout);

@@ -5,11 +5,15 @@
 //!   lost then.
 //! - It is also refused while a replica runs whose log the coordinator could not read, because that
 //!   replica may have every commit.
+//! - The logs of the running replicas choose, as in an election. That may be the old primary, if it
+//!   has lost only some of its data.
 //! - The old primary has confirmed that it stepped down, or an administrator guarantees that it is
 //!   fenced.
 //! - The history records how much may be lost.
 //!
 //! [`super::failover`] and [`super::commands`] have the promotions without data loss.
+
+use std::cmp::Reverse;
 
 use outrigger_net::{Message, ShardConfig};
 use outrigger_node::settings::millis;
@@ -21,13 +25,12 @@ use super::connections::Requester;
 use super::event::Action;
 use super::step_down_requests::StepDownRequest;
 use super::{Coordinator, PendingRecord};
-use crate::admin::{CaveatKind, LossPolicy};
-use crate::agent::ProcessState;
+use crate::admin::LossPolicy;
 use crate::catalog::Change;
 use crate::failover::detect::{FailureReason, Health};
 
 impl Coordinator {
-    /// Promotes the replica with the most log, even if it lacks data. `stepped_down_at` is the
+    /// Promotes the replica with the best log, even if it lacks data. `stepped_down_at` is the
     /// commit LSN at which the old primary ended the present epoch.
     pub(super) fn promote_with_loss(
         &mut self,
@@ -43,10 +46,6 @@ impl Coordinator {
         self.check_logs_are_known(shard, config)?;
 
         let primary = config.primary;
-        if !self.is_verified(shard) {
-            return self.promote_unverified(requester, shard, loss, &register, out);
-        }
-        let replicas: Vec<_> = config.replicas.iter().map(|replica| replica.instance).collect();
         let whole: Vec<_> = config.members().collect();
         if let Some(whole) =
             whole.into_iter().find(|at| self.may_serve(shard, *at, register.durable_floor(*at)))
@@ -58,21 +57,43 @@ impl Coordinator {
             )
             .into());
         }
-        let answers = |at: InstanceId| {
-            let known = self.detection.observation(at);
-            self.is_reachable(shard, at) && known.is_none_or(|known| !known.health.is_dead())
-        };
-        let others = replicas.iter().copied().filter(|at| *at != primary && answers(*at));
-        let best =
-            others.max_by_key(|at| (self.reports.log_end(shard, *at), std::cmp::Reverse(*at)));
-        let Some(to) = best else {
-            return Err(not_ready(format!("no other replica of content {shard} is up; start one")));
-        };
-        self.current_end(shard, to)?;
-        if loss == LossPolicy::Accepted && stepped_down_at.is_none() {
+        let to = self.best_log(shard, config, &register)?;
+        if loss == LossPolicy::Accepted && stepped_down_at.is_none() && to != primary {
             return self.request_step_down(requester, shard, config, to, out);
         }
         self.record_accepted_loss(requester, shard, to, stepped_down_at, &register, out)
+    }
+
+    /// Returns the running replica with the best log. An intact primary is left out, because the
+    /// administrator has asked to give it up.
+    fn best_log(
+        &mut self,
+        shard: ShardId,
+        config: &ShardConfig,
+        register: &Register,
+    ) -> Result<InstanceId, Denial> {
+        let primary = config.primary;
+        let has_lost_data =
+            self.detection.is_below_floor(shard, primary, register.durable_floor(primary));
+        let is_candidate = |at: &InstanceId| *at != primary || has_lost_data;
+        let is_healthy = |at: InstanceId| {
+            let known = self.detection.observation(at);
+            self.is_reachable(shard, at) && known.is_none_or(|known| !known.health.is_dead())
+        };
+
+        let candidates =
+            config.replicas.iter().map(|replica| replica.instance).filter(is_candidate);
+        let ranked = candidates
+            .filter_map(|at| Some((self.reports.rank(shard, at)?, is_healthy(at), Reverse(at))));
+        match ranked.max() {
+            Some((_, true, Reverse(best))) => Ok(best),
+            Some((_, false, Reverse(best))) => Err(not_ready(format!(
+                "{} has the best log of content {shard}, but is not healthy; repair it, or stop it \
+                 to give up its commits",
+                self.catalog.name_of(best)
+            ))),
+            None => Err(not_ready(format!("no other replica of content {shard} is up; start one"))),
+        }
     }
 
     /// Refuses while a replica may be running that has not reported where its log ends. A promotion
@@ -84,22 +105,8 @@ impl Coordinator {
                 continue;
             }
 
-            let name = self.catalog.name_of(instance);
-            let may_answer = self.may_answer(shard, instance);
-            let was_refused = self.caveats.has(instance, CaveatKind::AheadOfCatalog)
-                || self.caveats.has(instance, CaveatKind::EpochConflict);
-
-            // A refused replica has no connection. Where datagrams are blocked, only its agent can
-            // tell that it still runs.
-            if was_refused && (may_answer || self.agent_reports_running(instance)) {
-                return Err(format!(
-                    "{name} is running and knows changes that this catalog lacks, so it may have \
-                     commits of content {shard} that no other replica has; use `outrigger \
-                     rebuild-catalog` to keep them, or stop that replica to give them up"
-                )
-                .into());
-            }
-            if may_answer {
+            if self.may_answer(shard, instance) {
+                let name = self.catalog.name_of(instance);
                 return Err(not_ready(format!(
                     "{name} is not known to be down, and has not reported yet where its log of \
                      content {shard} ends; try again, or stop that replica to give up its commits"
@@ -119,51 +126,6 @@ impl Coordinator {
                 self.is_reachable(shard, instance)
             }
             Some(_) => true,
-        }
-    }
-
-    fn agent_reports_running(&self, instance: InstanceId) -> bool {
-        self.catalog.read(|state| {
-            let Some((dbid, row)) = state.row_of(instance) else { return false };
-            let status = self.agents.status(dbid, row);
-            status.is_some_and(|status| matches!(status.process, ProcessState::Running { .. }))
-        })
-    }
-
-    /// S8: forces a promotion although some replicas have never reported.
-    ///
-    /// They may have commits of a configuration that no other replica knows. An administrator must
-    /// guarantee that they never serve again. Then one of the reporting replicas becomes primary.
-    fn promote_unverified(
-        &mut self,
-        requester: Requester,
-        shard: ShardId,
-        loss: LossPolicy,
-        register: &Register,
-        out: &mut Vec<Action>,
-    ) -> Result<(), Denial> {
-        let config = register.config().ok_or_else(|| no_shard(shard))?;
-        let missing = self.reports.missing_followers(shard, config);
-        let named: Vec<_> = missing.iter().map(|at| self.catalog.name_of(*at)).collect();
-        if loss != LossPolicy::AcceptedAndFenced {
-            return Err(format!(
-                "the catalog may lack the newest configuration of content {shard}: of its \
-                 replicas, {} have not reported. Start them. If they run and are connected, they \
-                 know a configuration that this catalog lacks, so rebuild the catalog. If they \
-                 will never serve again, use --old-primary-is-fenced",
-                named.join(", ")
-            )
-            .into());
-        }
-
-        let here = |at: &InstanceId| !missing.contains(at) && self.is_reachable(shard, *at);
-        let whole = config.members().filter(here);
-        let best = whole.max_by_key(|at| (self.reports.log_end(shard, *at), *at == config.primary));
-        match best {
-            Some(to) => self.record_accepted_loss(requester, shard, to, None, register, out),
-            None => {
-                Err(not_ready(format!("no in-sync replica of content {shard} is up; start one")))
-            }
         }
     }
 
@@ -236,7 +198,7 @@ impl Coordinator {
 
         let primary = config.primary;
         let epoch = config.epoch;
-        let link = self.connections.to(shard, primary).next();
+        let link = self.connections.to(shard, primary);
         let link = link.filter(|_| self.is_reachable(shard, primary));
         let Some(link) = link else { return Err(self.not_stepped_down(primary).into()) };
 

@@ -9,13 +9,17 @@ use outrigger_net::{
     Capabilities, Envelope, History, LocalIdentity, Message, RefusalReason, Role, check_hello,
 };
 use outrigger_replica::LinkId;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
 
 use super::connections::Peer;
 use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
 use crate::failover::detect;
+
+/// What follows from a peer that knows more than the catalog.
+pub(super) const OUTDATED_CATALOG: &str = "the catalog of this coordinator lacks changes; unless \
+    another coordinator serves, replace it with `outrigger standby activate --lost`";
 
 /// Why a message is refused and its connection closed.
 pub(super) struct Refusal {
@@ -60,7 +64,7 @@ impl Coordinator {
             // An instance that is ahead proves that the catalog lacks changes. An epoch with the
             // same number and another nonce does not.
             if reason != RefusalReason::EpochConflict {
-                self.verification.contradict();
+                self.is_outdated = true;
             }
 
             self.note_contradiction(sender, &envelope, out);
@@ -95,7 +99,7 @@ impl Coordinator {
                     return refuse(RefusalReason::WrongShard, text);
                 }
 
-                if envelope.cluster == ClusterId::default() {
+                if envelope.cluster.accepts(identity.cluster) {
                     envelope.cluster = identity.cluster;
                 }
                 LogId::default()
@@ -117,13 +121,12 @@ impl Coordinator {
 
         let chosen = check_hello(&local, &envelope, &message)
             .or_else(|(reason, text)| refuse(reason, text))?;
-        let peer = Peer { role, shard, instance: from, session, version: envelope.version };
+        let peer = Peer { role, shard, instance: from, session };
         fence(&self.catalog, &peer, &envelope)?;
 
         if role == Role::Instance {
             // Only the newest connection of an instance counts.
-            let older: Vec<_> = self.connections.to(shard, from).collect();
-            for old_link in older {
+            if let Some(old_link) = self.connections.to(shard, from) {
                 self.close_link(old_link, out);
             }
             out.push(Action::Event(Event::InstanceConnected { shard, instance: from }));
@@ -192,9 +195,8 @@ fn log_of(catalog: &ServedCatalog, shard: ShardId, instance: InstanceId) -> Resu
 /// S0: checks the envelope of a message.
 fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<(), Refusal> {
     let cluster = catalog.identity().cluster;
-    let accepts_any_cluster =
-        peer.role != Role::Instance && envelope.cluster == ClusterId::default();
-    if envelope.cluster != cluster && !accepts_any_cluster {
+    let is_welcome_client = peer.role != Role::Instance && envelope.cluster.accepts(cluster);
+    if envelope.cluster != cluster && !is_welcome_client {
         let text = format!("this is cluster {cluster}, not {}", envelope.cluster);
         return refuse(RefusalReason::WrongCluster, text);
     }
@@ -214,8 +216,7 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
     }
 
     let own = catalog.epoch_number();
-    let advice = "the catalog of this coordinator lacks changes; stop the coordinator and \
-                  investigate";
+    let advice = OUTDATED_CATALOG;
     if envelope.coordinator_epoch > own {
         let text = format!(
             "{} follows a coordinator of epoch {}, but this one has epoch {own}: {advice}",

@@ -54,9 +54,9 @@ impl Coordinator {
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.host == host) {
             if row.desired_state != DesiredState::Removed {
                 let advice = if row.instance == self.catalog.identity().instance {
-                    "the coordinator; move it with `outrigger activate-standby`"
+                    "the coordinator; move it with `outrigger standby activate`"
                 } else if row.shard == CATALOG {
-                    "the standby; remove it with `outrigger remove-standby`"
+                    "the standby; remove it with `outrigger standby remove`"
                 } else {
                     "a replica; move it with `outrigger recover -p HOST`, after `outrigger stop \
                      --host` if the host still runs"
@@ -96,10 +96,10 @@ impl Coordinator {
             format!("there is no host {host:?}")
         } else if !state.run_state.is_running() {
             "the cluster is not up; `outrigger start` brings it up".to_owned()
-        } else if count.spare().is_none() && !placement.is_forced {
+        } else if count.spare().is_none() {
             format!(
                 "{count}. Start the missing agents; if they are lost for good, run `outrigger \
-                 activate-standby --force` with the coordinator's address"
+                 standby activate --lost HOST,...`"
             )
         } else if change == VoteChange::Give && !self.agents.is_connected(host) {
             format!("the agent of host {host} is not connected; start it first")

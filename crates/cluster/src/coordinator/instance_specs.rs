@@ -36,6 +36,7 @@ struct Source<'a> {
     state: &'a CatalogState,
     agents: &'a Agents,
     stage: ShutdownStage,
+    coordinators: Vec<String>,
 }
 
 /// Returns the specifications for each host. `stops_coordinator` tells whether a stop of the
@@ -48,7 +49,8 @@ pub(super) fn derive(
     stops_coordinator: bool,
 ) -> HostSpecs {
     let stage = shutdown_stage(catalog, now, state, agents, stops_coordinator);
-    let source = Source { catalog, state, agents, stage };
+    let coordinators = coordinators(state, catalog.identity().instance);
+    let source = Source { catalog, state, agents, stage, coordinators };
     let mut specs: BTreeMap<&String, Vec<_>> =
         state.hosts.keys().map(|host| (host, Vec::new())).collect();
 
@@ -58,6 +60,13 @@ pub(super) fn derive(
         }
     }
     specs.into_iter().map(|(host, specs)| (host.clone(), specs)).collect()
+}
+
+/// Returns the addresses of all coordinators, the acting one first.
+fn coordinators(state: &CatalogState, acting: InstanceId) -> Vec<String> {
+    let mut rows: Vec<_> = state.instances.values().filter(|row| row.shard == CATALOG).collect();
+    rows.sort_by_key(|row| row.instance != acting);
+    rows.into_iter().flat_map(|row| row.addresses.iter().cloned()).collect()
 }
 
 /// Returns whether the instances should be running.
@@ -147,21 +156,13 @@ impl Source<'_> {
             data_dir: row.data_dir.clone(),
             desired_state: wanted,
             run,
-            coordinators: self.coordinators(),
+            coordinators: self.coordinators.clone(),
             voters,
             source: source.map(|replica| replica.addresses.clone()).unwrap_or_default(),
             max_rate_bytes: row.max_rate_bytes,
             settings,
             program: self.state.hosts.get(&row.host)?.program.clone(),
         })
-    }
-
-    /// Returns the addresses of all coordinators, the acting one first.
-    fn coordinators(&self) -> Vec<String> {
-        let mut rows: Vec<_> =
-            self.state.instances.values().filter(|row| row.shard == CATALOG).collect();
-        rows.sort_by_key(|row| row.instance != self.own_instance());
-        rows.into_iter().flat_map(|row| row.addresses.iter().cloned()).collect()
     }
 
     /// Returns the present desired state of an instance, and its number.
@@ -171,6 +172,7 @@ impl Source<'_> {
         let is_primary = config.is_some_and(|config| config.primary == row.instance);
         let is_listed = config.is_some_and(|config| config.replica(row.instance).is_some());
         let is_needed = config.is_some_and(|config| !config.may_rebuild(row.instance));
+        let is_unborn = row.shard != CATALOG && config.is_some_and(|it| it.epoch.number == 0);
         let agent_run = self.agents.last_status(dbid, row).map_or(0, |status| status.run);
 
         // An administrator may have started or stopped a coordinator at its agent since.
@@ -190,6 +192,9 @@ impl Source<'_> {
             DesiredState::Down if row.instance == self.own_instance() => DesiredState::Up,
             // The rebuild is complete: the replica is in sync.
             DesiredState::Rebuild(_) if is_needed => DesiredState::Up,
+            // A shard that has never had a primary holds nothing. The order to create this replica
+            // may have been replaced before its agent could carry it out.
+            DesiredState::Up if is_unborn => DesiredState::New,
             wanted => wanted,
         };
         if stage == ShutdownStage::Up || wanted == DesiredState::Removed {

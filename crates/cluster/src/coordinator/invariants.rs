@@ -4,7 +4,7 @@
 //! thread may apply records to the catalog at any time, so a check may rely only on those facts
 //! about the catalog that later records cannot undo.
 
-use super::{Coordinator, PendingRecord};
+use super::Coordinator;
 use crate::catalog::CatalogState;
 
 impl Coordinator {
@@ -19,14 +19,9 @@ impl Coordinator {
         self.batches.check_invariants(&self.records);
         self.operations.check_invariants(&self.batches);
 
-        let pending_marks = self.records.count(|record| {
-            matches!(record, PendingRecord::MarkUnverified | PendingRecord::MarkVerified)
-        });
-        let awaited_marks = if self.verification.awaits_record() { 1 } else { 0 };
-        assert_eq!(pending_marks, awaited_marks, "the verification has lost track of its record");
-
         assert!(
-            self.step_downs.deadline().is_none_or(|deadline| self.now < deadline),
+            self.is_unsettled
+                || self.step_downs.deadline().is_none_or(|deadline| self.now < deadline),
             "a forced promotion still waits after its deadline"
         );
 

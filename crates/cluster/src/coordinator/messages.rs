@@ -4,7 +4,7 @@ use bytes::Bytes;
 use outrigger_net::rpc::Service;
 use outrigger_net::{ConfigVersion, Envelope, Message, RefusalReason, Role, ShardConfig};
 use outrigger_replica::{Initiator, LinkId};
-use outrigger_wal::{Epoch, InstanceId, ShardId};
+use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::{Peer, Requester};
 use super::event::{Action, Event};
@@ -53,17 +53,12 @@ impl Coordinator {
                 self.request_swap(SwapRequest { requester, shard, instance, seen, new }, out);
             }
             // The epoch already tells that the log was truncated: it outdates earlier reports.
-            (Role::Instance, Message::Report { durable, commit, applied, truncated_to: _ }) => {
+            (Role::Instance, Message::Report { log_epoch, durable, commit, applied, .. }) => {
                 let epoch = envelope.epoch.number;
-                let progress = ReportedProgress { epoch, durable, commit, applied };
+                let progress = ReportedProgress { epoch, log_epoch, durable, commit, applied };
                 self.compare_report(shard, instance, progress, out);
                 if !self.reports.record(shard, instance, progress, &self.catalog, self.now) {
                     self.counters.stale_reports = self.counters.stale_reports.saturating_add(1);
-                }
-
-                // S8: from now on this instance durably refuses every earlier coordinator.
-                if envelope.coordinator_epoch >= self.catalog.epoch_number() {
-                    self.reports.add_follower(shard, instance);
                 }
             }
             (Role::Instance, Message::Response { op: CHECK_OP, .. }) => {
@@ -128,11 +123,6 @@ impl Coordinator {
             self.send_swap_result(requester, shard, won, out);
             return;
         }
-        if !self.is_verified(shard) {
-            // S8: another replica may follow a lost configuration, and this one must not continue
-            // without it. The request remains unanswered, and the instance repeats it.
-            return;
-        }
         if self.records.redirect_swap(requester, shard, &new) {
             return;
         }
@@ -158,20 +148,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn send(&mut self, link: LinkId, mut message: Message, out: &mut Vec<Action>) {
-        // S8: a forced activation may have committed a configuration that a later coordinator had
-        // discarded. No replica may learn it before all have shown that they know no other.
-        if let Message::ConfigUpdate { config: Some(config), .. }
-        | Message::CompareAndSwapResult { current: config, .. } = &mut message
-            && let Some(peer) = self.connections.peer(link)
-            && peer.shard != CATALOG
-            && peer.version < config.version
-            && !self.is_verified(peer.shard)
-        {
-            config.version = ConfigVersion(0);
-            config.epoch = Epoch::NONE;
-        }
-
+    pub(super) fn send(&mut self, link: LinkId, message: Message, out: &mut Vec<Action>) {
         self.connections.send(link, message, &self.catalog, self.now, out);
     }
 
@@ -199,10 +176,8 @@ impl Coordinator {
         };
 
         out.push(Action::Event(Event::InstanceDisconnected { shard, instance }));
-        if self.connections.to(shard, instance).next().is_none() {
-            self.reports.forget_log_end(shard, instance);
-            self.detect(detect::DetectorInput::Disconnected { instance }, out);
-        }
+        self.reports.forget_log_end(shard, instance);
+        self.detect(detect::DetectorInput::Disconnected { instance }, out);
     }
 
     /// Returns whether an instance is connected and was heard recently.
@@ -226,7 +201,7 @@ impl Coordinator {
         }
 
         for ping in pings {
-            let Some(link) = self.connections.to(ping.shard, ping.to).next() else { continue };
+            let Some(link) = self.connections.to(ping.shard, ping.to) else { continue };
             let body = Bytes::copy_from_slice(&ping.encode());
             let request = Message::Request { op: ping.counter, service: Service::Heartbeat, body };
             self.send(link, request, out);
@@ -236,8 +211,8 @@ impl Coordinator {
     /// Handles the answer of a host that no process listens on an instance's port for datagrams. It
     /// means nothing while the instance is connected.
     pub(super) fn datagram_refused(&mut self, instance: InstanceId, out: &mut Vec<Action>) {
-        let shard = self.catalog.read(|state| state.shard_of(instance));
-        if shard.is_none_or(|shard| self.connections.to(shard, instance).next().is_none()) {
+        let shard = self.detection.shard_of(instance);
+        if shard.is_none_or(|shard| self.connections.to(shard, instance).is_none()) {
             self.detect(detect::DetectorInput::ConnectionRefused { instance }, out);
         }
     }

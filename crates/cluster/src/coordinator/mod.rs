@@ -12,6 +12,8 @@
 //! - A request is answered after the catalog has decided the change.
 //! - A failover promotes only a member of the in-sync set (S3), unless an administrator accepts
 //!   data loss (S10).
+//! - Once a peer has shown that the catalog lacks changes, no configuration changes any more. Only
+//!   the logs can tell then who should be primary, in a new generation (S11).
 //!
 //! The decisions are in [`outrigger_replica::config::register`], [`crate::failover::detect`] and
 //! [`crate::failover`]. [`Coordinator`] routes events between types that own their state, each in
@@ -21,7 +23,6 @@
 //! - `agents`: specifications for agents, and the statuses they report; `instance_specs` derives
 //!   the specifications
 //! - `replica_reports`: the progress that replicas report
-//! - `verification`: whether the catalog may lack changes (S8)
 //! - `caveats`: what cannot be proved about replicas
 //! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
@@ -29,6 +30,7 @@
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
 //! - `operations`: what administrators submit: recovery, moves, maintenance, start and stop
+//! - `review`: when all instances are looked at, and not just those that an event concerns
 //! - `recovery_schedule`, `step_down_requests`, `standby`: other changes that take several steps
 //!
 //! The routes, by subject:
@@ -46,7 +48,6 @@
 mod address_changes;
 mod agent_events;
 mod agents;
-pub(crate) mod catalog_recovery;
 mod catalog_writes;
 mod caveats;
 mod change_batches;
@@ -72,11 +73,11 @@ mod recovery_schedule;
 mod replica_changes;
 mod replica_recovery;
 mod replica_reports;
+mod review;
 mod served_catalog;
 mod standby;
 mod status;
 mod step_down_requests;
-mod verification;
 mod vote_placement;
 mod votes;
 
@@ -94,10 +95,10 @@ use pending_records::{PendingRecord, PendingRecords};
 use primary_changes::PrimaryChanges;
 use recovery_schedule::RecoverySchedule;
 use replica_reports::{ReplicaReports, ReportedProgress};
-use served_catalog::ServedCatalog;
+use review::ReviewSchedule;
+use served_catalog::{Revision, ServedCatalog};
 use standby::StandbyChanges;
 use step_down_requests::StepDownRequests;
-use verification::Verification;
 use votes::Votes;
 
 use crate::catalog::{Catalog, Change};
@@ -105,6 +106,7 @@ use crate::failover::detect::{self, DetectOptions};
 
 pub use crate::placement::CATALOG;
 pub use event::{Action, AlarmKind, Event, Input};
+pub use vote_placement::first_voters;
 
 /// Options of a coordinator.
 #[derive(Clone, Copy, Debug)]
@@ -177,7 +179,6 @@ pub struct Coordinator {
     connections: Connections,
     agents: Agents,
     reports: ReplicaReports,
-    verification: Verification,
     caveats: Caveats,
     votes: Votes,
     mirror_removals: mirror_removals::MirrorRemovals,
@@ -189,8 +190,13 @@ pub struct Coordinator {
     operations: Operations,
     step_downs: StepDownRequests,
     standby: StandbyChanges,
+    review: ReviewSchedule,
+    /// Whether events were received since the last [`Coordinator::settle`].
+    is_unsettled: bool,
     /// Whether this coordinator has stopped the cluster, and now stops its standby and itself.
     is_stopping_cluster: bool,
+    /// Whether an instance or an agent has shown in this epoch that the catalog lacks changes.
+    is_outdated: bool,
 }
 
 impl Coordinator {
@@ -215,7 +221,6 @@ impl Coordinator {
             connections: Connections::new(&options),
             agents: Agents::default(),
             reports: ReplicaReports::default(),
-            verification: Verification::new(),
             caveats: Caveats::default(),
             votes: Votes::default(),
             mirror_removals: mirror_removals::MirrorRemovals::new(),
@@ -227,7 +232,10 @@ impl Coordinator {
             operations: Operations::default(),
             step_downs: StepDownRequests::default(),
             standby: StandbyChanges::default(),
+            review: ReviewSchedule::default(),
+            is_unsettled: false,
             is_stopping_cluster: false,
+            is_outdated: false,
         }
     }
 
@@ -240,30 +248,43 @@ impl Coordinator {
 
     /// Handles one event and appends the actions that follow.
     pub fn step(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
+        self.receive(now, input, out);
+        self.settle(out);
+    }
+
+    /// The first half of [`Coordinator::step`]. One [`Coordinator::settle`] suffices for any number
+    /// of events, so a coordinator that falls behind does less work for each.
+    pub fn receive(&mut self, now: Micros, input: Input, out: &mut Vec<Action>) {
         self.now = self.now.max(now);
+        self.is_unsettled = true;
+        self.review.observe(&input);
         self.handle(input, out);
+    }
+
+    /// Appends the actions that follow from all events so far.
+    pub fn settle(&mut self, out: &mut Vec<Action>) {
+        self.is_unsettled = false;
 
         // ORDER: decisions of the catalog come first. The steps below would otherwise repeat
         // changes that are decided already.
         self.take_outcomes(out);
 
-        // ORDER: failover comes before every other proposal. It updates the health of instances and
-        // the verification (S8), on which the others depend. Of two changes to one shard the first
-        // in the log wins, and that must be the one that restores service.
+        // ORDER: failover comes before every other proposal. It updates the health of instances, on
+        // which the others depend. Of two changes to one shard the first in the log wins, and that
+        // must be the one that restores service.
         self.settle_failover(out);
         self.settle_forced_promotions(out);
 
         // ORDER: failover expires old switchover requests, which are then repeated here.
         self.settle_operations(out);
 
-        // The order of these does not matter: a change that loses is proposed again.
-        self.settle_recovery(out);
-        self.settle_removals(out);
+        let revision = self.catalog.revision();
+        let has_news = self.agents.has_news() || self.recovery.has_late();
+        let is_review = has_news || self.review.is_due(revision, self.now);
+        if is_review {
+            self.review_instances(revision, out);
+        }
         self.settle_reports(out);
-
-        // The order of these two does not matter: both follow what the catalog has applied.
-        self.settle_standby(out);
-        self.settle_agents(out);
 
         // ORDER: an agent gets a voter only after it has accepted its specifications.
         self.settle_votes(out);
@@ -272,8 +293,9 @@ impl Coordinator {
         // contains the new configuration, so it comes before the updates, which then omit it.
         self.take_outcomes(out);
 
-        let verified = |shard| self.verification.is_verified(shard, &self.catalog, &self.reports);
-        self.connections.push_configs(verified, &self.catalog, self.now, out);
+        if is_review {
+            self.connections.push_configs(&self.catalog, self.now, out);
+        }
 
         // ORDER: keepalives come last, because every other message makes one unnecessary.
         self.send_keepalives(out);
@@ -281,6 +303,23 @@ impl Coordinator {
         if cfg!(debug_assertions) {
             self.check_invariants();
         }
+    }
+
+    fn review_instances(&mut self, revision: Revision, out: &mut Vec<Action>) {
+        // The order of these two does not matter: a change that loses is proposed again.
+        self.settle_recovery(out);
+        self.settle_removals(out);
+
+        // The order of these two does not matter: both follow what the catalog has applied.
+        self.settle_standby(out);
+        self.settle_agents(out);
+
+        let deadlines = [
+            self.agents.deadline(),
+            self.recovery.deadline(self.catalog.settings().auto_rejoin, self.now),
+            self.standby.deadline(self.now),
+        ];
+        self.review.done(revision, self.now, deadlines.into_iter().flatten().min());
     }
 
     /// Routes an event to the part that it concerns.
@@ -304,7 +343,8 @@ impl Coordinator {
             }
             Input::CatalogReplicaProgress { instance, connected, durable, commit, applied } => {
                 let epoch = self.catalog.epoch_number();
-                let progress = ReportedProgress { epoch, durable, commit, applied };
+                let progress =
+                    ReportedProgress { epoch, log_epoch: epoch, durable, commit, applied };
                 self.reports.set_progress(CATALOG, instance, progress);
                 self.connections.set_catalog_replica(instance, connected);
             }
@@ -336,14 +376,12 @@ impl Coordinator {
             self.connections.deadline(),
             self.reports.deadline(),
             self.detection.deadline(),
-            self.agents.deadline(),
             self.primary_changes.deadline(now),
-            self.verification.deadline(now),
             self.votes.deadline(now),
             self.step_downs.deadline(),
             self.operations.deadline(),
-            self.recovery.deadline(self.catalog.settings().auto_rejoin, now),
-            self.standby.deadline(now),
+            self.review.deadline(),
+            self.is_unsettled.then_some(now),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -377,7 +415,7 @@ impl Coordinator {
         self.batches.clear();
         self.agents.disconnect(self.now, out);
         self.reports = ReplicaReports::default();
-        self.verification.restart();
+        self.is_outdated = false;
         self.caveats = self.catalog.read(Caveats::new);
         self.votes.restart();
         self.mirror_removals.clear();

@@ -19,8 +19,6 @@ pub(super) enum PendingRecord {
     PartitionMap { id: u64 },
     FailOver { shard: ShardId },
     ShutDown,
-    MarkUnverified,
-    MarkVerified,
     Swap { requester: Requester, shard: ShardId, new: ShardConfig },
     Promote { requester: Requester, shard: ShardId, to: InstanceId },
 }

@@ -15,6 +15,8 @@ const SWITCHOVER_TIMEOUT_FACTOR: u32 = 3;
 #[derive(Debug)]
 pub(super) struct PrimaryChanges {
     decisions: BTreeMap<ShardId, Decision>,
+    /// The shards whose last decision may change through time alone.
+    unsettled: BTreeSet<ShardId>,
     /// The changes of primary that were started, with the epoch in which they are valid.
     pending: BTreeMap<ShardId, (Epoch, PrimaryChange)>,
     /// The time until which no failover is attempted.
@@ -30,6 +32,7 @@ impl Default for PrimaryChanges {
     fn default() -> Self {
         Self {
             decisions: BTreeMap::new(),
+            unsettled: BTreeSet::new(),
             pending: BTreeMap::new(),
             retry_at: BTreeMap::new(),
             exclusions: BTreeSet::new(),
@@ -65,20 +68,23 @@ impl PrimaryChanges {
     }
 
     pub(super) fn set_decision(&mut self, shard: ShardId, decision: Decision) {
+        if matches!(decision, Decision::Nothing | Decision::MirrorDown { .. }) {
+            self.unsettled.remove(&shard);
+        } else {
+            self.unsettled.insert(shard);
+        }
         self.decisions.insert(shard, decision);
     }
 
     /// Returns the shards whose decision may change through time alone.
     pub(super) fn unsettled(&self) -> impl Iterator<Item = ShardId> {
-        let unsettled = self.decisions.iter().filter(|(_, decision)| {
-            !matches!(decision, Decision::Nothing | Decision::MirrorDown { .. })
-        });
-        unsettled.map(|(shard, _)| *shard).chain(self.pending.keys().copied())
+        self.unsettled.iter().chain(self.pending.keys()).copied()
     }
 
     /// Forgets the decisions and pending changes, because the cluster does not run.
     pub(super) fn clear(&mut self) {
         self.decisions.clear();
+        self.unsettled.clear();
         self.pending.clear();
     }
 
@@ -105,6 +111,9 @@ impl PrimaryChanges {
 
     /// Forgets a change of an earlier epoch, and a switchover that took too long.
     pub(super) fn expire(&mut self, shard: ShardId, catalog: &ServedCatalog, now: Micros) {
+        if !self.is_backing_off(shard, now) {
+            self.retry_at.remove(&shard);
+        }
         let Some((started_in, change)) = self.pending.get(&shard) else { return };
 
         let limit = catalog.settings().switchover_timeout.saturating_mul(SWITCHOVER_TIMEOUT_FACTOR);

@@ -36,8 +36,10 @@ pub(super) struct RecoverySchedule {
     /// When the replicas of each shard were last readmitted.
     readmitted_at: BTreeMap<ShardId, Micros>,
     attempts: BTreeMap<Dbid, Attempts>,
-    /// Shards with a replica that was only late after a restart, until they are verified (S8).
-    awaiting_verification: BTreeSet<ShardId>,
+    /// Shards with a replica that was only late after a restart.
+    late: BTreeSet<ShardId>,
+    /// The replicas that an administrator has readmitted, until they are in sync.
+    requested: BTreeSet<InstanceId>,
     /// When the deletion of removed replicas was last proposed.
     deleted_at: Option<Micros>,
 }
@@ -65,6 +67,19 @@ impl RecoverySchedule {
         self.attempts.remove(&dbid);
     }
 
+    pub(super) fn mark_requested(&mut self, instance: InstanceId) {
+        self.requested.insert(instance);
+    }
+
+    pub(super) fn is_requested(&self, instance: InstanceId) -> bool {
+        self.requested.contains(&instance)
+    }
+
+    /// Forgets the requests that have been fulfilled.
+    pub(super) fn forget_requests(&mut self, is_in_sync: impl Fn(InstanceId) -> bool) {
+        self.requested.retain(|instance| !is_in_sync(*instance));
+    }
+
     /// Returns the next step for a replica whose process has exited, if it is due.
     ///
     /// `wanted` is the desired state that the process was to bring about, under the number `run`.
@@ -89,7 +104,7 @@ impl RecoverySchedule {
             return Some(NextStep::Retry(wanted));
         }
 
-        let by_error = cause == ExitCause::Failed;
+        let by_error = matches!(cause, ExitCause::Failed | ExitCause::NoData);
         if attempts.failures == 0 || attempts.run < run {
             // A new failure: the next attempt follows after a pause that grows.
             let pause = RESTART_BACKOFF.delay(attempts.failures);
@@ -140,20 +155,17 @@ impl RecoverySchedule {
         self.excluded_since.clear();
     }
 
-    /// Readmits the replicas of this shard once it is verified.
-    pub(super) fn await_verification(&mut self, shard: ShardId) {
-        self.awaiting_verification.insert(shard);
+    /// Has the replicas of this shard readmitted, because one of them was only late.
+    pub(super) fn readmit_late(&mut self, shard: ShardId) {
+        self.late.insert(shard);
     }
 
-    /// Removes and returns the shards that are verified now.
-    pub(super) fn take_verified(
-        &mut self,
-        is_verified: impl Fn(ShardId) -> bool,
-    ) -> BTreeSet<ShardId> {
-        let waiting = std::mem::take(&mut self.awaiting_verification);
-        let (verified, waiting) = waiting.into_iter().partition(|shard| is_verified(*shard));
-        self.awaiting_verification = waiting;
-        verified
+    pub(super) fn take_late(&mut self) -> BTreeSet<ShardId> {
+        std::mem::take(&mut self.late)
+    }
+
+    pub(super) fn has_late(&self) -> bool {
+        !self.late.is_empty()
     }
 
     /// Returns whether the deletion of removed replicas may be proposed now. Then a pause follows.

@@ -5,6 +5,7 @@
 //!
 //! # Guarantees
 //! - Neither the primary nor an in-sync replica is ever rebuilt.
+//! - Only an administrator has a missing data directory created again.
 //! - Each step is recorded in the catalog, so another coordinator can continue.
 
 use std::collections::BTreeSet;
@@ -60,9 +61,7 @@ impl Coordinator {
             replica.excluded = false;
         }
 
-        // S8: the configuration of an unverified shard cannot change. Its replicas are started all
-        // the same, because the shard is verified only once they have reported.
-        if replicas != config.replicas && self.is_verified(shard) {
+        if replicas != config.replicas {
             changes.push(set_replicas(shard, config, replicas));
         }
 
@@ -110,7 +109,7 @@ impl Coordinator {
     /// Continues the recovery of readmitted replicas, and readmits those whose waiting time is
     /// over.
     pub(super) fn settle_recovery(&mut self, out: &mut Vec<Action>) {
-        if self.catalog.epoch().is_none() || !self.catalog.is_running() {
+        if self.catalog.epoch().is_none() || !self.catalog.is_running() || self.is_outdated {
             return;
         }
 
@@ -126,9 +125,7 @@ impl Coordinator {
                 BTreeSet::new()
             }
         };
-        let late = self.recovery.take_verified(|shard| {
-            self.verification.is_verified(shard, &self.catalog, &self.reports)
-        });
+        let late = self.recovery.take_late();
 
         for &shard in by_policy.union(&late) {
             let Some(config) = self.catalog.config(shard) else { continue };
@@ -180,12 +177,28 @@ impl Coordinator {
             self.recovery.forget(dbid);
         }
 
+        self.catalog.read(|state| {
+            self.recovery.forget_requests(|instance| {
+                let shard = state.row_of(instance).map(|(_, row)| row.shard);
+                let config = shard.and_then(|shard| self.catalog.config_in(state, shard));
+                config.is_none_or(|config| config.is_member(instance))
+            });
+        });
+
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
             // The only replica of acknowledged rows is not overwritten unasked.
-            if row.desired_state == DesiredState::Up
-                && self.caveats.has(row.instance, CaveatKind::HasLostCommits)
+            let has_lost_commits = self.caveats.has(row.instance, CaveatKind::HasLostCommits);
+            if cause == ExitCause::HasOtherCommits
+                || (row.desired_state == DesiredState::Up && has_lost_commits)
             {
+                continue;
+            }
+
+            // A rebuild would put the data on whichever disk lies below the mount point.
+            let is_requested = self.recovery.is_requested(row.instance)
+                || self.catalog.read(|state| is_being_recovered(state, row.instance));
+            if cause == ExitCause::NoData && !is_requested {
                 continue;
             }
             let Some(config) = self.catalog.config(row.shard) else { continue };

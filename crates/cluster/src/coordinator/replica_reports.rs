@@ -3,7 +3,8 @@
 //! Durable reports are collected until the next record contains them. Only recorded reports count
 //! (S6), but decisions consider the others too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
@@ -23,6 +24,7 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReportedProgress {
     pub(super) epoch: u64,
+    pub(super) log_epoch: u64,
     pub(super) durable: Lsn,
     pub(super) commit: Lsn,
     pub(super) applied: Lsn,
@@ -40,9 +42,6 @@ pub(super) struct ReplicaReports {
     /// The last report on the current connection of each instance, accepted or not. After a rebuild
     /// a replica has less than its durable floor.
     latest: BTreeMap<(ShardId, InstanceId), ReportedProgress>,
-    /// The instances that durably follow this coordinator (S8). The fence guarantees that none of
-    /// them follows a configuration that this catalog lacks.
-    followers: BTreeSet<(ShardId, InstanceId)>,
     /// The growth rate of each log, from the reports of its primary.
     log_growth: BTreeMap<ShardId, Growth>,
 }
@@ -129,8 +128,8 @@ impl ReplicaReports {
     pub(super) fn register(&self, shard: ShardId, catalog: &ServedCatalog) -> Option<Register> {
         let mut register =
             catalog.read(|state| state.shards.get(&shard).map(|row| row.register.clone()))?;
-        for ((report_shard, _), report) in &self.unrecorded {
-            if *report_shard == shard && register.report(report).is_err() {
+        for (_, report) in self.unrecorded.range(replicas_of(shard)) {
+            if register.report(report).is_err() {
                 // A newer recorded configuration has outdated this report.
                 continue;
             }
@@ -140,9 +139,7 @@ impl ReplicaReports {
 
     /// Removes and returns the reports that the next record of a shard must contain.
     pub(super) fn take_unrecorded(&mut self, shard: ShardId) -> Vec<DurableReport> {
-        let first = (shard, InstanceId(0));
-        let last = (shard, InstanceId(u128::MAX));
-        let keys: Vec<_> = self.unrecorded.range(first..=last).map(|(key, _)| *key).collect();
+        let keys: Vec<_> = self.unrecorded.range(replicas_of(shard)).map(|(key, _)| *key).collect();
         keys.iter().filter_map(|key| self.unrecorded.remove(key)).collect()
     }
 
@@ -168,24 +165,14 @@ impl ReplicaReports {
         self.latest.get(&(shard, instance)).map(|report| (report.epoch, report.durable))
     }
 
+    /// Returns the key by which an election would rank the log of a connected replica (S5).
+    pub(super) fn rank(&self, shard: ShardId, instance: InstanceId) -> Option<(u64, Lsn)> {
+        self.latest.get(&(shard, instance)).map(|report| (report.log_epoch, report.durable))
+    }
+
     /// Forgets where the log of a disconnected replica ends.
     pub(super) fn forget_log_end(&mut self, shard: ShardId, instance: InstanceId) {
         self.latest.remove(&(shard, instance));
-    }
-
-    /// S8: records that an instance durably refuses every earlier coordinator.
-    pub(super) fn add_follower(&mut self, shard: ShardId, instance: InstanceId) {
-        self.followers.insert((shard, instance));
-    }
-
-    /// Returns the replicas of a configuration that do not follow this coordinator yet.
-    pub(super) fn missing_followers(
-        &self,
-        shard: ShardId,
-        config: &ShardConfig,
-    ) -> Vec<InstanceId> {
-        let replicas = config.replicas.iter().map(|replica| replica.instance);
-        replicas.filter(|instance| !self.followers.contains(&(shard, *instance))).collect()
     }
 
     /// Returns the growth rate of a shard's log, in bytes per second.
@@ -201,9 +188,13 @@ impl ReplicaReports {
 
         for &(shard, instance) in self.latest.keys() {
             assert!(
-                connections.to(shard, instance).next().is_some(),
+                connections.to(shard, instance).is_some(),
                 "S10: the log end of {instance} has outlived its connection"
             );
         }
     }
+}
+
+const fn replicas_of(shard: ShardId) -> RangeInclusive<(ShardId, InstanceId)> {
+    (shard, InstanceId(0))..=(shard, InstanceId(u128::MAX))
 }

@@ -118,7 +118,11 @@ impl ServedCatalog {
     }
 
     pub(super) fn detect_options(&self) -> DetectOptions {
-        self.read(|state| DetectOptions::new(&settings::of(state), &settings::of(state)))
+        self.read(|state| {
+            let options = DetectOptions::new(&settings::of(state), &settings::of(state));
+            let is_chosen = state.settings.contains_key("fts_probe_interval");
+            if is_chosen { options } else { options.for_cluster_of(state.instances.len()) }
+        })
     }
 
     /// Returns the applied configuration of a shard; for the catalog, the one that its voters

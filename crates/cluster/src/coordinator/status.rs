@@ -31,6 +31,7 @@ impl Coordinator {
                 host: host.clone(),
                 agent_connected: self.agents.is_connected(&host.name),
                 refusal: self.agents.refusal(&host.name, self.catalog.epoch_number()),
+                has_returned: self.agents.has_returned(&host.name),
             });
 
             let rows = state.instances.iter();
@@ -38,6 +39,7 @@ impl Coordinator {
                 cluster: self.catalog.identity().cluster,
                 name: state.name.clone(),
                 coordinator_epoch: self.catalog.epoch_number(),
+                is_outdated: self.is_outdated,
                 run_state: state.run_state.clone(),
                 shards: own.into_iter().chain(others).collect(),
                 hosts: hosts.collect(),
@@ -129,19 +131,6 @@ impl Coordinator {
         let mut condition = ShardCondition::Steady;
         let mut notes = Vec::new();
 
-        if shard != CATALOG && !self.is_verified(shard) {
-            let silent = self
-                .reports
-                .missing_followers(shard, config)
-                .into_iter()
-                .map(name)
-                .collect::<Vec<_>>();
-
-            let have = if silent.len() == 1 { "has" } else { "have" };
-            condition = ShardCondition::Changing;
-            notes.push(format!("unverified: {} {have} not reported", silent.join(", ")));
-        }
-
         match self.primary_changes.decision(shard) {
             None | Some(Decision::Nothing) => {
                 if let Some(PrimaryChange::Switchover { to, .. }) =
@@ -187,9 +176,7 @@ impl Coordinator {
             }
             Some(other) => {
                 let condition = match other {
-                    Decision::Unverified { .. } | Decision::Shutdown { .. } => {
-                        ShardCondition::Changing
-                    }
+                    Decision::Shutdown { .. } => ShardCondition::Changing,
                     _ => ShardCondition::Steady,
                 };
                 return (condition, other.as_str().to_owned());

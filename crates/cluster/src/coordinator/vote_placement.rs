@@ -3,7 +3,10 @@
 //! - An agent that has lost its vote votes again under a new id.
 //! - A host that was removed, or whose vote was taken, hands its vote to a free host, or drops it.
 //! - A host that is down hands its vote to a free host, unless an administrator gave it the vote.
-//! - The list grows to three voters, and to five, as soon as there are enough hosts.
+//! - The list grows to three voters, and to five, as soon as there are enough hosts. New votes
+//!   go to the racks with the fewest.
+//! - With fewer than three hosts, only the coordinator's votes. Two votes would need both hosts, and
+//!   this way the other one may fail.
 //!
 //! A change needs a majority of both lists, and all other changes wait for it. So none is proposed
 //! that would lack one. Safety does not depend on this: [`outrigger_replica::voters`] has
@@ -15,7 +18,31 @@ use crate::admin::{VoteCount, VoteStatus};
 use crate::catalog::tables::Host;
 
 /// The lengths to which a list grows by itself.
-const LIST_LENGTHS: [usize; 2] = [5, 3];
+const LIST_LENGTHS: [usize; 2] = [MAX_GROWN_LIST, MIN_MAJORITY_LIST];
+const MAX_GROWN_LIST: usize = 5;
+/// The shortest list that survives the loss of a vote.
+const MIN_MAJORITY_LIST: usize = 3;
+
+/// Returns the hosts that vote in a new cluster: at most five, from as many racks as possible.
+#[must_use]
+pub fn first_voters<'a>(hosts: &'a [Host], coordinator_host: &str) -> Vec<&'a Host> {
+    let count = if hosts.len() < MIN_MAJORITY_LIST { 1 } else { hosts.len().min(MAX_GROWN_LIST) };
+
+    let mut chosen: Vec<usize> = Vec::new();
+    while chosen.len() < count {
+        let votes_beside = |index: usize| {
+            chosen.iter().filter(|voter| hosts[**voter].rack == hosts[index].rack).count()
+        };
+        let free = (0..hosts.len()).filter(|index| !chosen.contains(index));
+        let next =
+            free.min_by_key(|index| (hosts[*index].name != coordinator_host, votes_beside(*index)));
+        let Some(next) = next else { break };
+        chosen.push(next);
+    }
+
+    chosen.sort_unstable();
+    chosen.into_iter().map(|index| &hosts[index]).collect()
+}
 
 /// A host as a place for a vote.
 #[derive(Clone, Copy, Debug)]
@@ -43,8 +70,8 @@ pub(super) struct Vote<'a> {
 pub(super) struct VotePlacement<'a> {
     pub(super) votes: Vec<Vote<'a>>,
     pub(super) places: Vec<Place<'a>>,
-    /// Whether this coordinator was forced, so that it may need no majority.
-    pub(super) is_forced: bool,
+    /// The host of the acting coordinator.
+    pub(super) coordinator_host: Option<&'a str>,
 }
 
 impl Place<'_> {
@@ -88,16 +115,40 @@ impl VotePlacement<'_> {
             }
         }
 
-        let newcomer = first_free?;
         let voters = self.votes.len();
         let available = self.count(None).voting + free.len();
         let can_grow = LIST_LENGTHS.iter().any(|&length| voters < length && length <= available);
+        if voters < MIN_MAJORITY_LIST
+            && !can_grow
+            && let Some(change) = self.change_towards_coordinator(&free)
+        {
+            return Some(change);
+        }
+
+        let newcomer = first_free?;
         let should_join = voters < MAX_VOTERS && (can_grow || newcomer.should_vote.is_some());
         if !should_join || !self.can_change(None, Some(newcomer)) {
             return None;
         }
 
         Some(VoterChange { remove: None, add: newcomer.list_entry() })
+    }
+
+    /// Returns the next step to a list with nothing but the coordinator's host. A vote that an
+    /// administrator has given stays where it is.
+    fn change_towards_coordinator(&self, free: &[Place<'_>]) -> Option<VoterChange> {
+        let host = self.coordinator_host?;
+        let is_given = |vote: &Vote<'_>| vote.place.is_some_and(|it| it.should_vote == Some(true));
+        let other = self.votes.iter().find(|vote| !vote.is_on(host) && !is_given(vote))?;
+
+        let destination = if self.votes.iter().any(|vote| vote.is_on(host)) {
+            None
+        } else {
+            Some(*free.iter().find(|place| place.host.name == host)?)
+        };
+        let add = destination.and_then(Place::list_entry);
+        self.can_change(Some(other.id), destination)
+            .then_some(VoterChange { remove: Some(other.id), add })
     }
 
     /// Returns whether the list can do without the vote of this host.
@@ -119,10 +170,7 @@ impl VotePlacement<'_> {
             after.voters += 1;
         }
 
-        match before.spare() {
-            Some(_) => after.spare().is_some(),
-            None => self.is_forced && after.voting >= before.voting.max(1),
-        }
+        before.spare().is_some() && after.spare().is_some()
     }
 
     /// Returns the hosts that can vote and do not, first those that were given a vote.
@@ -133,7 +181,12 @@ impl VotePlacement<'_> {
                 && self.has_new_voter(place)
                 && !self.votes.iter().any(|vote| vote.is_on(&place.host.name))
         });
-        free.sort_by_key(|place| place.should_vote.is_none());
+
+        let votes_in = |rack: &Option<String>| {
+            let places = self.votes.iter().filter_map(|vote| vote.place);
+            places.filter(|place| place.host.rack == *rack).count()
+        };
+        free.sort_by_key(|place| (place.should_vote.is_none(), votes_in(&place.host.rack)));
         free
     }
 

@@ -192,14 +192,14 @@ impl Coordinator {
             voter: self.votes.voters.get(&host.name).copied().flatten(),
         });
         let places: Vec<_> = places.collect();
-        let Some(RegisterValue { voters, config, .. }) = &self.votes.recorded else {
-            return VotePlacement { votes: Vec::new(), places, is_forced: false };
+        let own_row = state.row_of(self.catalog.identity().instance);
+        let coordinator_host = own_row.map(|(_, row)| row.host.as_str());
+        let Some(RegisterValue { voters, .. }) = &self.votes.recorded else {
+            return VotePlacement { votes: Vec::new(), places, coordinator_host };
         };
 
         let votes = voters.voter_ids().map(|id| self.vote(voters, id, &places)).collect();
-        let is_forced =
-            config.accepted_loss.is_some_and(|loss| loss.epoch == self.catalog.epoch_number());
-        VotePlacement { votes, places, is_forced }
+        VotePlacement { votes, places, coordinator_host }
     }
 
     fn vote<'a>(&self, list: &'a VoterList, id: VoterId, places: &[Place<'a>]) -> Vote<'a> {

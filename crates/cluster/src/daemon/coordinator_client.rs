@@ -13,6 +13,7 @@ use outrigger_net::{
     Outbox, PathOptions, PeerEvent, RefusalReason, Role, SessionId, ShardConfig, Tls,
     TransportConfig, check_welcome, dial, encode_frame,
 };
+use outrigger_replica::LogReport;
 use outrigger_replica::{AcceptedVersion, ConfigSink, ConfigStore, Identity, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
@@ -375,15 +376,10 @@ impl ConfigStore for CoordinatorClient {
         self.state.lock().durable_coordinator_epoch = coordinator_epoch;
     }
 
-    fn report(
-        &self,
-        epoch: Epoch,
-        durable: Lsn,
-        commit: Lsn,
-        applied: Lsn,
-        truncated_at: Option<Lsn>,
-    ) {
-        let report = Message::Report { durable, commit, applied, truncated_to: truncated_at };
+    fn report(&self, report: LogReport) {
+        let LogReport { epoch, log_epoch, durable, commit, applied, truncated_at, .. } = report;
+        let report =
+            Message::Report { log_epoch, durable, commit, applied, truncated_to: truncated_at };
         let mut state = self.state.lock();
         if truncated_at.is_some() {
             state.truncation = Some((epoch, report.clone()));

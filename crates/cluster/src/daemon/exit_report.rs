@@ -29,12 +29,14 @@ enum Cause {
     Failed,
     Interrupted,
     SourceUnavailable,
+    HasOtherCommits,
 }
 
 impl ExitReport {
     pub(crate) fn of(error: &Error) -> Self {
         let cause = match error.kind() {
-            // Only a rebuild depends on a peer.
+            ErrorKind::HasOtherCommits => Cause::HasOtherCommits,
+            // Only a rebuild and an admission depend on a peer.
             ErrorKind::Unreachable => Cause::SourceUnavailable,
             // These causes lie outside of the data, which must therefore not be replaced.
             ErrorKind::Config | ErrorKind::InUse | ErrorKind::System | ErrorKind::NewerFormat => {
@@ -56,6 +58,7 @@ impl ExitReport {
         match self.cause {
             Cause::Failed => ExitCause::Failed,
             Cause::Interrupted => ExitCause::Interrupted,
+            Cause::HasOtherCommits => ExitCause::HasOtherCommits,
             Cause::SourceUnavailable => ExitCause::SourceUnavailable,
         }
     }

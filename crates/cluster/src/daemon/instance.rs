@@ -13,8 +13,9 @@ use outrigger_archive::restore;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role as PeerRole, Tls};
 use outrigger_node::{
-    Certificates, Error, LockedReplica, ProcessKind, ReplicaHost, ReplicaParts, check_exposure,
-    create_data_dir, finish_data_dir, replica_error,
+    Certificates, Error, ErrorKind, LockedReplica, ProcessKind, ReplicaHost, ReplicaParts,
+    admit_replica, check_exposure, create_data_dir, finish_data_dir, primary_history,
+    replica_error,
 };
 use outrigger_replica::{Comparison, Event, Replica, Role};
 use outrigger_wal::{InstanceId, Lsn};
@@ -75,6 +76,11 @@ pub fn run_instance(
     if mode == StartMode::Init {
         create(config)?;
     }
+    if let Some(found) = own_directory::other_generation(dir, config.identity)
+        && !found.is_later_than(config.identity.cluster)
+    {
+        runtime.block_on(admit(config, tls, open_application))?;
+    }
 
     let running = open(config, config_path, &ports, tls, incarnation, open_application)?;
     let replica = running.host.replica();
@@ -102,6 +108,32 @@ pub fn run_instance(
     let stop = ended_by?;
     closed?;
     Ok(stop)
+}
+
+/// S11: brings a replica that was not sealed into the generation of its cluster.
+async fn admit(
+    config: &InstanceConfig,
+    tls: Option<&Tls>,
+    open_application: OpenApplication<'_>,
+) -> Result<(), Error> {
+    let dir = &config.data_dir;
+    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+    outrigger_node::check_release(dir)?;
+    let primary = primary_history(config.identity, &config.primary, tls).await?;
+
+    // The store may have applied more than the log and the control file say is committed.
+    let store_dir = dir.join("store");
+    let application =
+        open_application(&store_dir, config).map_err(|error| Error::at(&store_dir, error))?;
+    let checkpointed = application.store.checkpointed();
+    drop(application);
+
+    admit_replica(dir, &lock, config.identity.cluster, &primary, checkpointed).map_err(|error| {
+        if error.kind() != ErrorKind::HasOtherCommits {
+            return error;
+        }
+        error.with_advice("its files are kept; `outrigger recover --full` sets them aside")
+    })
 }
 
 struct Running {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use outrigger_node::{Error, ErrorKind, replica_error};
 use outrigger_replica::{Identity, Replica};
+use outrigger_wal::ClusterId;
 use outrigger_wal::disk::OpenDirectory;
 
 /// How often a process checks that its log still exists.
@@ -16,8 +17,12 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The directory holds no instance, or another one, as after disks were mounted in the wrong order.
 pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, Error> {
     let found = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-    if assigned.instance == found.instance {
+    if assigned.instance == found.instance && !is_other_generation(found, assigned) {
         return Ok(found);
+    }
+    if assigned.instance == found.instance {
+        let cause = format!("is of generation {}, not {}", found.cluster, assigned.cluster);
+        return Err(Error::path(dir, cause, "run `outrigger recover`").with_kind(ErrorKind::System));
     }
 
     Err(Error::path(
@@ -30,6 +35,17 @@ pub(super) fn read_identity(dir: &Path, assigned: Identity) -> Result<Identity, 
          `outrigger recover`",
     )
     .with_kind(ErrorKind::System))
+}
+
+/// Returns the generation of the assigned instance's files, if that is not the assigned one.
+pub(super) fn other_generation(dir: &Path, assigned: Identity) -> Option<ClusterId> {
+    let found = Replica::read_identity(dir).ok()?;
+    let is_own = found.instance == assigned.instance;
+    (is_own && is_other_generation(found, assigned)).then_some(found.cluster)
+}
+
+fn is_other_generation(found: Identity, assigned: Identity) -> bool {
+    found.cluster != assigned.cluster && found.cluster.is_same_cluster(assigned.cluster)
 }
 
 /// Returns when the log of a running process has been deleted or hidden. Its open files would go on

@@ -27,12 +27,6 @@ pub enum Decision {
     /// Wait for a replica that has every commit. It recovers its log, was not heard yet, or has
     /// been silent for a short time only.
     WaitFor { replica: InstanceId },
-    /// Wait for reports: the replicas may know a newer configuration than the catalog, so nothing
-    /// is promoted yet.
-    Unverified {
-        /// The replicas that could be promoted after the reports.
-        candidates: Vec<InstanceId>,
-    },
     /// Shut down the whole cluster in order. It has no mirrors, and the only replica of this shard
     /// failed. The cluster never serves only a part of the data.
     Shutdown {
@@ -76,7 +70,6 @@ impl Decision {
             Self::SwitchoverThrough { .. } => "switching over",
             Self::DoubleFault { .. } => "double fault",
             Self::WaitFor { .. } => "waiting",
-            Self::Unverified { .. } => "unverified",
             Self::Shutdown { .. } => "shutting down",
             Self::MirrorDown { .. } => "mirror down",
             Self::DropMirror { .. } => "mirror flapping",

@@ -3,7 +3,6 @@
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
 //!   its durable floor (S6).
-//! - Nothing is promoted while the catalog is unverified (S8).
 //! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
 //!   start to serve, or has lost all connections.
 //! - A decision is only a proposal: the register checks it again, and epochs fence it.
@@ -23,7 +22,7 @@ use std::time::Duration;
 use outrigger_wal::{InstanceId, Micros};
 
 pub use decision::{Decision, ReplicaFault};
-pub use view::{CatalogTrust, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer};
+pub use view::{Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer};
 
 use detect::{DetectOptions, FailureReason, Health};
 
@@ -68,7 +67,7 @@ fn finish_switchover(view: &ShardView<'_>) -> Option<Decision> {
         return None;
     };
     let next = view.candidates().into_iter().find(|replica| replica.instance == to)?;
-    Some(view.promote(next.instance))
+    Some(Decision::Promote { to: next.instance })
 }
 
 fn replace_primary(
@@ -90,10 +89,6 @@ fn replace_primary(
 
     let candidates = view.candidates();
     let Some(best) = candidates.first() else { return no_candidate(view) };
-    if view.catalog_trust == CatalogTrust::Unverified {
-        let candidates = candidates.iter().map(|replica| replica.instance).collect();
-        return Decision::Unverified { candidates };
-    }
 
     // One heartbeat may be lost or still on its way.
     let margin = options.interval().saturating_add(options.interval() / 2);
@@ -125,7 +120,7 @@ fn replace_primary(
         return Decision::Nothing;
     }
 
-    view.promote(best.instance)
+    Decision::Promote { to: best.instance }
 }
 
 /// Decides when no replica with every commit is up.
@@ -213,13 +208,6 @@ impl ShardView<'_> {
             (!replica.health.is_up(), Reverse(replica.durable), replica.instance)
         });
         candidates
-    }
-
-    fn promote(&self, to: InstanceId) -> Decision {
-        match self.catalog_trust {
-            CatalogTrust::Verified => Decision::Promote { to },
-            CatalogTrust::Unverified => Decision::Unverified { candidates: vec![to] },
-        }
     }
 
     fn switchover_through(&self, mirror: InstanceId, options: &DetectOptions) -> Decision {

@@ -17,8 +17,6 @@ pub struct ShardView<'a> {
     /// A change of primary that was started, but is not recorded yet.
     pub pending_change: Option<PrimaryChange>,
     pub mirrors: Mirrors,
-    /// Whether the catalog may lack a newer configuration.
-    pub catalog_trust: CatalogTrust,
     pub now: Micros,
 }
 
@@ -29,16 +27,6 @@ pub enum Mirrors {
     Configured,
     /// Each shard has one replica.
     Absent,
-}
-
-/// Whether the recorded configuration is known to be the newest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CatalogTrust {
-    /// It is the newest.
-    Verified,
-    /// A standby was activated by force. Since then not every replica of this shard has reported
-    /// its epoch and version.
-    Unverified,
 }
 
 /// A replica as the coordinator sees it.

@@ -301,7 +301,7 @@ pub enum PlacementError {
     /// The coordinator and the standby cannot move like this.
     #[error(
         "dbid {dbid} is the coordinator or the standby, which cannot be moved like this: use \
-         `outrigger init-standby`"
+         `outrigger standby init`"
     )]
     CatalogInstance { dbid: Dbid },
     /// The instance is an acting primary.

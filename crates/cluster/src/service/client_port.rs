@@ -14,7 +14,7 @@ use outrigger_net::{
     Capabilities, ConnectionId, Envelope, History, LocalIdentity, Message, RefusalReason, Role,
     check_hello, naming,
 };
-use outrigger_wal::{ClusterId, LogId};
+use outrigger_wal::LogId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -57,7 +57,7 @@ impl ClientPort {
     fn handshake(&self, connection: &ConnectionHandle, mut envelope: Envelope, hello: &Message) {
         let table = Arc::clone(&self.tables.borrow());
         let naming = naming(&envelope, hello);
-        if envelope.cluster == ClusterId::default() {
+        if envelope.cluster.accepts(table.cluster) {
             envelope.cluster = table.cluster;
         }
 

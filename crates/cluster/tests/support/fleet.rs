@@ -11,9 +11,7 @@ use outrigger_cluster::{
     ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
     Mirrors, ProcessState, ReplicaProgress, placement,
 };
-use outrigger_net::{
-    AcceptedDataLoss, ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig,
-};
+use outrigger_net::{ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig};
 use outrigger_replica::{Denial, Initiator, LinkId, StateStore, first_config};
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
@@ -180,11 +178,6 @@ pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrors: Mirrors) -> Clust
 
 pub(crate) fn own() -> ShardConfig {
     ShardConfig { epoch: epoch(3), ..first_config(COORDINATOR, vec!["cdw:5432".to_owned()]) }
-}
-
-/// The loss that the voters record for a forced activation.
-pub(crate) fn loss_in(number: u64) -> AcceptedDataLoss {
-    AcceptedDataLoss { instance: COORDINATOR, epoch: number, end: Lsn(u64::MAX) }
 }
 
 impl Fleet {
@@ -414,7 +407,8 @@ impl Fleet {
         });
 
         let response = AgentResponse::Status {
-            generation: 1,
+            revision: 1,
+            is_active: true,
             cluster: CLUSTER,
             host: host.to_owned(),
             coordinator_epoch: 3,
@@ -709,7 +703,13 @@ impl Fleet {
 
             self.send_message(
                 &fake,
-                Message::Report { durable: at, commit: at, applied: at, truncated_to: None },
+                Message::Report {
+                    log_epoch: 1,
+                    durable: at,
+                    commit: at,
+                    applied: at,
+                    truncated_to: None,
+                },
             );
             self.act_as_primary(&fake);
         }
@@ -811,11 +811,6 @@ impl Fleet {
         self.carry_out();
     }
 
-    /// Returns whether shards are unverified after a forced activation (S8).
-    pub(crate) fn is_unverified(&self) -> bool {
-        self.world.catalog.read(|state| state.unverified_epoch().is_some())
-    }
-
     /// Returns the catalog's configuration at this version, with its epoch.
     pub(crate) fn own_config_at(&self, version: u64) -> ShardConfig {
         ShardConfig { version: ConfigVersion(version), epoch: epoch(version / 10), ..own() }
@@ -823,15 +818,6 @@ impl Fleet {
 
     /// Another coordinator process takes over the same catalog.
     pub(crate) fn restart(&mut self, number: u64) {
-        self.restart_with_loss(number, None);
-    }
-
-    /// Like [`Self::restart`], for a standby that was activated by force.
-    pub(crate) fn restart_forced(&mut self, number: u64) {
-        self.restart_with_loss(number, Some(loss_in(number)));
-    }
-
-    fn restart_with_loss(&mut self, number: u64, loss: Option<AcceptedDataLoss>) {
         self.world.waiting.clear();
         for fake in self.fakes.values_mut() {
             fake.link = None;
@@ -841,12 +827,8 @@ impl Fleet {
         self.world.restart(42 + number);
         self.taken = 0;
 
-        let config = ShardConfig {
-            version: ConfigVersion(number * 10),
-            epoch: epoch(number),
-            accepted_loss: loss,
-            ..own()
-        };
+        let config =
+            ShardConfig { version: ConfigVersion(number * 10), epoch: epoch(number), ..own() };
         self.begin_epoch(number, config);
     }
 

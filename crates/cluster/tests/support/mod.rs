@@ -219,7 +219,13 @@ impl World {
         self.frame(
             link,
             envelope,
-            Message::Report { durable, commit: durable, applied: durable, truncated_to },
+            Message::Report {
+                log_epoch: 1,
+                durable,
+                commit: durable,
+                applied: durable,
+                truncated_to,
+            },
         );
     }
 
@@ -251,7 +257,7 @@ impl World {
         self.frame(
             link,
             envelope,
-            Message::Report { durable, commit, applied, truncated_to: None },
+            Message::Report { log_epoch: 1, durable, commit, applied, truncated_to: None },
         );
     }
 

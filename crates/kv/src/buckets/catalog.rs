@@ -3,7 +3,7 @@
 use outrigger_cluster::{MoveProgress, PartitionMap};
 use outrigger_net::CodecError;
 
-use super::{BUCKETS, BucketAssignment, Buckets, MAX_PAST, MapVersion, MoveState};
+use super::{BucketAssignment, BucketCount, Buckets, MAX_PAST, MapVersion, MoveState};
 use crate::encoding;
 
 impl Buckets {
@@ -37,7 +37,7 @@ impl Buckets {
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let map: Self = encoding::decode(bytes)?;
-        if map.assignments.len() != BUCKETS {
+        if BucketCount::new(map.assignments.len()).is_none() {
             return Err(CodecError::Malformed { what: "there is not one owner for each bucket" });
         }
 

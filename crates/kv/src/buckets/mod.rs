@@ -1,6 +1,6 @@
 //! Bucket map: assigns each row to a shard by the hash of its key.
 //!
-//! There are 1,024 buckets, and each has one owner. Every change of the map, however many buckets
+//! Each bucket has one owner. Every change of the map, however many buckets
 //! it affects, gets the next version. A bucket records the version since which its owner has it,
 //! and its past owners. A write may have reached any of them, so a client asks all of them for its
 //! outcome.
@@ -8,7 +8,7 @@
 //! A migration has three states: *copying* (the old owner serves), *handoff* (nobody serves) and
 //! *moved* (the new owner serves). `migration` moves the rows.
 //!
-//! [`bucket_of`] never changes. An expansion moves as few buckets as an even distribution allows.
+//! An expansion moves as few buckets as an even distribution allows.
 
 mod catalog;
 mod plan;
@@ -20,55 +20,12 @@ use std::collections::BTreeMap;
 use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::bounded_list;
+use crate::encoding::{bounded_list, bucket_list};
+
+pub use crate::bucket_hash::{Bucket, BucketCount};
 
 /// Maximum number of past owners of a bucket.
 pub(crate) const MAX_PAST: usize = 64;
-
-/// Number of buckets, the same in every cluster and release.
-pub const BUCKETS: usize = 1024;
-
-/// One of the [`BUCKETS`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-#[serde(try_from = "u16")]
-pub struct Bucket(u16);
-
-impl TryFrom<u16> for Bucket {
-    type Error = &'static str;
-
-    fn try_from(number: u16) -> Result<Self, Self::Error> {
-        Self::new(number).ok_or("the bucket number is out of range")
-    }
-}
-
-impl Bucket {
-    /// Returns the bucket with this number, or `None` from [`BUCKETS`] on.
-    #[must_use]
-    pub const fn new(number: u16) -> Option<Self> {
-        if (number as usize) < BUCKETS { Some(Self(number)) } else { None }
-    }
-
-    /// Returns the bucket's number, which is less than [`BUCKETS`].
-    #[must_use]
-    pub const fn number(self) -> u16 {
-        self.0
-    }
-
-    pub fn all() -> impl Iterator<Item = Self> {
-        (0_u16..).map_while(Self::new)
-    }
-
-    const fn index(self) -> usize {
-        self.0 as usize
-    }
-}
-
-/// Returns the bucket of a row: the upper ten bits of the XXH3-64 hash (seed 0) of its key. This
-/// never changes.
-#[must_use]
-pub fn bucket_of(key: &[u8]) -> Bucket {
-    Bucket(crate::store::bucket_of(key))
-}
 
 /// Version of a map; 0 means none.
 #[derive(
@@ -96,6 +53,8 @@ pub enum MoveStep {
     FinishHandoff,
     /// End the migration.
     End,
+    /// Make the targets the owners, because their logs say that they are.
+    Adopt,
 }
 
 /// State of a bucket's migration.
@@ -144,12 +103,14 @@ pub enum BucketsError {
     NoShards,
     /// Too many shards, or one that cannot hold rows.
     #[error(
-        "{found} contents cannot hold the rows: give 1 to {BUCKETS} contents, none of them \
+        "{found} contents cannot hold the rows: give 1 to {most} contents, none of them \
          negative"
     )]
     Shards {
         /// Number of shards given.
         found: usize,
+        /// Number of buckets.
+        most: usize,
     },
     /// The bucket is already migrating.
     #[error("bucket {} is already moving: wait until the move has ended", bucket.number())]
@@ -166,8 +127,8 @@ pub enum BucketsError {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Buckets {
     version: MapVersion,
-    /// Indexed by bucket number; has exactly [`BUCKETS`] entries.
-    #[serde(deserialize_with = "bounded_list")]
+    /// One for each bucket, in their order.
+    #[serde(deserialize_with = "bucket_list")]
     assignments: Vec<BucketAssignment>,
 }
 
@@ -177,11 +138,12 @@ impl Buckets {
     /// # Errors
     /// Fails if these shards cannot hold rows.
     pub fn even(shards: &[ShardId]) -> Result<Self, BucketsError> {
-        let shards = plan::validated(shards)?;
+        let count = BucketCount::for_contents(shards.len()).get();
+        let shards = plan::validated(shards, count)?;
 
-        let mut assignments = Vec::with_capacity(BUCKETS);
+        let mut assignments = Vec::with_capacity(count);
         for (index, &owner) in shards.iter().enumerate() {
-            let range_end = BUCKETS * (index + 1) / shards.len();
+            let range_end = count * (index + 1) / shards.len();
             let assignment = BucketAssignment {
                 owner,
                 since: MapVersion::FIRST,
@@ -218,6 +180,7 @@ impl Buckets {
             MoveStep::BeginHandoff => self.begin_handoff(moves),
             MoveStep::FinishHandoff => self.finish_handoff(moves),
             MoveStep::End => self.end_moves(moves),
+            MoveStep::Adopt => self.adopt(moves),
         }
     }
 
@@ -259,20 +222,18 @@ impl Buckets {
             if assignment.owner != planned.from || assignment.moving != handoff {
                 return Err(invalid_step(assignment, planned));
             }
+            hand_over(assignment, planned, version)
+        })
+    }
 
-            assignment.past_owners.retain(|past| *past != planned.to);
-            if !assignment.past_owners.contains(&planned.from) {
-                assignment.past_owners.push(planned.from);
+    /// Records handoffs that have happened under a later map, which was lost with its catalog.
+    fn adopt(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
+        let version = self.version.next();
+        self.change(moves, |assignment, planned| {
+            if assignment.owner != planned.from || planned.to == planned.from {
+                return Err(invalid_step(assignment, planned));
             }
-
-            if assignment.past_owners.len() > MAX_PAST {
-                return Err(BucketsError::TooManyPast { bucket: planned.bucket });
-            }
-
-            assignment.owner = planned.to;
-            assignment.since = version;
-            assignment.moving = Some((planned.from, MoveState::Moved));
-            Ok(())
+            hand_over(assignment, planned, version)
         })
     }
 
@@ -342,7 +303,22 @@ impl Buckets {
         self.version
     }
 
+    /// Returns the number of buckets.
+    #[must_use]
+    pub fn count(&self) -> BucketCount {
+        BucketCount::new(self.assignments.len()).unwrap_or(BucketCount::MIN)
+    }
+
+    /// Returns the owner of a row's bucket.
+    #[must_use]
+    pub fn assignment_of(&self, key: &[u8]) -> &BucketAssignment {
+        self.assignment(self.count().bucket_of(key))
+    }
+
     /// Returns the owner of a bucket.
+    ///
+    /// # Panics
+    /// May panic if the bucket is of a cluster with more buckets.
     #[must_use]
     pub fn assignment(&self, bucket: Bucket) -> &BucketAssignment {
         &self.assignments[bucket.index()]
@@ -351,12 +327,12 @@ impl Buckets {
     /// Returns the shard that holds a row.
     #[must_use]
     pub fn shard_of(&self, key: &[u8]) -> ShardId {
-        self.assignment(bucket_of(key)).owner
+        self.assignment_of(key).owner
     }
 
     /// Returns all buckets with their owners, by number.
     pub fn iter(&self) -> impl Iterator<Item = (Bucket, &BucketAssignment)> {
-        Bucket::all().zip(&self.assignments)
+        self.count().buckets().zip(&self.assignments)
     }
 
     /// Returns the number of buckets of each shard that has any.
@@ -368,6 +344,26 @@ impl Buckets {
         }
         counts
     }
+}
+
+fn hand_over(
+    assignment: &mut BucketAssignment,
+    planned: &BucketMove,
+    version: MapVersion,
+) -> Result<(), BucketsError> {
+    assignment.past_owners.retain(|past| *past != planned.to);
+    if !assignment.past_owners.contains(&planned.from) {
+        assignment.past_owners.push(planned.from);
+    }
+
+    if assignment.past_owners.len() > MAX_PAST {
+        return Err(BucketsError::TooManyPast { bucket: planned.bucket });
+    }
+
+    assignment.owner = planned.to;
+    assignment.since = version;
+    assignment.moving = Some((planned.from, MoveState::Moved));
+    Ok(())
 }
 
 const fn invalid_step(assignment: &BucketAssignment, planned: &BucketMove) -> BucketsError {

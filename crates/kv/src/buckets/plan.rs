@@ -4,16 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_wal::ShardId;
 
-use super::{BUCKETS, BucketMove, Buckets, BucketsError};
+use super::{BucketMove, Buckets, BucketsError};
 
-/// Returns the shards, sorted and without duplicates, if they can hold rows.
-pub(super) fn validated(shards: &[ShardId]) -> Result<BTreeSet<ShardId>, BucketsError> {
+/// Returns the shards, sorted and without duplicates, if they can share `buckets`.
+pub(super) fn validated(
+    shards: &[ShardId],
+    buckets: usize,
+) -> Result<BTreeSet<ShardId>, BucketsError> {
     let set: BTreeSet<_> = shards.iter().copied().collect();
     if set.is_empty() {
         return Err(BucketsError::NoShards);
     }
-    if set.len() > BUCKETS || set.first().is_some_and(|first| first.0 < 0) {
-        return Err(BucketsError::Shards { found: set.len() });
+    if set.len() > buckets || set.first().is_some_and(|first| first.0 < 0) {
+        return Err(BucketsError::Shards { found: set.len(), most: buckets });
     }
     Ok(set)
 }
@@ -22,7 +25,7 @@ pub(super) fn plan_expansion(
     map: &Buckets,
     shards: &[ShardId],
 ) -> Result<Vec<BucketMove>, BucketsError> {
-    let shards = validated(shards)?;
+    let shards = validated(shards, map.count().get())?;
     if let Some((bucket, _)) = map.iter().find(|(_, assignment)| assignment.moving.is_some()) {
         return Err(BucketsError::Moving { bucket });
     }
@@ -49,8 +52,9 @@ pub(super) fn plan_expansion(
 /// Returns the number of buckets for each shard. The remainder goes to the shards that hold most
 /// now, which minimizes moves.
 fn shares(held: &BTreeMap<ShardId, usize>, shards: &BTreeSet<ShardId>) -> BTreeMap<ShardId, usize> {
-    let share = BUCKETS / shards.len();
-    let remainder = BUCKETS % shards.len();
+    let buckets: usize = held.values().sum();
+    let share = buckets / shards.len();
+    let remainder = buckets % shards.len();
     let mut order: Vec<_> = shards.iter().copied().collect();
     // The sort is stable, so equal shards stay ordered by id.
     order.sort_by_key(|shard| std::cmp::Reverse(held.get(shard).copied().unwrap_or(0)));

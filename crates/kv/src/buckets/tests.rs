@@ -6,10 +6,11 @@ use outrigger_wal::ShardId;
 use proptest::prelude::*;
 
 use super::{
-    BUCKETS, Bucket, BucketAssignment, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
-    bucket_of,
+    Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
 };
 use crate::encoding::encode;
+
+const BUCKETS: usize = BucketCount::MIN.get();
 
 fn shards(numbers: impl IntoIterator<Item = i32>) -> Vec<ShardId> {
     numbers.into_iter().map(ShardId).collect()
@@ -25,7 +26,7 @@ fn complete_moves(map: &mut Buckets, moves: &[BucketMove]) {
 fn is_even(map: &Buckets, over: &[ShardId]) -> bool {
     let counts = map.counts();
     let held: Vec<_> = over.iter().map(|shard| counts.get(shard).copied().unwrap_or(0)).collect();
-    held.iter().sum::<usize>() == BUCKETS
+    held.iter().sum::<usize>() == map.count().get()
         && held.iter().max().unwrap() - held.iter().min().unwrap() <= 1
 }
 
@@ -33,7 +34,10 @@ fn is_even(map: &Buckets, over: &[ShardId]) -> bool {
 fn the_bucket_of_a_key_never_changes() {
     // Existing clusters rely on these values. They were computed by another implementation.
     for (key, bucket) in FIXED {
-        assert_eq!(bucket_of(key.as_bytes()).number(), bucket, "{key:?}");
+        assert_eq!(BucketCount::MIN.bucket_of(key.as_bytes()).number(), bucket, "{key:?}");
+
+        let smaller = BucketCount::MAX.bucket_of(key.as_bytes());
+        assert_eq!((smaller.index() / 8, smaller.count()), (bucket.into(), BucketCount::MAX));
     }
 }
 
@@ -53,9 +57,22 @@ fn a_first_map_is_even_for_every_number_of_shards() {
 #[test]
 fn shards_that_cannot_hold_rows_are_refused() {
     assert_eq!(Buckets::even(&[]), Err(BucketsError::NoShards));
-    let one_too_many = shards(0..=i32::try_from(BUCKETS).unwrap());
-    assert_eq!(Buckets::even(&one_too_many), Err(BucketsError::Shards { found: BUCKETS + 1 }));
-    assert_eq!(Buckets::even(&shards([-1, 0])), Err(BucketsError::Shards { found: 2 }));
+    let too_many = Buckets::even(&shards(0..=8192));
+    assert_eq!(too_many, Err(BucketsError::Shards { found: 8193, most: 8192 }));
+    let negative = Buckets::even(&shards([-1, 0]));
+    assert_eq!(negative, Err(BucketsError::Shards { found: 2, most: BUCKETS }));
+}
+
+#[test]
+fn a_cluster_of_1024_contents_can_expand() {
+    let mut map = Buckets::even(&shards(0..1024)).unwrap();
+    let expanded = shards(0..1280);
+    let moves = map.plan_expansion(&expanded).unwrap();
+    complete_moves(&mut map, &moves);
+
+    assert!(is_even(&map, &expanded));
+    assert_eq!(map.counts().values().min(), Some(&6));
+    assert_eq!(Buckets::decode(&encode(&map)), Ok(map));
 }
 
 #[test]

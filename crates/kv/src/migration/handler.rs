@@ -100,6 +100,10 @@ impl MigrationHandler {
                 self.write_rows(token, rows).await?;
                 Ok(MigrationReply::Done)
             }
+            MigrationRequest::ReadOwnership => {
+                self.wait_applied().await?;
+                Ok(ownership_reply(self.ownership()))
+            }
         }
     }
 
@@ -275,6 +279,12 @@ impl MigrationHandler {
         }
         Ok(())
     }
+}
+
+pub(super) fn ownership_reply(ownership: &BucketOwnership) -> MigrationReply {
+    let listed = ownership.list().into_iter();
+    let buckets = listed.filter_map(|(number, ownership)| Some((Bucket::new(number)?, ownership)));
+    MigrationReply::Ownership { buckets: buckets.collect() }
 }
 
 fn bucket_set(buckets: &[Bucket]) -> BucketSet {

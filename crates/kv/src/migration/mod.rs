@@ -12,7 +12,7 @@
 //!   log has all its rows.
 //! - The source deletes its rows only after that.
 //!
-//! This file decides the steps, and does no I/O.
+//! This file decides the steps, and does no I/O. [`ownership_check`] precedes them.
 //!
 //! # Steps
 //! While the map says *copying*:
@@ -36,6 +36,7 @@
 
 mod handler;
 mod mover;
+mod ownership_check;
 #[cfg(test)]
 mod tests;
 
@@ -46,9 +47,10 @@ use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
 use serde::{Deserialize, Serialize};
 
+use self::ownership_check::OwnershipCheck;
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
-use crate::encoding::{self, bounded_list, truncated};
-use crate::store::{MoveToken, OwnershipChange};
+use crate::encoding::{self, bounded_list, bucket_list, truncated};
+use crate::store::{MoveToken, Ownership, OwnershipChange};
 
 pub(crate) use handler::handle;
 pub(crate) use mover::Mover;
@@ -113,6 +115,8 @@ pub(crate) enum MigrationRequest {
         #[serde(deserialize_with = "bounded_list")]
         rows: Changes,
     },
+    /// Return what the shard's log says about the ownership of buckets.
+    ReadOwnership,
 }
 
 impl MigrationRequest {
@@ -153,6 +157,11 @@ pub(crate) enum MigrationReply {
     Failed {
         #[serde(serialize_with = "truncated")]
         text: String,
+    },
+    /// The buckets that the shard's log says something about.
+    Ownership {
+        #[serde(deserialize_with = "bucket_list")]
+        buckets: Vec<(Bucket, Ownership)>,
     },
 }
 
@@ -227,6 +236,9 @@ pub(crate) struct BucketMigration {
     number: u64,
     max_rate_bytes: u64,
     task: Option<BucketGroup>,
+    check: OwnershipCheck,
+    /// Whether the last attempt was a step of the check, and has failed. A move goes first then.
+    has_check_failed: bool,
     in_flight: bool,
     not_before: Micros,
     now: Micros,
@@ -236,12 +248,14 @@ pub(crate) struct BucketMigration {
 impl BucketMigration {
     /// Creates the migration of a coordinator epoch. `epoch` must differ from every earlier one.
     /// `max_rate_bytes` limits copying, in bytes per second; 0 means unlimited.
-    pub(crate) const fn new(epoch: u64, max_rate_bytes: u64) -> Self {
+    pub(crate) fn new(epoch: u64, max_rate_bytes: u64) -> Self {
         Self {
             epoch,
             number: 0,
             max_rate_bytes,
             task: None,
+            check: OwnershipCheck::default(),
+            has_check_failed: false,
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
@@ -250,19 +264,30 @@ impl BucketMigration {
     }
 
     /// Returns the next action for this map, unless one is in flight. `ready` tells whether all
-    /// replicas of a shard are in sync, so that it may receive rows.
+    /// replicas of a shard are in sync, so that it may receive rows. `epoch_of` returns the number
+    /// of a shard's epoch.
     pub(crate) fn next_action(
         &mut self,
         now: Micros,
         map: &Buckets,
         ready: impl Fn(ShardId) -> bool,
+        epoch_of: impl Fn(ShardId) -> u64,
     ) -> Option<MigrationAction> {
         self.now = self.now.max(now);
         if self.in_flight || self.now < self.not_before {
             return None;
         }
 
+        if std::mem::take(&mut self.has_check_failed) {
+            self.task = self.next_group(map, &ready);
+        }
+
         if self.task.is_none() {
+            if let Some(action) = self.check.next_action(map, epoch_of) {
+                self.in_flight = true;
+                return Some(action);
+            }
+
             self.task = self.next_group(map, ready);
             if self.task.is_none() && map.moves().next().is_some() {
                 self.last_error = Some("the target contents are not in sync yet".to_owned());
@@ -426,8 +451,10 @@ impl BucketMigration {
     pub(crate) fn on_reply(&mut self, now: Micros, reply: MigrationReply) {
         self.now = self.now.max(now);
         self.in_flight = false;
-        if let MigrationReply::Failed { text } = reply {
-            return self.fail(text);
+        match reply {
+            MigrationReply::Failed { text } => return self.fail(text),
+            MigrationReply::Ownership { buckets } => return self.check.answered(buckets),
+            _ => {}
         }
         let Some(task) = &mut self.task else { return };
 
@@ -476,7 +503,7 @@ impl BucketMigration {
     }
 
     fn fail(&mut self, text: String) {
-        self.task = None;
+        self.has_check_failed = self.task.take().is_none();
         self.last_error = Some(text);
         self.not_before = self.now.plus(RETRY_PAUSE);
     }

@@ -99,7 +99,7 @@ impl Mover {
                 return true;
             }
             None => None,
-            Some(map) => self.next_action(map, &shards, conditions),
+            Some(map) => self.next_action(routes, map, &shards, conditions),
         };
 
         match action {
@@ -130,17 +130,19 @@ impl Mover {
 
     fn next_action(
         &mut self,
+        routes: &Routes,
         map: &Buckets,
         shards: &[ShardId],
         conditions: &MoveConditions,
     ) -> Option<MigrationAction> {
-        if map.moves().next().is_some() {
+        let counts = map.counts();
+        if map.moves().next().is_some() || shards.iter().all(|shard| counts.contains_key(shard)) {
             let is_ready = |shard| conditions.ready_shards.contains(&shard);
-            return self.steps.next_action(self.now(), map, is_ready);
+            let epoch_of = |shard| routes.shards.get(&shard).map_or(0, |route| route.epoch);
+            return self.steps.next_action(self.now(), map, is_ready, epoch_of);
         }
 
-        let counts = map.counts();
-        if !conditions.is_layout_complete || shards.iter().all(|shard| counts.contains_key(shard)) {
+        if !conditions.is_layout_complete {
             return None;
         }
 

@@ -3,7 +3,7 @@
 use outrigger_net::CodecError;
 
 use super::{Answer, Change, MAX_BODY_BYTES, MAX_KEY_BYTES, MAX_ROWS, MAX_VALUE_BYTES, Request};
-use crate::buckets::BUCKETS;
+use crate::buckets::BucketCount;
 
 pub(super) fn check_request(request: &Request) -> Result<(), CodecError> {
     match request {
@@ -37,7 +37,7 @@ pub(super) fn check_answer(answer: &Answer) -> Result<(), CodecError> {
             }
             Ok(())
         }
-        Answer::BucketOwners(Some(owners)) if owners.0.len() != BUCKETS => {
+        Answer::BucketOwners(Some(owners)) if BucketCount::new(owners.0.len()).is_none() => {
             Err(CodecError::Malformed { what: "there is not one owner for each bucket" })
         }
         _ => Ok(()),

@@ -33,7 +33,7 @@ use outrigger_net::{CodecError, PeerIdentity};
 use outrigger_replica::SyncLevel;
 use serde::{Deserialize, Serialize};
 
-use crate::buckets::{BUCKETS, Bucket, Buckets, bucket_of};
+use crate::buckets::{Bucket, BucketCount, Buckets};
 use crate::encoding::{self, bounded_list, truncated};
 
 pub use levels::{ForeignToken, InvalidConsistency, ReadConsistency, Token};
@@ -172,41 +172,45 @@ pub enum Request {
     BucketOwners,
 }
 
-/// Set of buckets, as a bitmap.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketSet([u64; BUCKETS / 64]);
+/// Set of buckets of one cluster, as a bitmap with one bit for each of them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketSet(#[serde(deserialize_with = "bounded_list")] Vec<u64>);
 
 impl BucketSet {
     /// Set without any bucket.
-    pub const EMPTY: Self = Self([0; BUCKETS / 64]);
+    pub const EMPTY: Self = Self(Vec::new());
 
     /// Adds a bucket, unless the set has it already.
     pub fn insert(&mut self, bucket: Bucket) {
-        let number = usize::from(bucket.number());
-        self.0[number / 64] |= 1 << (number % 64);
+        self.0.resize(bucket.count().get() / 64, 0);
+        self.0[bucket.index() / 64] |= 1 << (bucket.index() % 64);
     }
 
     /// Whether the bucket is in the set.
     pub fn contains(&self, bucket: Bucket) -> bool {
-        let number = usize::from(bucket.number());
-        self.0[number / 64] & (1 << (number % 64)) != 0
+        self.count() == Some(bucket.count())
+            && self.0[bucket.index() / 64] & (1 << (bucket.index() % 64)) != 0
     }
 
     /// Whether the row at `key` is in one of the buckets.
     pub fn contains_key(&self, key: &[u8]) -> bool {
-        self.contains(bucket_of(key))
+        self.count().is_some_and(|count| self.contains(count.bucket_of(key)))
+    }
+
+    fn count(&self) -> Option<BucketCount> {
+        BucketCount::new(self.0.len() * 64)
     }
 }
 
 impl std::fmt::Debug for BucketSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BucketSet({})", Bucket::all().filter(|bucket| self.contains(*bucket)).count())
+        write!(f, "BucketSet({})", self.0.iter().map(|word| word.count_ones()).sum::<u32>())
     }
 }
 
 /// Shard of each bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BucketOwners(#[serde(deserialize_with = "bounded_list")] Vec<i32>);
+pub struct BucketOwners(#[serde(deserialize_with = "encoding::bucket_list")] Vec<i32>);
 
 impl BucketOwners {
     /// Lists the owners in the order of the buckets.
@@ -216,8 +220,8 @@ impl BucketOwners {
 
     /// Returns the shard that owns the row at `key`.
     pub fn owner(&self, key: &[u8]) -> i32 {
-        let number = usize::from(bucket_of(key).number());
-        self.0.get(number).copied().unwrap_or_default()
+        let Some(count) = BucketCount::new(self.0.len()) else { return 0 };
+        self.0[count.bucket_of(key).index()]
     }
 }
 

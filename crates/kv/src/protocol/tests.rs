@@ -64,7 +64,7 @@ fn a_printed_read_token_can_be_parsed() {
 
 fn some_buckets() -> BucketSet {
     let mut set = BucketSet::EMPTY;
-    for bucket in Bucket::all().filter(|bucket| bucket.number() % 3 == 0) {
+    for bucket in BucketCount::MAX.buckets().filter(|bucket| bucket.number() % 3 == 0) {
         set.insert(bucket);
     }
     set
@@ -108,7 +108,7 @@ fn answers() -> Vec<Answer> {
         Answer::Moved { map_version: 7 },
         Answer::BucketMap { version: 7, shards: 8 },
         Answer::BucketOwners(None),
-        Answer::BucketOwners(Some(BucketOwners(vec![3; BUCKETS]))),
+        Answer::BucketOwners(Some(BucketOwners(vec![3; BucketCount::MIN.get()]))),
         Answer::LevelReached { position, epoch_nonce: 6, committed: false },
     ]
 }
@@ -173,7 +173,7 @@ fn another_version_is_reported() {
 #[test]
 fn a_bucket_set_contains_what_was_inserted() {
     let set = some_buckets();
-    for bucket in Bucket::all() {
+    for bucket in BucketCount::MAX.buckets() {
         assert_eq!(set.contains(bucket), bucket.number() % 3 == 0);
     }
 }

@@ -9,14 +9,14 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use outrigger_wal::ShardId;
 
-use crate::buckets::{MoveState, bucket_of};
+use crate::buckets::MoveState;
 use crate::protocol::{Answer, PAGE_BYTES};
 use crate::routes::Routes;
 
 /// Returns the shard that serves a row, or `None` while its bucket is being handed to another
 /// shard.
 pub(super) fn owner(routes: &Routes, key: &[u8]) -> Option<ShardId> {
-    let assignment = routes.buckets.as_ref()?.assignment(bucket_of(key));
+    let assignment = routes.buckets.as_ref()?.assignment_of(key);
     match assignment.moving {
         Some((_, MoveState::Handoff)) => None,
         _ => Some(assignment.owner),
@@ -26,7 +26,7 @@ pub(super) fn owner(routes: &Routes, key: &[u8]) -> Option<ShardId> {
 /// Returns every shard that owns a row or ever did.
 pub(super) fn all_owners(routes: &Routes, key: &[u8]) -> Vec<ShardId> {
     let Some(buckets) = &routes.buckets else { return Vec::new() };
-    let assignment = buckets.assignment(bucket_of(key));
+    let assignment = buckets.assignment_of(key);
     std::iter::once(assignment.owner).chain(assignment.past_owners.iter().copied()).collect()
 }
 
@@ -48,7 +48,7 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
         return Destination::Wait;
     }
 
-    let assignments = || keys.iter().map(|key| buckets.assignment(bucket_of(key)));
+    let assignments = || keys.iter().map(|key| buckets.assignment_of(key));
     let Some(first) = assignments().next() else {
         return Destination::Respond(Answer::Refused {
             text: "the write contains no changes".to_owned(),

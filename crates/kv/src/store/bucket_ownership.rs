@@ -25,26 +25,16 @@ use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::OWNERSHIP_PREFIX;
+use crate::bucket_hash::Bucket;
 use crate::encoding::{self, VERSION};
 
-/// Number of buckets in every cluster. It never changes.
-pub(super) const BUCKETS: u16 = 1024;
 /// Maximum number of changed keys that are tracked during a transfer of rows. With more changes the
 /// transfer starts over.
 const MAX_TRACKED: usize = 1 << 16;
 /// Maximum size of these keys in total, in bytes.
 const MAX_TRACKED_BYTES: usize = 8 << 20;
-
-/// Returns the bucket of a row: the upper ten bits of the XXH3-64 (seed 0) of its key. This
-/// function never changes.
-#[must_use]
-pub(crate) fn bucket_of(key: &[u8]) -> u16 {
-    // Ten bits remain, so the result is always less than [`BUCKETS`].
-    u16::try_from(xxh3_64(key) >> 54).unwrap_or_default()
-}
 
 /// Identifies one attempt to move buckets. A later attempt has a greater token.
 #[derive(
@@ -247,6 +237,20 @@ impl Table {
     fn owns(&self, bucket: u16) -> bool {
         !matches!(self.buckets.get(&bucket), Some(Ownership::NotOwned { .. }))
     }
+
+    fn owns_row(&self, key: &[u8]) -> bool {
+        !matches!(find(&self.buckets, key), Some(Ownership::NotOwned { .. }))
+    }
+}
+
+/// Returns the entry for the bucket of a row.
+fn find<'a, T>(entries: &'a BTreeMap<u16, T>, key: &[u8]) -> Option<&'a T> {
+    entries.get(&bucket_like(*entries.keys().next()?, key)?)
+}
+
+/// Returns the bucket of a row. A shard has no bucket map, but any bucket tells how many there are.
+fn bucket_like(any: u16, key: &[u8]) -> Option<u16> {
+    Some(Bucket::new(any)?.count().bucket_of(key).number())
 }
 
 impl BucketOwnership {
@@ -255,6 +259,12 @@ impl BucketOwnership {
     #[must_use]
     pub fn get(&self, bucket: u16) -> Option<Ownership> {
         self.table.read().buckets.get(&bucket).copied()
+    }
+
+    /// Returns all buckets that the log says something about.
+    #[must_use]
+    pub fn list(&self) -> Vec<(u16, Ownership)> {
+        self.table.read().buckets.iter().map(|(bucket, ownership)| (*bucket, *ownership)).collect()
     }
 
     /// Checks whether rows with all of these keys may be written under this version of the bucket
@@ -269,20 +279,17 @@ impl BucketOwnership {
         let table = self.table.read();
 
         let is_writable = |key: &Bytes| {
-            let bucket = bucket_of(key);
-            if frozen.contains_key(&bucket) {
+            if find(&frozen, key).is_some() {
                 return false;
             }
 
-            match table.buckets.get(&bucket) {
+            match find(&table.buckets, key) {
                 None => true,
                 Some(Ownership::OwnedSince(since)) => map_version == 0 || *since <= map_version,
                 Some(Ownership::NotOwned { .. }) => false,
             }
         };
-        // Most shards have never moved a bucket, and need not hash the keys.
-        let owns_everything = frozen.is_empty() && table.buckets.is_empty();
-        if !owns_everything && !keys.all(is_writable) {
+        if !keys.all(is_writable) {
             return None;
         }
 
@@ -318,7 +325,7 @@ impl BucketOwnership {
     #[must_use]
     pub fn may_read(&self, key: &[u8]) -> Option<OwnershipVersion> {
         let table = self.table.read();
-        table.owns(bucket_of(key)).then_some(OwnershipVersion(table.version))
+        table.owns_row(key).then_some(OwnershipVersion(table.version))
     }
 
     /// Returns the version of the ownership if the rows of all buckets that `wanted` selects may be
@@ -341,13 +348,13 @@ impl BucketOwnership {
     /// Returns whether the shard owns the buckets of all these keys.
     pub(super) fn owns_all<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> bool {
         let table = self.table.read();
-        table.buckets.is_empty() || keys.all(|key| table.owns(bucket_of(key)))
+        keys.all(|key| table.owns_row(key))
     }
 
     /// Returns whether the migration with `token` may change the row at `key`.
     #[must_use]
     pub fn accepts_moved_row(&self, key: &[u8], token: MoveToken) -> bool {
-        let found = self.get(bucket_of(key));
+        let found = find(&self.table.read().buckets, key).copied();
         matches!(found, Some(Ownership::NotOwned { token: latest, .. }) if latest == token)
     }
 
@@ -373,7 +380,8 @@ impl BucketOwnership {
 
         let mut slot = self.tracker.lock();
         let Some(tracker) = slot.as_mut() else { return };
-        if !tracker.buckets.contains(&bucket_of(key)) {
+        let bucket = tracker.buckets.first().and_then(|any| bucket_like(*any, key));
+        if !bucket.is_some_and(|bucket| tracker.buckets.contains(&bucket)) {
             return;
         }
 
@@ -460,7 +468,7 @@ impl BucketOwnership {
         let &[prefix, high, low] = key else { return Err(OwnershipError::Malformed) };
         let ownership = Ownership::decode(value)?;
         let bucket = u16::from_be_bytes([high, low]);
-        if prefix != OWNERSHIP_PREFIX || bucket >= BUCKETS {
+        if prefix != OWNERSHIP_PREFIX || Bucket::new(bucket).is_none() {
             return Err(OwnershipError::Malformed);
         }
 
@@ -494,6 +502,10 @@ fn export_key(bucket: u16) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn bucket_of(key: &[u8]) -> u16 {
+        crate::bucket_hash::BucketCount::MAX.bucket_of(key).number()
+    }
 
     const fn token(number: u64) -> MoveToken {
         MoveToken { epoch: 1, number }

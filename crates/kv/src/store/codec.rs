@@ -22,7 +22,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use outrigger_net::CodecError;
 use serde::{Deserialize, Serialize};
 
-use super::bucket_ownership::{BUCKETS, MoveToken, OwnershipChange};
+use super::bucket_ownership::{MoveToken, OwnershipChange};
+use crate::bucket_hash::Bucket;
 use crate::encoding;
 
 /// Longest key of a row, in bytes.
@@ -126,7 +127,7 @@ enum MigrationRecord {
 impl MigrationRecord {
     const fn check_limits(&self) -> Result<(), WriteError> {
         match self {
-            Self::ChangeOwnership { bucket, .. } if *bucket >= BUCKETS => {
+            Self::ChangeOwnership { bucket, .. } if Bucket::new(*bucket).is_none() => {
                 Err(WriteError::InvalidBucket { bucket: *bucket })
             }
             Self::MoveRow { key, .. } if key.len() > MAX_KEY_BYTES => {

@@ -21,7 +21,6 @@ mod decide;
 mod follow_mark;
 mod memory;
 
-pub(crate) use bucket_ownership::bucket_of;
 pub use bucket_ownership::{
     BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
 };

@@ -208,7 +208,8 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             out.flag(*swapped);
             out.config(current);
         }
-        Message::Report { durable, commit, applied, truncated_to } => {
+        Message::Report { log_epoch, durable, commit, applied, truncated_to } => {
+            out.u64(*log_epoch);
             out.u64(durable.0);
             out.u64(commit.0);
             out.u64(applied.0);
@@ -310,6 +311,7 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
             current: reader.config()?,
         },
         16 => Message::Report {
+            log_epoch: reader.u64()?,
             durable: reader.lsn()?,
             commit: reader.lsn()?,
             applied: reader.lsn()?,

@@ -2,7 +2,8 @@
 //!
 //! Addresses are reused, so a process serves nothing but discovery to a connection that does not
 //! name it. The first process that answers a client decides which cluster the client means. From
-//! then on, a process of another cluster refuses the client, whichever address it has taken.
+//! then on, a process of another cluster refuses the client, whichever address it has taken. Such a
+//! client accepts every generation of its cluster, so that it outlives a founding.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -68,7 +69,7 @@ impl RpcClient {
         }
     }
 
-    /// Returns the id of the cluster; nil while it is not known.
+    /// Returns the id by which it asks for its cluster; nil while that is not known.
     #[must_use]
     pub fn id(&self) -> ClusterId {
         self.cluster.get().copied().unwrap_or_default()
@@ -100,10 +101,10 @@ impl RpcClient {
         let target = RpcTarget { cluster: self.id(), ..target.clone() };
         let connection = self.connect_boxed(&target).await?;
         let found = connection.cluster();
-        self.learn(found);
+        self.learn(found.any_generation());
 
         // Another connection may have learned the id in the meantime.
-        if found != ClusterId::default() && found != self.id() {
+        if found != ClusterId::default() && !self.id().accepts(found) {
             return Err(RpcError(format!("cluster {found} answered instead of {}", self.id())));
         }
         Ok(connection)

@@ -349,7 +349,7 @@ fn check_names(
     cluster: ClusterId,
     instance: InstanceId,
 ) -> Result<(), RpcError> {
-    if target.cluster != ClusterId::default() && cluster != target.cluster {
+    if !target.cluster.accepts(cluster) {
         return Err(RpcError(format!("cluster {cluster} answered instead of {}", target.cluster)));
     }
     if target.instance != InstanceId::default() && instance != target.instance {

@@ -8,7 +8,6 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_wal::ClusterId;
 
 use super::{Call, Encoding, Naming, Principal, Service};
 use crate::frame::{FrameLimits, encode_frame, encode_response};
@@ -128,8 +127,8 @@ impl ClientHandle {
         let connection = ConnectionHandle::new(outbox.clone());
         let mut checked = *envelope;
 
-        // A client that names no cluster learns it from the answer.
-        if checked.cluster == ClusterId::default() {
+        // A client that names no cluster or no generation learns them from the answer.
+        if checked.cluster.accepts(cluster) {
             checked.cluster = cluster;
         }
 

@@ -7,6 +7,7 @@
 //! runs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +18,22 @@ use crate::peer_identity::PeerIdentity;
 
 /// A client may wait for an answer for some time, so its connection is idle only after this.
 const CLIENT_IDLE_AFTER: Duration = Duration::from_secs(30);
+
+/// How many peers of the cluster connect to a listener, possibly all at once. Clones share the
+/// number.
+#[derive(Clone, Debug, Default)]
+pub struct ExpectedPeers(Arc<AtomicUsize>);
+
+impl ExpectedPeers {
+    /// Changes the number. Connections that are open stay so.
+    pub fn set(&self, count: usize) {
+        self.0.store(count, Ordering::Relaxed);
+    }
+
+    fn add_to(&self, limit: usize) -> usize {
+        limit.saturating_add(self.0.load(Ordering::Relaxed))
+    }
+}
 
 /// Class of a peer, which determines its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +76,7 @@ pub(super) struct AdmissionControl {
     max_clients: usize,
     /// Limit for all identified peers together.
     max_identified: usize,
+    expected_peers: ExpectedPeers,
     connections: Mutex<OpenConnections>,
 }
 
@@ -96,6 +114,7 @@ impl AdmissionControl {
             max_unidentified: settings.max_unidentified.max(1),
             max_clients: settings.max_clients,
             max_identified: settings.max_clients.saturating_add(settings.reserved_connections),
+            expected_peers: settings.expected_peers.clone(),
             connections: Mutex::default(),
         }
     }
@@ -104,15 +123,15 @@ impl AdmissionControl {
     /// identified peers use all connections.
     pub(super) fn admit(&self, connection: &Arc<Shared>) -> bool {
         let mut connections = self.lock();
-        if connections.identified_count() >= self.max_identified {
+        if connections.identified_count() >= self.expected_peers.add_to(self.max_identified) {
             connections.evict_idle_client();
         }
 
-        if connections.identified_count() >= self.max_identified {
+        if connections.identified_count() >= self.expected_peers.add_to(self.max_identified) {
             return false;
         }
 
-        while connections.unidentified.len() >= self.max_unidentified {
+        while connections.unidentified.len() >= self.expected_peers.add_to(self.max_unidentified) {
             let Some((_, oldest)) = connections.unidentified.pop_first() else { break };
             oldest.evicted.notify_one();
         }
@@ -132,7 +151,7 @@ impl AdmissionControl {
         let is_full = |connections: &OpenConnections| {
             let clients = connections.clients.len();
             (class == PeerClass::Client && clients >= self.max_clients)
-                || connections.identified_count() >= self.max_identified
+                || connections.identified_count() >= self.expected_peers.add_to(self.max_identified)
         };
         if is_full(&connections) {
             connections.evict_idle_client();
@@ -222,6 +241,18 @@ mod tests {
 
         let kept: Vec<u64> = all.lock().clients.keys().map(|id| id.0).collect();
         assert_eq!(kept, [1, 3, 5], "the one that was idle for longest has gone");
+    }
+
+    #[test]
+    fn each_expected_peer_gets_a_connection_that_no_client_can_take() {
+        let all = admission_control(1, 0);
+        all.expected_peers.set(2);
+
+        assert_eq!(connect(&all, 1, PeerClass::Client), Ok(()));
+        assert_eq!(connect(&all, 2, PeerClass::Client), Err(AdmissionError::Full));
+        assert_eq!(connect(&all, 3, PeerClass::Cluster), Ok(()));
+        assert_eq!(connect(&all, 4, PeerClass::Cluster), Ok(()));
+        assert!(!all.admit(&Shared::new(ConnectionId(5), 0)));
     }
 
     #[test]

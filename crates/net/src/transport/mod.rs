@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
+pub use admission::ExpectedPeers;
 pub use backoff::{Backoff, redial_delay};
 pub use connection::{Connection, Reader, Writer};
 pub use connection_task::{Side, run_connection};
@@ -89,6 +90,9 @@ pub struct TransportConfig {
     /// Largest number of connections on a listener without a certificate or greeting so far; a new
     /// one replaces the oldest. Default 32.
     pub max_unidentified: usize,
+    /// A number that is added to both of these limits, and may change while the listener runs.
+    /// Default 0.
+    pub expected_peers: ExpectedPeers,
     /// This side's certificates and the trusted ones. Default `None`: no encryption.
     pub tls: Option<tls::Tls>,
 }
@@ -109,6 +113,7 @@ impl Default for TransportConfig {
             max_clients: 256,
             reserved_connections: 64,
             max_unidentified: 32,
+            expected_peers: ExpectedPeers::default(),
             tls: None,
         }
     }

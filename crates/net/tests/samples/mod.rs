@@ -192,6 +192,7 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
         plain(
             "report",
             Message::Report {
+                log_epoch: 5,
                 durable: Lsn(1),
                 commit: Lsn(2),
                 applied: Lsn(3),
@@ -201,6 +202,7 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
         plain(
             "report_cut",
             Message::Report {
+                log_epoch: 5,
                 durable: Lsn(1),
                 commit: Lsn(2),
                 applied: Lsn(3),

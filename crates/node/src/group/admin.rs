@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::Tls;
-use outrigger_net::rpc::{RpcError, RpcTarget};
+use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{NodeRequest, NodeResponse, ask, ask_within, outcome};
+use super::members::{force_outcome, force_request};
+use super::protocol::{NodeRequest, NodeResponse, ask_within, outcome};
 pub use super::report::NodeReport;
 use super::report::{Reports, reports};
 use super::{MemberKind, NodeRole};
-use crate::error::Error;
-use crate::node_core::{MemberChange, target};
+use crate::error::{Error, ErrorKind};
+use crate::node_core::{MemberChange, NewGeneration, target};
 
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -26,6 +27,12 @@ impl NodeReport {
     #[must_use]
     pub fn group(&self) -> Option<ClusterId> {
         self.group.map(ClusterId)
+    }
+
+    /// Returns whether both nodes belong to one group, in whichever generations.
+    #[must_use]
+    pub fn is_same_group(&self, other: &Self) -> bool {
+        self.group().zip(other.group()).is_some_and(|(own, its)| own.is_same_cluster(its))
     }
 
     fn target(&self) -> RpcTarget {
@@ -66,9 +73,9 @@ impl GroupState {
         for _ in 0..if known.group.is_some() { 1 } else { 2 } {
             let others = known.members.iter().filter(|address| !nodes.contains_key(*address));
             nodes.extend(reports(tls, others.cloned().collect()).await);
-            let of_group = nodes.values().flatten().filter(|node| node.group == known.group);
+            let of_group = nodes.values().flatten().filter(|node| node.is_same_group(&known));
             let newest = match known.group {
-                Some(_) => of_group.max_by_key(|node| node.recency()).cloned(),
+                Some(_) => of_group.max_by_key(|node| (node.group, node.recency())).cloned(),
                 None => representative(&nodes),
             };
             known = newest.unwrap_or(known);
@@ -130,30 +137,32 @@ impl GroupState {
         mirrors.min_by_key(|node| std::cmp::Reverse(node.applied)).map(|node| node.address.as_str())
     }
 
-    /// Makes the node at `address` the primary, as
-    /// [`Node::force_primary`](super::Node::force_primary) does, and returns what is not proved.
+    /// Founds the next generation without the nodes in `lost`, as
+    /// [`Node::force_primary`](super::Node::force_primary) does. `limit` is the time to wait for
+    /// it, after which it goes on without this call.
     ///
     /// # Errors
-    /// Another node is the primary or has applied more, or this one does not answer or holds no
-    /// data.
-    pub async fn force_primary(&self, address: &str, limit: Duration) -> Result<String, Error> {
-        if let Some(primary) = self.primary().filter(|primary| *primary != address) {
-            return Err(Error::refused(format!(
-                "{primary} is the primary; stop it first, or switch over"
-            )));
-        }
-        let node = self.node_at(address)?;
-        let best = self.reports().max_by_key(|it| (it.applied, it.address == address));
-        if let Some(best) = best.filter(|it| it.address != address && self.primary().is_none()) {
-            return Err(Error::refused(format!(
-                "{} has applied more than {address}; force that node, or stop it first",
-                best.address
-            )));
-        }
-        match ask_within(self.tls.as_ref(), &node, &NodeRequest::ForcePrimary, limit).await {
-            Ok(NodeResponse::Forced(unproved)) => Ok(unproved),
-            answer => outcome(&node, answer).map(|()| String::new()),
-        }
+    /// As that method, or no survivor answers.
+    pub async fn force_primary(
+        &self,
+        lost: &[String],
+        limit: Duration,
+    ) -> Result<NewGeneration, Error> {
+        self.check_unambiguous()?;
+        let survivor = self.reports().find(|it| it.group.is_some() && !lost.contains(&it.address));
+        let mut node = survivor.ok_or_else(|| Error::refused("no survivor answers"))?.target();
+        node.cluster = node.cluster.any_generation();
+
+        let request = NodeRequest::ForcePrimary(force_request(lost)?);
+        let asked = self.ask_until_answered(&node, &request, limit);
+        let Ok(answer) = tokio::time::timeout(limit, asked).await else {
+            let text = format!("the founding has not finished within {limit:?}");
+            return Err(Error::new(ErrorKind::Timeout, text).with_advice(
+                "it goes on once every survivor has closed its replica; see `outrigger group \
+                 state`, and if a node's `apply` hangs, restart that node and repeat this",
+            ));
+        };
+        force_outcome(answer.unwrap_or_else(NodeResponse::InDoubt))
     }
 
     /// Founds a group, as [`Node::init`](super::Node::init) does. `limit` is the time for
@@ -170,16 +179,31 @@ impl GroupState {
                 empty.address, self.newest.address
             )));
         }
-        let (node, mut deadline) = (empty.unwrap_or(&self.newest).target(), None);
+        let node = empty.unwrap_or(&self.newest).target();
+        outcome(&node, self.ask_until_answered(&node, &NodeRequest::Init, limit).await)
+    }
+
+    /// Repeats a request for as long as the node has not been unreachable for `limit`. A node closes
+    /// its connections whenever its replica takes or leaves the port.
+    async fn ask_until_answered(
+        &self,
+        node: &RpcTarget,
+        request: &NodeRequest,
+        limit: Duration,
+    ) -> Result<NodeResponse, String> {
+        let mut deadline = None;
         loop {
-            // A node closes its connections when its new replica takes over the port. The request
-            // can be repeated, and the member that the node is by then answers it.
-            let answer = ask(self.tls.as_ref(), &node, &NodeRequest::Init)
-                .await
-                .map_err(|RpcError(cause)| cause);
+            let answer = match RpcConnection::connect(node, self.tls.as_ref()).await {
+                Ok(connection) => {
+                    deadline = None;
+                    connection.call(request).await
+                }
+                Err(error) => Err(error),
+            };
+
             let now = Instant::now();
             if answer.is_ok() || now >= *deadline.get_or_insert(now + limit) {
-                return outcome(&node, answer);
+                return answer.map_err(|RpcError(cause)| cause);
             }
             sleep(RECONNECT_PAUSE).await;
         }
@@ -212,7 +236,8 @@ impl GroupState {
     fn check_unambiguous(&self) -> Result<(), Error> {
         let outside = self.nodes.iter().filter(|(at, _)| !self.newest.members.contains(at));
         let mut groups = outside.filter_map(|(at, node)| Some((at, node.as_ref().ok()?.group()?)));
-        match groups.find(|(_, group)| Some(*group) != self.newest.group()) {
+        let own = self.newest.group().unwrap_or_default();
+        match groups.find(|(_, group)| !group.is_same_cluster(own)) {
             Some((address, group)) => Err(Error::refused(format!(
                 "{address} belongs to group {group}, and {} to another one; name the nodes of \
                      one group only",
@@ -232,7 +257,8 @@ async fn execute(
     outcome(node, ask_within(tls, node, request, limit).await)
 }
 
-/// Returns the newest report of the group to which most of these nodes belong.
+/// Returns the newest report of the group to which most of these nodes belong, in its latest
+/// generation.
 fn representative(nodes: &Reports) -> Option<NodeReport> {
     let answers = || nodes.values().flatten();
     let weight = |node: &&NodeReport| {
@@ -240,6 +266,10 @@ fn representative(nodes: &Reports) -> Option<NodeReport> {
         let claimed = node.members.iter().filter(|address| nodes.contains_key(*address)).count();
         (node.group.is_some(), companions, claimed, node.role == NodeRole::Primary)
     };
-    let group = answers().max_by_key(weight)?.group;
+    let largest = answers().max_by_key(weight)?.group();
+
+    // The nodes that an earlier generation has left behind may be more than the survivors.
+    let is_kin = |group: &ClusterId| largest.is_some_and(|it| it.is_same_cluster(*group));
+    let group = answers().filter_map(NodeReport::group).filter(is_kin).max().map(|it| it.0);
     answers().filter(|node| node.group == group).max_by_key(|node| node.recency()).cloned()
 }

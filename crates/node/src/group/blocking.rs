@@ -5,7 +5,7 @@ use outrigger_wal::Lsn;
 
 use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError};
 use crate::error::Error;
-use crate::node_core::Failure;
+use crate::node_core::{Failure, NewGeneration};
 use crate::state_machine::ReplicatedState;
 
 /// Each of these blocks the thread, and has the errors of its async twin.
@@ -86,8 +86,11 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// As [`Node::force_primary`].
-    pub fn force_primary_blocking(&self) -> Result<String, Error> {
-        self.block_on(self.force_primary())
+    pub fn force_primary_blocking(
+        &self,
+        lost: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<NewGeneration, Error> {
+        self.block_on(self.force_primary(lost))
     }
 
     /// As [`Node::take_snapshot`].

@@ -7,14 +7,18 @@
 
 use std::path::{Path, PathBuf};
 
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, VoterFile};
-use outrigger_replica::{ControlError, Identity, Replica, ReplicaError, Rules};
+use outrigger_replica::{
+    ControlError, DualSlotFile, FileKind, FileSlots, Identity, Replica, ReplicaError, Rules,
+};
 use outrigger_wal::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use super::config::NodeConfig;
 use crate::error::Error;
-use crate::node_core::SHARD;
+use crate::node_core::{SHARD, standing_at_start};
 use crate::process::replica_error;
 use crate::rebuild::{self, OpenStore};
 use crate::voter_host::{VoterHost, vote_slots};
@@ -35,6 +39,7 @@ pub(super) struct NodeFiles {
     /// The group of the replica, if there is a replica.
     pub(super) replica_group: Option<ClusterId>,
     pub(super) vote: Option<VoterHost>,
+    pub(super) standing: Standing,
 }
 
 /// Locks the directory of a node, which is created if it is missing.
@@ -72,7 +77,7 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         }
     };
     if let (Some(vote), Some(group)) = (&vote, replica_group)
-        && vote.acceptor().cluster() != group
+        && !vote.acceptor().cluster().is_same_cluster(group)
     {
         return Err(Error::path(
             dir,
@@ -80,10 +85,46 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
             "move the directory away; the node joins again",
         ));
     }
-    Ok(NodeFiles { lock, instance, replica_group, vote })
+
+    let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
+    let standing = standing_at_start(group, vote.is_some(), read_standing(dir)?);
+    if standing.is_active() {
+        remove_standing(dir)?;
+    }
+    Ok(NodeFiles { lock, instance, replica_group, vote, standing })
 }
 
-fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
+fn standing_slots(dir: &Path) -> Box<FileSlots> {
+    Box::new(FileSlots::new(dir.join(VOTE_DIR), "standing"))
+}
+
+fn open_standing(dir: &Path) -> Result<(DualSlotFile, Option<bytes::Bytes>), Error> {
+    DualSlotFile::open(standing_slots(dir), FileKind::Standing)
+        .map_err(|error| Error::slots(dir, error, "move the directory away; the node joins again"))
+}
+
+fn read_standing(dir: &Path) -> Result<Option<Standing>, Error> {
+    let (_, body) = open_standing(dir)?;
+    body.map(|body| Standing::decode(&body).map_err(|error| Error::path(dir, error, "")))
+        .transpose()
+}
+
+/// Saves the standing of a node that leaves its generation.
+///
+/// # Durability
+/// The standing is durable when this returns.
+pub(super) fn save_standing(dir: &Path, standing: &Standing) -> Result<(), Error> {
+    let body = standing.encode().map_err(|error| Error::path(dir, error, ""))?;
+    let (mut file, _) = open_standing(dir)?;
+    file.save(&body).map_err(|error| Error::at(dir, error))
+}
+
+/// Removes a standing that a new vote has voided. It would count again if that vote were lost.
+fn remove_standing(dir: &Path) -> Result<(), Error> {
+    standing_slots(dir).files().iter().try_for_each(|file| data_dir::remove_entry(file))
+}
+
+pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
     match Replica::read_identity(dir) {
         Ok(identity) => Ok(Some(identity)),
         Err(ReplicaError::Control { cause: ControlError::Missing, .. }) => Ok(None),
@@ -153,13 +194,15 @@ fn instance_file(dir: &Path) -> PathBuf {
     dir.join(VOTE_DIR).join(INSTANCE_FILE)
 }
 
-/// Creates the vote of a node. A node that has one is refused.
+/// Creates the vote of a node. A node that has one is refused, unless it is of an earlier generation.
 ///
 /// # Durability
 /// The vote is durable when this returns.
 pub(super) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, Error> {
     let file = VoterFile::create(vote_slots(&dir.join(VOTE_DIR)), acceptor, Rules::all());
-    file.map(VoterHost::new).map_err(|error| Error::at(dir, error))
+    let vote = VoterHost::new(file.map_err(|error| Error::at(dir, error))?);
+    remove_standing(dir)?;
+    Ok(vote)
 }
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.
@@ -193,7 +236,7 @@ pub(super) const fn identity(
     group: ClusterId,
     instance: InstanceId,
 ) -> Identity {
-    let (log, segment_bytes) = (LogId(group.0), config.segment_bytes);
+    let (log, segment_bytes) = (LogId(group.first_generation().0), config.segment_bytes);
     Identity { cluster: group, shard: SHARD, instance, log, segment_bytes }
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, TransportConfig};
+use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
 use outrigger_replica::{RequestPort, Role, Rules, StateStore, SyncLevel};
 use outrigger_wal::disk::DirLock;
@@ -21,12 +22,12 @@ use super::inbox::Message;
 use super::requests::NodeRequests;
 use super::running::Running;
 use super::{Shared, blocking_task, directory};
-use crate::data_dir;
 use crate::error::{Error, ErrorKind};
 use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
 use crate::process::{build_runtime, replica_error};
 use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
+use crate::{data_dir, generation};
 
 /// How long a primary may refuse or be unreachable before the rebuild fails.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,14 +37,23 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 impl<S: ReplicatedState> Shared<S> {
     /// Opens the replica of a node that has a vote, or else the port that stands in for it, and
     /// starts the control task.
-    pub(super) fn start(self: &Arc<Self>, inbox: UnboundedReceiver<Message>) -> Result<(), Error> {
+    pub(super) fn start(
+        self: &Arc<Self>,
+        standing: Standing,
+        inbox: UnboundedReceiver<Message>,
+    ) -> Result<(), Error> {
         let local = &self.local;
         let vote = local.vote.acceptor();
-        let core = NodeCore::new(self.core_options()?, vote.clone(), Micros(0));
+        let is_active = standing.is_active();
+        if !is_active {
+            local.vote.close();
+        }
+
+        let core = NodeCore::new(self.core_options()?, vote.clone(), standing, Micros(0));
         let (jobs, queued_jobs) = unbounded_channel();
         let mut control = Control::new(core, Arc::clone(local), jobs);
 
-        if let Some(vote) = vote {
+        if let Some(vote) = vote.filter(|_| is_active) {
             directory::create_replica(&local.config, local.instance, &vote)?;
             let result = self.open_replica();
             control.step(Input::FilesDone { job: FileJob::OpenReplica, result: result.clone() });
@@ -53,6 +63,7 @@ impl<S: ReplicatedState> Shared<S> {
             }
         } else {
             self.open_port()?;
+            control.step(Input::Tick);
         }
 
         self.control.handle().spawn(control.run(inbox));
@@ -77,7 +88,7 @@ impl<S: ReplicatedState> Shared<S> {
         let config = &self.local.config;
         let draws = Draws {
             process: data_dir::random()?,
-            group: ClusterId(data_dir::random()?),
+            group: ClusterId::first(data_dir::random()?),
             voter: VoterId(u64::try_from(data_dir::random()? >> 64).unwrap_or_default()),
         };
 
@@ -110,6 +121,8 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
             FileJob::CreateVote(vote) => blocking_task(move || shared.create_vote(*vote)).await,
             FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
+            FileJob::StandDown(standing) => self.stand_down(standing).await,
+            FileJob::Admit { from } => self.unless_closed(shared.admit(from)).await?,
             FileJob::FetchState { from, risk, is_only_behind } => {
                 let fetched =
                     blocking_task(move || shared.fetch_state(from, risk, is_only_behind)).await;
@@ -154,6 +167,12 @@ impl<S: ReplicatedState> Shared<S> {
             rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
             drop(lock);
 
+            let found = directory::read_identity(dir)?.map(|identity| identity.cluster);
+            if let Some(found) = found.filter(|found| Some(*found) != self.local.group()) {
+                let cause = format!("its replica is of generation {found}");
+                return Err(Error::path(dir, cause, "").with_kind(ErrorKind::OtherGeneration));
+            }
+
             let local = Arc::clone(&self.local);
             Running::open(local, &self.options, self.control.handle(), || self.close_port())
         });
@@ -183,6 +202,49 @@ impl<S: ReplicatedState> Shared<S> {
 
         self.unless_closed(release(store)).await;
         Ok(())
+    }
+
+    async fn stand_down(self: Arc<Self>, standing: Standing) -> Result<(), Error> {
+        let shared = Arc::clone(&self);
+        let saved = standing.clone();
+        blocking_task(move || {
+            shared.local.vote.close();
+            directory::save_standing(&shared.local.config.data_dir, &saved)
+        })
+        .await?;
+
+        // ORDER: the log is read only when the replica acknowledges no more, even after a restart.
+        Arc::clone(&self).close_replica(None).await?;
+        let inbox = self.local.inbox.clone();
+        let report = blocking_task(move || self.seal_replica(&standing)).await;
+        inbox.send(Input::LogRead(report.map_err(|error| error.to_string())));
+        Ok(())
+    }
+
+    fn seal_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
+        let dir = &self.local.config.data_dir;
+        let lock = DirLock::acquire(dir)?;
+        rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
+
+        // The best log is of no use beside a state that does not open.
+        drop(Running::<S>::open_store(&dir.join("store"), &self.options)?);
+        generation::seal_replica(dir, &lock, standing)
+    }
+
+    async fn admit(self: Arc<Self>, primary: Vec<String>) -> Result<(), Error> {
+        let local = &self.local;
+        let group = local.group().unwrap_or_default();
+        let identity = directory::identity(&local.config, group, local.instance);
+        let history = generation::primary_history(identity, &primary, local.tls()).await?;
+
+        blocking_task(move || {
+            let dir = &self.local.config.data_dir;
+            let lock = DirLock::acquire(dir)?;
+            let checkpointed =
+                Running::<S>::open_store(&dir.join("store"), &self.options)?.checkpointed();
+            generation::admit_replica(dir, &lock, group, &history, checkpointed)
+        })
+        .await
     }
 
     /// Fetches the state of the primary, unless the node is closed meanwhile.

@@ -43,7 +43,7 @@ pub(super) struct LocalNode {
 
 impl LocalNode {
     pub(super) fn new(config: NodeConfig, files: NodeFiles, inbox: Inbox) -> Result<Self, Error> {
-        let NodeFiles { lock, instance, replica_group, vote } = files;
+        let NodeFiles { lock, instance, replica_group, vote, .. } = files;
         let kind = ProcessKind::Instance(instance);
         let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
 

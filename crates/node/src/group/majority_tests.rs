@@ -93,7 +93,7 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
 
     let second = open(1).await;
     wait_for_status(&second, |it| it.role == NodeRole::Learner).await;
-    assert!(second.force_primary().await.is_err(), "it reaches the primary");
+    assert!(second.force_primary([&group.peers[0]]).await.is_err(), "the named node answers");
     assert_eq!(second.read(ReadLevel::Linearizable, |it| it.0["a"]).await.unwrap(), 1);
 
     // A node reports its applied LSN only after its readers can see the record.
@@ -120,10 +120,11 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
         std::fs::remove_dir_all(group.dir.path().join(name)).unwrap();
     }
     wait_for_status(&first, |it| it.role != NodeRole::Primary).await;
-    first.force_primary().await.unwrap();
+    first.force_primary(&group.peers[1..]).await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
     wait_for_status(&first, |it| it.min_in_sync == 1).await;
     let _second = Node::<Counters>::open(config(&group, 3, 1)).await.unwrap();
+    first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     wait_for_status(&first, |it| it.min_in_sync == 2).await;
 }
 
@@ -451,7 +452,7 @@ async fn a_forwarded_write_that_never_reached_its_primary_is_repeated_at_the_nex
 }
 
 #[tokio::test]
-async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_beside_it() {
+async fn the_survivor_with_the_best_log_is_the_primary_whichever_one_is_asked() {
     let group = Group::new(4);
     let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
     let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
@@ -470,14 +471,40 @@ async fn the_node_with_the_most_log_is_forced_and_the_other_survivor_serves_besi
 
     let second = open(1).await;
     let state = GroupState::read(&group.peers, None).await.unwrap();
-    let refusal = state.force_primary(&group.peers[1], LIMIT).await.unwrap_err().to_string();
-    assert!(refusal.contains(&group.peers[3]), "{refusal}");
-    state.force_primary(&group.peers[3], LIMIT).await.unwrap();
+    let lost = [group.peers[0].clone(), group.peers[2].clone()];
+    let founded = state.force_primary(&lost, LIMIT).await.unwrap();
+    assert_eq!(founded.primary, group.peers[3]);
     assert_eq!(second.write_once(1, 2, add("a")).await, Ok(2));
-    for lost in [0, 2] {
-        reader.remove_node(&group.peers[lost]).await.unwrap();
-    }
     wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
+}
+
+#[tokio::test]
+async fn nodes_that_were_named_as_lost_change_nothing_until_they_are_added_again() {
+    let group = Group::new(3);
+    let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
+    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    assert_eq!(third.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+
+    let founded = third.force_primary(&group.peers[..2]).await.unwrap();
+    assert_eq!(third.write(add("a")).await, Ok(2));
+
+    // Together they are a majority of the old generation.
+    let (first, second) = tokio::join!(open(0), open(1));
+    for returned in [&first, &second] {
+        let is_left_out = |it: &crate::Waiting| it.on == crate::WaitingFor::Readmission;
+        wait_for_status(returned, |it| it.waiting.as_ref().is_some_and(is_left_out)).await;
+        assert_eq!(returned.status().borrow().primary, None);
+    }
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    assert_eq!(state.newest.group(), Some(founded.group));
+
+    // The survivor starts by itself, although its peers are not of its generation.
+    third.shutdown().await.unwrap();
+    let third = open(2).await;
+    assert_eq!(third.write(add("a")).await, Ok(3));
 }
 
 #[test]

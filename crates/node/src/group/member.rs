@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::LogReport;
 use outrigger_replica::voters;
 use outrigger_replica::{
     ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, ReadLevel, Replica, Role,
@@ -201,14 +202,7 @@ impl ConfigStore for CoreAsConfigStore {
         self.inbox.send(Input::Voters(voters::Input::Swap { seen, new, by }));
     }
 
-    fn report(
-        &self,
-        epoch: Epoch,
-        durable: Lsn,
-        _commit: Lsn,
-        _applied: Lsn,
-        _truncated_at: Option<Lsn>,
-    ) {
+    fn report(&self, LogReport { epoch, durable, .. }: LogReport) {
         let report = DurableReport { instance: self.instance, epoch: epoch.number, durable };
         self.inbox.send(Input::Voters(voters::Input::Report(report)));
     }

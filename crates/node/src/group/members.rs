@@ -1,6 +1,6 @@
 //! Administration of a group through one of its nodes.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use outrigger_replica::voters::MemberKind;
 use tokio::time::{Instant, sleep};
@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 use super::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use super::report::reports;
 use super::{Node, NodeRole, RETRY_INTERVAL, Shared, WriteError, no_replica};
-use crate::error::Error;
-use crate::node_core::{MemberChange, Request, Response, target};
+use crate::error::{Error, ErrorKind};
+use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Request, target};
 use crate::state_machine::ReplicatedState;
 
 /// How much longer a node waits for a change of the members than the primary does.
@@ -57,7 +57,8 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// Adds a new node to the group: one that was started with an empty directory, and with nodes
-    /// of this group among its peers. It also turns a witness or a read replica into a replica.
+    /// of this group among its peers. It also turns a witness or a read replica into a replica, and
+    /// takes back a node that was named as lost.
     ///
     /// This returns when the node is recorded, and [`Node::members`] shows how it catches up. Any
     /// node accepts it; with TLS only the primary does, because the certificate of a host gives no
@@ -113,25 +114,58 @@ impl<S: ReplicatedState> Node<S> {
         outcome(&node, ask_within(local.tls(), &node, &request, local.config.write_timeout).await)
     }
 
-    /// Makes this node the primary although no majority of the nodes answers, or although it may
-    /// lack writes. Use it only when a majority has lost its files for good. Nodes without files
-    /// can then join again.
+    /// Founds the next generation of the group without the nodes at the addresses in `lost`. Use it
+    /// when a majority is lost for good. Any survivor accepts it, also a witness.
     ///
-    /// By this call an administrator guarantees that no other node serves, and accepts the loss of
-    /// what this node lacks. Returns a description of what could not be proved.
+    /// Every other member has to answer. The survivors close their replicas, and the one with the
+    /// best log becomes the primary. A write is lost only if every replica that has acknowledged it
+    /// is named as lost, or has lost its data.
+    ///
+    /// The caller has to make sure that the named nodes are off. If they run all the same, they may
+    /// go on answering writes, which the new generation never sees. They stand down as soon as they
+    /// reach a survivor, and return only by [`Node::add_node`].
     ///
     /// # Errors
-    /// The node holds no data, it reaches another primary, or no voter answers.
+    /// - [`ErrorKind::Refused`] if a member neither answers nor is named, a named one answers, or no
+    ///   survivor holds the data. Nothing has changed then.
+    /// - [`ErrorKind::Timeout`] if the founding was interrupted. The survivors may then be sealed,
+    ///   and serve nothing until a repeated call succeeds.
     ///
     /// # Durability
-    /// Writes need only this node's disk from then on, until another replica has caught up.
-    pub async fn force_primary(&self) -> Result<String, Error> {
-        match self.shared.local.inbox.request(Request::ForcePrimary).await {
-            Response::Forced(unproved) => Ok(unproved),
-            Response::Refused(reason) => Err(Error::refused(reason)),
-            _ => Err(no_replica()),
-        }
+    /// Writes need only the new primary's disk, until another replica has caught up.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the founding goes on. It waits for as long as a survivor takes to
+    /// close its replica, which includes a call of `apply` that is running.
+    pub async fn force_primary(
+        &self,
+        lost: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<NewGeneration, Error> {
+        let request = Request::ForcePrimary(force_request(lost)?);
+        force_outcome(self.shared.local.inbox.request(request).await.into())
     }
+}
+
+pub(super) fn force_request(
+    lost: impl IntoIterator<Item = impl Into<String>>,
+) -> Result<ForceRequest, Error> {
+    Ok(ForceRequest {
+        lost: lost.into_iter().map(Into::into).collect(),
+        unix_seconds: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        nonce: crate::random()?,
+    })
+}
+
+pub(super) fn force_outcome(response: NodeResponse) -> Result<NewGeneration, Error> {
+    let reason = match response {
+        NodeResponse::Forced(founded) => return Ok(founded),
+        NodeResponse::Refused(reason) => return Err(Error::refused(reason)),
+        NodeResponse::InDoubt(reason) => reason,
+        _ => "the node sent an unexpected answer".to_owned(),
+    };
+
+    let error = Error::new(ErrorKind::Timeout, format!("the founding has not finished: {reason}"));
+    Err(error.with_advice("the group may be down until this has been repeated with success"))
 }
 
 impl<S: ReplicatedState> Shared<S> {

@@ -213,6 +213,7 @@ impl<S: ReplicatedState> Node<S> {
         config.check()?;
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
+        let standing = files.standing.clone();
         let (inbox, messages) = Inbox::new();
         let local = Arc::new(LocalNode::new(config, files, inbox)?);
         let control = TaskThread::start("node")?;
@@ -226,7 +227,7 @@ impl<S: ReplicatedState> Node<S> {
             control,
         });
 
-        shared.start(messages)?;
+        shared.start(standing, messages)?;
         shared.control.handle().spawn(reads::catch_up(Arc::downgrade(&shared)));
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         Ok(Self { shared, last_handle })

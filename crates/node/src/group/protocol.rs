@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::{Tls, derive_encoding};
 use outrigger_replica::ReadToken;
+use outrigger_replica::generation::Seal;
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -14,7 +15,7 @@ use super::command_parts::CommandPart;
 use super::forwarded_write::Forwarding;
 use super::report::NodeReport;
 use crate::error::Error;
-use crate::node_core::{Description, MemberChange, Request, Response};
+use crate::node_core::{Description, ForceRequest, MemberChange, NewGeneration, Request, Response};
 use crate::state_machine::WriteName;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,8 +38,10 @@ pub(super) enum NodeRequest {
     TakeOver,
     /// The same, at the request of the primary.
     Succeed,
-    /// Become the primary, although that may lose writes.
-    ForcePrimary,
+    /// Found the next generation of the group.
+    ForcePrimary(ForceRequest),
+    /// Leave the present generation for one that is being founded.
+    Seal(Seal),
     /// Found a group, unless the node is a member of one.
     Init,
     /// Describe the node that the receiver reaches at this address.
@@ -57,8 +60,8 @@ impl NodeRequest {
             Request::Change(change) => Self::Change(change),
             // A core asks for this only as the primary.
             Request::TakeOver => Self::Succeed,
-            Request::ForcePrimary => Self::ForcePrimary,
-            Request::Leave | Request::Close => return None,
+            Request::Seal(seal) => Self::Seal(seal),
+            Request::ForcePrimary(_) | Request::Leave | Request::Close => return None,
         })
     }
 }
@@ -80,8 +83,9 @@ impl Call for NodeRequest {
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
+            | Self::Seal(_)
             | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
-            Self::Change(_) | Self::TakeOver | Self::ForcePrimary => Service::NodeAdmin,
+            Self::Change(_) | Self::TakeOver | Self::ForcePrimary(_) => Service::NodeAdmin,
         }
     }
 }
@@ -105,8 +109,7 @@ pub(super) enum NodeResponse {
     Changed,
     /// They cannot change in this way, or the command of a write cannot be decoded.
     Refused(String),
-    /// The node is the primary. The text says what could not be proved.
-    Forced(String),
+    Forced(NewGeneration),
     Report(Box<NodeReport>),
     /// The node that is to be removed is no member.
     NoMember,
@@ -121,7 +124,7 @@ impl NodeResponse {
         Some(match self {
             Self::Description(node) => Response::Description(node),
             Self::Changed => Response::Done,
-            Self::Forced(unproved) => Response::Forced(unproved),
+            Self::Forced(founded) => Response::Forced(founded),
             Self::Refused(reason) => Response::Refused(reason),
             Self::NoMember => Response::NoMember,
             Self::NotWritten(reason) => Response::Unavailable(reason),
@@ -136,7 +139,7 @@ impl From<Response> for NodeResponse {
         match response {
             Response::Description(node) => Self::Description(node),
             Response::Done => Self::Changed,
-            Response::Forced(unproved) => Self::Forced(unproved),
+            Response::Forced(founded) => Self::Forced(founded),
             Response::Refused(reason) => Self::Refused(reason),
             Response::NoMember => Self::NoMember,
             Response::Unavailable(reason) => Self::NotWritten(reason),

@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_status};
-use super::{Failure, Node, NodeRole, NodeStatus, Restore};
+use super::{Failure, MemberKind, Node, NodeRole, NodeStatus, Restore};
+use crate::WaitingFor;
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{
     Comparison, MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies,
@@ -30,8 +31,16 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
     assert_eq!(first.write(add("only here")).await, Ok(1));
     first.shutdown().await.unwrap();
     let second = group.open(1).await;
-    second.force_primary().await.unwrap();
+    second.force_primary([&group.peers[0]]).await.unwrap();
     assert_eq!(second.write(add("a")).await, Ok(2));
+
+    let first = group.open(0).await;
+    wait_for_status(&first, |it| {
+        it.waiting.as_ref().is_some_and(|it| it.on == WaitingFor::Readmission)
+    })
+    .await;
+    second.add_node(&group.peers[0], MemberKind::Replica).await.unwrap();
+    first.shutdown().await.unwrap();
 
     for _ in 0..2 {
         let first = group.open(0).await;

@@ -41,7 +41,7 @@ pub struct NodeReport {
     pub read_replicas: Vec<String>,
     /// The number of replicas on which the group promises to keep every write.
     pub min_in_sync: usize,
-    /// Whether commits leave out replicas that should count, as after a primary was forced.
+    /// Whether commits leave out replicas that should count, as at the start of a generation.
     pub is_short_of_copies: bool,
     /// Whether it is the primary, even if it cannot commit yet.
     pub is_primary: bool,

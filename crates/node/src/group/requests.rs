@@ -120,7 +120,8 @@ impl NodeRequests {
             NodeRequest::Report => self.respond_later(reply, async move {
                 NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
             }),
-            NodeRequest::ForcePrimary => self.pass_to_core(reply, Request::ForcePrimary),
+            NodeRequest::ForcePrimary(it) => self.pass_to_core(reply, Request::ForcePrimary(it)),
+            NodeRequest::Seal(seal) => self.pass_to_core(reply, Request::Seal(seal)),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
             NodeRequest::Write { name, forwarding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {

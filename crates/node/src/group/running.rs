@@ -2,6 +2,7 @@
 //! gets another replica.
 
 use std::future::Future;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,12 +44,7 @@ impl<S: ReplicatedState> Running<S> {
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
         let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
-        let dir = locked.store_dir();
-        let store = Arc::new(S::open_store(&dir, options).map_err(|error| Error::at(&dir, error))?);
-        if let Some(at) = S::comparison(&store).outvoted_at() {
-            let divergence = Divergence::FromMajority { at };
-            return Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)));
-        }
+        let store = Arc::new(Self::open_store(&locked.store_dir(), options)?);
 
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         locked.check_store(&*store);
@@ -62,6 +58,18 @@ impl<S: ReplicatedState> Running<S> {
         let service = Arc::downgrade(&running);
         requests.set_service(service);
         Ok(running)
+    }
+
+    /// Opens a store, unless a majority has outvoted its state.
+    pub(super) fn open_store(dir: &Path, options: &Arc<S::Options>) -> Result<S::Store, Error> {
+        let store = S::open_store(dir, options).map_err(|error| Error::at(dir, error))?;
+        match S::comparison(&store).outvoted_at() {
+            Some(at) => {
+                let divergence = Divergence::FromMajority { at };
+                Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)))
+            }
+            None => Ok(store),
+        }
     }
 
     pub(super) fn has_caught_up(&self) -> bool {

@@ -441,9 +441,17 @@ async fn an_administrator_can_accept_the_loss_of_a_majority() {
         }
     }
     let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
-    let unproved = second.force_primary().await.unwrap();
-    assert!(unproved.contains("not proved"), "{unproved}");
+    let unnamed = second.force_primary([&group.peers[0]]).await.unwrap_err();
+    assert_eq!(unnamed.kind(), crate::ErrorKind::Refused);
+    assert!(unnamed.to_string().contains(&group.peers[2]), "{unnamed}");
+
+    let founded = second.force_primary([&group.peers[0], &group.peers[2]]).await.unwrap();
+    assert_eq!(founded.primary, group.peers[1]);
+    assert_eq!(founded.absent, group.peers[..1]);
     assert_eq!(second.write(add("a")).await, Ok(2));
+
+    second.add_node(&group.peers[0], MemberKind::Replica).await.unwrap();
+    second.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;
     wait_for_role(&third, NodeRole::Witness).await;
     wait_for_in_sync(&first, 2).await;

@@ -27,8 +27,11 @@ pub enum WaitingFor {
     Peers,
     /// No primary has recorded this node as a member yet.
     Admission,
-    /// The node was removed from its group, and takes part only if it is added again.
+    /// The node was removed from its group or named as lost, and takes part only if it is added
+    /// again.
     Readmission,
+    /// The node is sealed for the next generation of its group, whose founding has not finished.
+    Generation,
     /// The node fetches the state from a primary or an archive, or waits for a primary that has it.
     State,
     /// The node may lack commits that it once held, so it counts in no election until it has caught

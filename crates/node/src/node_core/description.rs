@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{MinInSync, Role};
+use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,11 @@ pub struct Description {
     /// Whether its `sync_level` is applied.
     #[serde(default)]
     pub(super) waits_for_apply: bool,
+    pub(super) standing: Standing,
+    /// Its replica, or why that cannot be used; `None` if it is empty, or is still finding out.
+    pub(super) replica: Option<Result<ReplicaReport, String>>,
+    /// Whether its log has any record, as far as it can tell.
+    pub(super) holds_log: bool,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -121,8 +127,7 @@ impl Description {
     /// Returns the addresses of the primary and the members that the node knows.
     pub(super) fn known_addresses(&self) -> Vec<String> {
         let value = self.accepted();
-        let members = value.iter().flat_map(|value| value.voters.iter());
-        members.flat_map(|(_, addresses)| addresses).chain(&self.primary).cloned().collect()
+        value.iter().flat_map(RegisterValue::members).chain(self.primary.clone()).collect()
     }
 
     /// Names this node, which was reached at `address`. An empty node has no name yet.
@@ -143,6 +148,15 @@ impl NodeCore {
             Pending::Change(change) => change.invited().cloned(),
             _ => None,
         });
+
+        let report = self.replica_report();
+        let sealed_end = report.iter().flatten().find_map(|it| Some(it.log.as_ref()?.history.end));
+        let holds_log = match replica.map(|replica| replica.position.end).or(sealed_end) {
+            Some(end) => end > Lsn::ZERO,
+            None => {
+                self.newest_value().is_some_and(|it| it.config.kind(options.instance).is_some())
+            }
+        };
 
         Description {
             address: options.address.clone(),
@@ -169,6 +183,9 @@ impl NodeCore {
             state_hash: replica.and_then(|replica| replica.state_hash),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
             waits_for_apply: options.waits_for_apply,
+            standing: self.standing.clone(),
+            replica: report,
+            holds_log,
         }
     }
 

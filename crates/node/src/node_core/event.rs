@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
+use outrigger_replica::generation::{ReplicaReport, Seal, Standing};
 use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
 use outrigger_replica::{FailureCause, HostFault, Role};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::description::{Description, StateHash};
+use super::forcing::{ForceRequest, NewGeneration};
 use super::tasks::QuestionId;
 use crate::error::Error;
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent one")]
 pub enum Input {
     /// The deadline has come.
     Tick,
@@ -50,6 +51,8 @@ pub enum Input {
         id: RequestId,
         result: Result<(), String>,
     },
+    /// What [`FileJob::StandDown`] has found. The end of that job follows.
+    LogRead(Result<ReplicaReport, String>),
     /// The answer to [`Action::Files`].
     FilesDone {
         job: FileJob,
@@ -113,14 +116,18 @@ pub enum ReplicaOrder {
 pub enum FileJob {
     /// Import or restore the first state of a new group.
     StageFirstState,
-    /// Create the vote, and then the files of the replica.
+    /// Create the vote in the place of any earlier generation's, and then the files of the replica.
     CreateVote(Box<Acceptor>),
+    /// Fails with [`ErrorKind::OtherGeneration`](crate::ErrorKind::OtherGeneration) if the replica
+    /// is not of the vote's generation.
     OpenReplica,
+    /// Save this standing, close the vote and the replica, and then seal and read the log.
+    StandDown(Standing),
+    /// Bring the closed replica into the vote's generation, whose primary is at these addresses.
+    Admit { from: Vec<String> },
     /// Close the replica if it is open, and listen in its place. A state that was outvoted is
     /// marked, so that it does not open again.
-    CloseReplica {
-        outvoted_at: Option<Lsn>,
-    },
+    CloseReplica { outvoted_at: Option<Lsn> },
     /// Replace the files of the closed replica with the state of the primary at these addresses.
     /// The old files are set aside unless the risk is none.
     FetchState {
@@ -130,9 +137,7 @@ pub enum FileJob {
         is_only_behind: bool,
     },
     /// Forget that the state differed from the primary's at this LSN.
-    UpholdState {
-        at: Lsn,
-    },
+    UpholdState { at: Lsn },
     /// Close the vote, the replica and the port.
     Withdraw,
     /// The same, and remove the vote.
@@ -163,8 +168,10 @@ pub enum Request {
     Change(MemberChange),
     /// Become the primary by a switchover.
     TakeOver,
-    /// Become the primary, although that may lose writes.
-    ForcePrimary,
+    /// Found the next generation of the group.
+    ForcePrimary(ForceRequest),
+    /// Leave the present generation for one that is being founded. The response is a description.
+    Seal(Seal),
     /// Switch over to a mirror, if the node is the primary.
     Leave,
     /// Shut the node down.
@@ -185,8 +192,7 @@ pub enum MemberChange {
 pub enum Response {
     Description(Box<Description>),
     Done,
-    /// The node is the primary. The text says what could not be proved.
-    Forced(String),
+    Forced(NewGeneration),
     /// Nothing was changed, and repeating the request does not help.
     Refused(String),
     /// The node that is to be removed is no member.

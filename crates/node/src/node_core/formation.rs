@@ -91,7 +91,9 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
         let has_vote = |node: &Description| node.group == me.group && node.vote.is_some();
         **peer != me.address && !others.get(*peer).is_some_and(has_vote)
     };
-    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_only_voter) {
+    // The peers of a later generation still include those that were named as lost.
+    let is_founder = is_only_voter && me.group().is_some_and(|it| it == it.first_generation());
+    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_founder) {
         return FormationStep::Wait(format!(
             "this node knows no other member, but its disk may be from before the group has grown, \
              and {}; if that is no member, remove it from the peers",
@@ -137,11 +139,9 @@ pub(super) fn is_recorded(
 
 /// Returns whether `other` proves that the only voter of `value` was rolled back to the time before
 /// its group grew, and has started an epoch there. A sole voter takes part in every change, so a
-/// new epoch of its own never has a lower version than a value of an earlier one. That does not
-/// hold after an administrator has forced a primary.
+/// new epoch of its own never has a lower version than a value of an earlier one.
 pub(super) fn is_rolled_back_founder(value: &RegisterValue, other: &RegisterValue) -> bool {
     value.voters.len() == 1
-        && value.config.accepted_loss.is_none()
         && value.config.epoch.number > other.config.epoch.number
         && value.config.version < other.config.version
 }
@@ -162,9 +162,6 @@ fn absence(address: &str, others: &Survey) -> String {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::AcceptedDataLoss;
-    use outrigger_wal::Lsn;
-
     use super::super::founding::tests::{empty, first, member, survey};
     use super::*;
 
@@ -255,10 +252,6 @@ mod tests {
         let (grown, other) = (holding("b", 3, 1, 9), holding("c", 3, 1, 9));
         let others = survey([holding("a", 1, 2, 3), other]);
         assert!(matches!(step(&grown, &others), FormationStep::Contradict(_)));
-        let (mut forced, old) = (holding("a", 1, 2, 3).accepted().unwrap(), grown.accepted());
-        let loss = AcceptedDataLoss { instance: forced.config.primary, epoch: 2, end: Lsn::ZERO };
-        forced.config.accepted_loss = Some(loss);
-        assert!(!is_rolled_back_founder(&forced, &old.unwrap()));
         // The founder has restarted before it accepted the first value that names this node.
         let others = survey([holding("a", 1, 2, 3)]);
         assert!(matches!(step(&holding("b", 2, 1, 3), &others), FormationStep::Begin { .. }));

@@ -96,7 +96,7 @@ impl Health {
     }
 
     fn measure_lag(&mut self, now: Micros, replica: &ReplicaView, limit: Duration) {
-        // The commits of an earlier epoch may have been given up by a forced primary.
+        // An LSN of an earlier epoch says nothing about the progress of this one.
         let epoch = replica.epoch.number;
         let told = if self.told.epoch == epoch { self.told.lsn } else { Lsn::ZERO };
         let commit = told.max(replica.commit);

@@ -12,6 +12,8 @@
 //!              ^   |        |          |
 //!              |   v        v          v
 //!              `-- Rebuilding <--------'          any phase -> Failed, Closed
+//!
+//! any phase -> BetweenGenerations -> Opening
 //! ```
 
 mod conditions;
@@ -20,10 +22,12 @@ mod divergence;
 mod entry;
 mod event;
 mod failure;
+mod forcing;
 mod formation;
 mod founding;
 #[cfg(test)]
 mod founding_model;
+mod generations;
 mod health;
 mod joining;
 mod member_change;
@@ -40,11 +44,14 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
+use self::forcing::Forcing;
+use self::generations::Interim;
 use self::moves::Moves;
 use self::rebuilding::Rebuild;
 use self::requests::Pending;
@@ -61,8 +68,10 @@ pub use self::event::{
     Request, RequestId, Response,
 };
 pub use self::failure::Failure;
+pub use self::forcing::{ForceRequest, NewGeneration};
 #[cfg(test)]
 pub(crate) use self::founding::{first_voter, tests::first};
+pub use self::generations::standing_at_start;
 pub use self::session::set_group_times;
 pub use self::status::{NodeRole, NodeStatus, Outlook};
 pub use self::tasks::QuestionId;
@@ -107,6 +116,7 @@ pub struct NodeCore {
     phase: Phase,
     /// The durable state of the vote; `None` until the node enters a group.
     vote: Option<Acceptor>,
+    standing: Standing,
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
     moves: Moves,
@@ -124,6 +134,8 @@ pub struct NodeCore {
     was_outvoted: bool,
     requests: BTreeMap<RequestId, Pending>,
     departure: Option<Departure>,
+    /// The last founding of a generation that this node has driven.
+    forcing: Option<Forcing>,
     status: NodeStatus,
     actions: Vec<Action>,
 }
@@ -141,6 +153,8 @@ enum Phase {
     Rebuilding(Rebuild),
     /// The group no longer names this node. It can be added again.
     Removed,
+    /// The node is sealed for a new generation, or was left out of one.
+    BetweenGenerations(Interim),
     /// The node has failed, but does not say so before its vote is out of use. A program that exits
     /// on the news would otherwise vote again after its restart.
     Withdrawing(Failure),
@@ -157,12 +171,18 @@ enum Attempt {
 }
 
 impl NodeCore {
-    /// Creates the core of a node that has found this vote in its directory.
+    /// Creates the core of a node that has found this vote in its directory. `standing` is what
+    /// [`standing_at_start`] returns. Unless it is active, the vote must answer nobody.
     ///
-    /// With a vote, the caller carries out [`FileJob::OpenReplica`] without being asked, so that it
-    /// can return an error to whoever starts the node.
+    /// With a vote and an active standing, the caller carries out [`FileJob::OpenReplica`] without
+    /// being asked, so that it can return an error to whoever starts the node.
     #[must_use]
-    pub fn new(options: NodeOptions, vote: Option<Acceptor>, now: Micros) -> Self {
+    pub fn new(
+        options: NodeOptions,
+        vote: Option<Acceptor>,
+        standing: Standing,
+        now: Micros,
+    ) -> Self {
         let mut tasks = Tasks::default();
         let phase = if vote.is_some() {
             Phase::Opening(Attempt::First)
@@ -171,11 +191,12 @@ impl NodeCore {
             Phase::Founding(Entry::default())
         };
 
-        Self {
+        let mut core = Self {
             options,
             now,
             phase,
             vote,
+            standing: standing.clone(),
             recorded: None,
             moves: Moves::default(),
             session: None,
@@ -187,9 +208,15 @@ impl NodeCore {
             was_outvoted: false,
             requests: BTreeMap::new(),
             departure: None,
+            forcing: None,
             status: NodeStatus::default(),
             actions: Vec::new(),
+        };
+
+        if !standing.is_active() {
+            core.stand_down(standing);
         }
+        core
     }
 
     /// Handles one input, and appends the resulting actions to `out`.
@@ -240,6 +267,7 @@ impl NodeCore {
         assert_eq!(self.session.is_some(), is_open, "a session exists in {:?}", self.phase);
         assert!(self.vote.is_some() || !is_open, "a replica is open without a vote");
         assert!(is_open || self.status.role == NodeRole::Starting, "a role without a replica");
+        assert!(self.standing.is_active() || !is_open, "a replica is open between generations");
         assert!(is_open || self.departure.is_none(), "a switchover without a replica");
 
         if let Some(session) = &self.session {
@@ -252,7 +280,12 @@ impl NodeCore {
             Input::Tick => self.step_quorum(outrigger_replica::voters::Input::Tick),
             Input::ReplicaChanged => self.expect_changes(),
             Input::ReplicaFailed { cause, text } => self.on_replica_failed(cause, text),
-            Input::Voters(input) => self.step_quorum(input),
+            Input::Voters(input) => {
+                if let outrigger_replica::voters::Input::Unreachable(voter) = input {
+                    self.look_for_absentee(voter);
+                }
+                self.step_quorum(input);
+            }
             Input::VoteChanged(vote) => self.on_vote_changed(*vote),
             Input::VoteCaughtUp => self.on_vote_caught_up(),
             Input::VoteFailed(error) => {
@@ -263,7 +296,13 @@ impl NodeCore {
             }
             Input::Request { id, request } => self.on_request(id, request),
             Input::Abandoned(id) => self.forget_request(id),
-            Input::Answered { question, response } => self.tasks.record(question, response),
+            Input::Answered { question, response } => {
+                if let Some(Response::Description(node)) = &response {
+                    self.hear_of(node);
+                }
+                self.tasks.record(question, response);
+            }
+            Input::LogRead(report) => self.on_log_read(report),
             Input::PrimaryConfirmed { id, result } => {
                 self.respond(id, result.map_or_else(Response::InDoubt, |()| Response::Done));
             }
@@ -279,8 +318,11 @@ impl NodeCore {
                 Phase::Opening(_) => self.actions.push(Action::Files(FileJob::OpenReplica)),
                 Phase::Joining | Phase::Removed => self.continue_formation(answers),
                 Phase::Rebuilding(_) => self.continue_rebuild(answers),
+                Phase::BetweenGenerations(_) => self.continue_interim(answers),
                 Phase::Member | Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed => {}
             },
+            Task::Absentee => {}
+            Task::Forcing => self.continue_forcing(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),
             Task::Departure => self.continue_departure(answers),
@@ -300,10 +342,15 @@ impl NodeCore {
                 self.on_opened(*attempt, result);
             }
             (FileJob::FetchState { .. }, Phase::Rebuilding(_), result) => self.on_fetched(&result),
+            (FileJob::Admit { .. }, Phase::Rebuilding(_), result) => self.on_admitted(result),
+            (FileJob::StandDown(standing), _, Ok(())) => self.on_stood_down(standing),
             (FileJob::CloseReplica { .. }, Phase::Rebuilding(_), Ok(())) => self.on_closed(),
             (FileJob::StageFirstState, Phase::Founding(_), Ok(())) => self.on_staged(),
             (FileJob::CreateVote(_), Phase::Founding(_), Ok(())) => self.open(Attempt::First),
-            (FileJob::CloseReplica { .. }, _, Err(error))
+            (FileJob::CreateVote(_), Phase::BetweenGenerations(Interim::Entering), Ok(())) => {
+                self.on_entered();
+            }
+            (FileJob::CloseReplica { .. } | FileJob::StandDown(_), _, Err(error))
             | (FileJob::StageFirstState | FileJob::CreateVote(_), _, Err(error)) => {
                 self.fail(Failure::of_files(error));
             }
@@ -333,6 +380,7 @@ impl NodeCore {
             return;
         }
 
+        self.end_forcing(Response::InDoubt(failure.to_string()));
         let (job, phase) = match failure {
             Failure::Copied => (FileJob::Withdraw, Phase::Withdrawing(failure)),
             Failure::RolledBack { .. } => (FileJob::DiscardVote, Phase::Withdrawing(failure)),

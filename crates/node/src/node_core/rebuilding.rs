@@ -40,9 +40,15 @@ pub(super) enum Cause {
     Damaged(Error),
     /// The state differs from a majority's at this LSN.
     Outvoted(Lsn),
+    /// The files are of another generation, and may need no more than a truncation.
+    OtherGeneration,
 }
 
 impl Rebuild {
+    pub(super) const fn is_unusable(&self) -> bool {
+        matches!(self.cause, Cause::Damaged(_) | Cause::Outvoted(_))
+    }
+
     pub(super) const fn divergence(&self) -> Option<Divergence> {
         match self.cause {
             Cause::Outvoted(at) => Some(Divergence::FromMajority { at }),
@@ -57,6 +63,8 @@ impl NodeCore {
 
         if matches!(error.kind(), ErrorKind::CorruptState | ErrorKind::CorruptLog) {
             self.heal(error);
+        } else if error.kind() == ErrorKind::OtherGeneration {
+            self.begin_rebuild(Cause::OtherGeneration, None);
         } else if attempt == Attempt::First {
             self.fail(Failure::of_files(error));
         } else {
@@ -162,6 +170,21 @@ impl NodeCore {
         }
     }
 
+    pub(super) fn on_admitted(&mut self, result: Result<(), Error>) {
+        let Phase::Rebuilding(rebuild) = &mut self.phase else { return };
+        match result {
+            Err(error) if error.kind() == ErrorKind::HasOtherCommits => {
+                let primary = rebuild.source.take().unwrap_or_default().join(", ");
+                self.fail(Failure::HasOnlyCopy { primary, reason: error.cause().to_owned() });
+            }
+            Err(error) if !matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::System) => {
+                rebuild.cause = Cause::Damaged(error);
+                self.fetch();
+            }
+            result => self.on_fetched(&result),
+        }
+    }
+
     /// Replaces files that cannot be used, if another replica exists.
     fn heal(&mut self, damage: Error) {
         let me = self.options.instance;
@@ -177,7 +200,12 @@ impl NodeCore {
         let Phase::Rebuilding(Rebuild { cause, source: Some(source) }) = &self.phase else {
             return;
         };
+        let from = source.clone();
         let risk = match cause {
+            Cause::OtherGeneration => {
+                self.actions.push(Action::Files(FileJob::Admit { from }));
+                return self.show_rebuild();
+            }
             Cause::Behind(need) => need.risk,
             // The log was not compared with the primary's, and the files are evidence.
             Cause::Damaged(_) | Cause::Outvoted(_) => RebuildRisk::Unproven,
@@ -185,7 +213,6 @@ impl NodeCore {
         let is_only_behind = risk == RebuildRisk::None
             && matches!(cause, Cause::Behind(need) if !need.is_store_corrupt);
 
-        let from = source.clone();
         self.actions.push(Action::Files(FileJob::FetchState { from, risk, is_only_behind }));
         self.show_rebuild();
     }
@@ -205,6 +232,9 @@ impl NodeCore {
 
         let reason = match cause {
             Cause::Behind(_) => format!("this node {activity}"),
+            Cause::OtherGeneration => {
+                "this node compares its log of an earlier generation with a primary's".to_owned()
+            }
             Cause::Damaged(error) => {
                 format!("this node {activity}, because its own is corrupt ({})", error.cause())
             }

@@ -2,12 +2,9 @@
 //!
 //! Every request gets exactly one response, unless its caller abandons it first.
 
-use outrigger_replica::voters::{self, RegisterValue};
 use outrigger_wal::Micros;
 
-use super::description::{Description, Survey};
 use super::event::{Action, FileJob, Request, RequestId, Response};
-use super::formation::Membership;
 use super::member_change::Change;
 use super::switchover::Succession;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -31,6 +28,13 @@ impl NodeCore {
                 let response = Response::Description(Box::new(self.describe()));
                 self.actions.push(Action::Respond { id, response });
             }
+            Request::Seal(seal) => {
+                let response = match self.seal(seal) {
+                    Ok(()) => Response::Description(Box::new(self.describe())),
+                    Err(reason) => Response::Refused(reason),
+                };
+                self.actions.push(Action::Respond { id, response });
+            }
             Request::DescribeAt { address } => {
                 self.describe_all(Task::Request(id), [address.clone()]);
                 self.requests.insert(id, Pending::DescribeAt { address });
@@ -38,13 +42,14 @@ impl NodeCore {
             Request::Init => self.begin_init(id),
             Request::Change(change) => self.begin_change(id, change),
             Request::TakeOver => self.begin_succession(id),
-            Request::ForcePrimary => self.begin_force(id),
+            Request::ForcePrimary(request) => self.begin_forcing(id, request),
             Request::Leave => {
                 self.requests.insert(id, Pending::Leave);
                 self.begin_departure();
             }
             Request::Close => {
                 self.requests.insert(id, Pending::Close);
+                self.end_forcing(Response::InDoubt("this node was shut down".to_owned()));
                 self.end_session();
                 self.enter(Phase::Closed);
                 self.actions.push(Action::Files(FileJob::Shut(id)));
@@ -72,10 +77,7 @@ impl NodeCore {
             Some(Pending::Init { .. }) => self.poll_init(id),
             Some(Pending::Change(_)) => self.continue_change(id, answers),
             Some(Pending::TakeOver(_)) => self.continue_succession(id),
-            Some(Pending::ForcePrimary) => {
-                self.force(id, &answers.map(Answers::into_survey).unwrap_or_default());
-            }
-            Some(Pending::Leave | Pending::Close) | None => {}
+            Some(Pending::ForcePrimary | Pending::Leave | Pending::Close) | None => {}
         }
     }
 
@@ -109,9 +111,8 @@ impl NodeCore {
 
     /// Ends the requests that need an open replica.
     pub(super) fn end_replica_requests(&mut self) {
-        let needs_replica = |request: &Pending| {
-            matches!(request, Pending::Change(_) | Pending::TakeOver(_) | Pending::ForcePrimary)
-        };
+        let needs_replica =
+            |request: &Pending| matches!(request, Pending::Change(_) | Pending::TakeOver(_));
 
         for id in self.request_ids(needs_replica) {
             let reason = "it has no open replica".to_owned();
@@ -123,13 +124,6 @@ impl NodeCore {
                 _ => Response::Unavailable(reason),
             };
             self.respond(id, response);
-        }
-    }
-
-    pub(super) fn on_activation(&mut self, op: u64, outcome: Result<String, String>) {
-        let id = RequestId(op);
-        if matches!(self.requests.get(&id), Some(Pending::ForcePrimary)) {
-            self.respond(id, outcome.map_or_else(Response::Refused, Response::Forced));
         }
     }
 
@@ -178,37 +172,5 @@ impl NodeCore {
 
         let reason = self.waiting.as_ref().map_or("the nodes are still starting", |it| &it.reason);
         self.respond(id, Response::InDoubt(format!("the founding has not finished: {reason}")));
-    }
-
-    fn begin_force(&mut self, id: RequestId) {
-        self.requests.insert(id, Pending::ForcePrimary);
-        if self.session.is_some() {
-            self.survey(Task::Request(id));
-        }
-    }
-
-    fn force(&mut self, id: RequestId, others: &Survey) {
-        // A new replica follows its primary before it has read the value that names it, and without
-        // a majority it never reads that value. So the votes of the others count too.
-        let group = others.values().filter(|node| node.group() == self.group());
-        let values = group.filter_map(Description::accepted).chain(self.newest_value().cloned());
-        let newest = values.max_by_key(RegisterValue::order);
-        if newest.is_none_or(|value| value.config.replica(self.options.instance).is_none()) {
-            let reason = "this node holds no data of its group; force one that does";
-            return self.respond(id, Response::Refused(reason.to_owned()));
-        }
-
-        if let Some(primary) = self.primary_in(others) {
-            let address = primary.addresses.join(", ");
-            let reason = format!("{address} is the primary; stop it first, or switch over");
-            return self.respond(id, Response::Refused(reason));
-        }
-
-        // A node that is alone has not begun, because nobody could confirm its address.
-        let asks_voters = self.session.as_ref().is_some_and(|it| it.membership.is_some());
-        if !asks_voters && let Some(vote) = &self.vote {
-            self.begin_voting(vote.accepted().voters.clone(), Membership::Presumed);
-        }
-        self.step_quorum(voters::Input::Activate { op: id.0, force: true });
     }
 }

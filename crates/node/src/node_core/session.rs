@@ -3,6 +3,7 @@
 //! A replica announces only its rare events, because announcing its progress would cost every
 //! write. So the node looks at it with each step, often after a change, and rarely when it is idle.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
@@ -50,6 +51,8 @@ pub(super) struct Session {
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
     pub(super) judgement: Option<Judgement>,
+    /// When to look next at each voter that does not answer.
+    pub(super) absentee_looks: BTreeMap<VoterId, Micros>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -123,6 +126,7 @@ impl NodeCore {
             rollback: None,
             health: Health::new(self.now),
             judgement: None,
+            absentee_looks: BTreeMap::new(),
             opened_at: self.now,
             changed_at: self.now,
             next_read: self.now,
@@ -163,6 +167,7 @@ impl NodeCore {
         }
         match &input {
             voters::Input::Reply(reply) => {
+                session.absentee_looks.remove(&reply.voter);
                 session.health.on_commit_told(reply.commit);
                 session.on_voter_asked(self.now, replica, reply.voter, true);
             }
@@ -181,6 +186,7 @@ impl NodeCore {
     }
 
     pub(super) fn on_vote_changed(&mut self, vote: Acceptor) {
+        self.follow_generation_of(&vote);
         self.vote = Some(vote);
         if let Some(session) = &mut self.session {
             session.next_read = self.now;
@@ -269,8 +275,8 @@ impl NodeCore {
                 self.actions.push(Action::DisconnectVoters);
                 self.actions.push(Action::Replica(ReplicaOrder::QuorumLost(epoch)));
             }
-            voters::Action::Activated { op, text, .. } => self.on_activation(op, Ok(text)),
-            voters::Action::Denied { op, denial } => self.on_activation(op, Err(denial.text)),
+            // These answer an operator's activation, which a group does not have.
+            voters::Action::Activated { .. } | voters::Action::Denied { .. } => {}
             voters::Action::Event(event) => {
                 if let (voters::Event::RolledBack { text }, Some(session)) =
                     (&event, &mut self.session)

@@ -28,7 +28,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 pub struct NodeStatus {
     /// Its role.
     pub role: NodeRole,
-    /// The random id of its group; `None` while the node is empty.
+    /// The random id of its group, with its generation; `None` while the node is empty.
     pub group: Option<ClusterId>,
     /// What the node waits for before it can work: the founding of its group, a peer, the state of
     /// its primary, or a replica with the commits that its own disk has lost.
@@ -198,7 +198,7 @@ impl NodeCore {
     /// hangs accepts none, and a node that reaches no majority cannot tell what is recorded. Both
     /// still have to find the primary.
     pub(super) fn known_config(&self) -> Option<Arc<ShardConfig>> {
-        let newest = &self.newest_value()?.config;
+        let newest = &self.newest_value().filter(|_| self.standing.is_active())?.config;
         let Some(replica) = self.replica() else { return Some(Arc::new(newest.clone())) };
 
         match &replica.config {

@@ -23,6 +23,9 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) enum Task {
     /// Whatever leads out of the current phase.
     Phase,
+    /// A question to a node that may be of another generation. Nothing waits for the answer.
+    Absentee,
+    Forcing,
     ClientAddress,
     Comparison,
     Departure,
@@ -64,6 +67,14 @@ impl Answers {
             _ => None,
         };
         self.0.into_iter().filter_map(described).collect()
+    }
+
+    /// Returns a node that has refused, and its reason.
+    pub(super) fn refusal(&self) -> Option<(&str, &str)> {
+        self.0.iter().find_map(|(address, response)| match response {
+            Response::Refused(reason) => Some((address.as_str(), reason.as_str())),
+            _ => None,
+        })
     }
 
     /// Returns the response to an inquiry of one question.
@@ -165,7 +176,12 @@ impl NodeCore {
 
     /// Asks the peers and the members to describe themselves, and then the nodes that they name.
     pub(super) fn survey(&mut self, task: Task) {
-        let mut asked = self.newest_value().map(RegisterValue::members).unwrap_or_default();
+        self.survey_with(task, BTreeSet::new());
+    }
+
+    /// As [`Self::survey`], and asks at these addresses too.
+    pub(super) fn survey_with(&mut self, task: Task, mut asked: BTreeSet<String>) {
+        asked.extend(self.newest_value().into_iter().flat_map(RegisterValue::members));
         asked.extend(self.options.terms.peers.iter().cloned());
         let voters = self.newest_value().into_iter().flat_map(|value| value.voters.iter());
         asked.extend(voters.filter_map(|(voter, at)| self.moves.destination(voter, at)));
@@ -182,7 +198,7 @@ impl NodeCore {
         let mut named = BTreeSet::new();
         for response in answers.0.values() {
             if let Response::Description(node) = response
-                && (group.is_none() || node.group() == group)
+                && group.is_none_or(|own| node.group().is_some_and(|it| it.is_same_cluster(own)))
             {
                 named.extend(node.known_addresses());
             }

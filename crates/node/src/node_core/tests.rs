@@ -5,17 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition};
 use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
-use super::description::VoteState;
-use super::founding::tests::{empty, member};
+use super::founding::tests::empty;
 use super::founding::{first_value, first_voter};
-use super::{
-    Action, Description, Draws, FileJob, Input, NodeCore, NodeOptions, NodeRole, Phase,
-    ReplicaView, Request, RequestId, Response,
-};
+use super::{Action, Draws, FileJob, Input, NodeCore, NodeOptions, NodeRole, Phase, ReplicaView};
 
 const GROUP: u128 = 1;
 
@@ -77,7 +74,8 @@ impl Third {
             differs_at: None,
         };
 
-        let mut third = Self { core: NodeCore::new(options, Some(vote), Micros(0)), replica };
+        let core = NodeCore::new(options, Some(vote), Standing::new(draws.group), Micros(0));
+        let mut third = Self { core, replica };
         third.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
         third
     }
@@ -87,31 +85,6 @@ impl Third {
         self.core.step(Micros(0), Some(self.replica.clone()), input, &mut actions);
         actions
     }
-
-    /// Forces this node while only the second one answers, and returns what it does after that.
-    fn force(&mut self, known_to_second: RegisterValue) -> Vec<Action> {
-        let second = member("b", GROUP, true);
-        let vote = second.vote.clone().map(|it| VoteState { accepted: known_to_second, ..it });
-        let second = Description { vote, ..second };
-
-        let mut actions = Vec::new();
-        for action in self.step(Input::Request { id: RequestId(1), request: Request::ForcePrimary })
-        {
-            let Action::Ask(question) = action else {
-                actions.push(action);
-                continue;
-            };
-
-            let is_answered = question.to.addresses == ["b"];
-            let response = is_answered.then(|| Response::Description(Box::new(second.clone())));
-            actions.extend(self.step(Input::Answered { question: question.id, response }));
-        }
-        actions
-    }
-}
-
-fn is_refusal(action: &Action) -> bool {
-    matches!(action, Action::Respond { response: Response::Refused(_), .. })
 }
 
 #[test]
@@ -123,19 +96,4 @@ fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
 
         assert_eq!(third.core.status().role, role);
     }
-}
-
-#[test]
-fn a_replica_that_only_another_survivor_knows_of_can_be_forced() {
-    let actions = Third::open(value_with(2)).force(value_with(3));
-
-    assert!(!actions.iter().any(is_refusal), "{actions:?}");
-    assert!(actions.iter().any(|it| matches!(it, Action::AskVoter { .. })), "{actions:?}");
-}
-
-#[test]
-fn a_witness_cannot_be_forced() {
-    let actions = Third::open(value_with(2)).force(value_with(2));
-
-    assert!(actions.iter().any(is_refusal), "{actions:?}");
 }

@@ -30,6 +30,10 @@ pub enum DenialReason {
     DataLoss,
     /// The agent belongs to no cluster yet, or was replaced.
     Unclaimed,
+    /// The sender's generation was founded without the receiver, which waits to be readmitted.
+    Superseded,
+    /// The request needs a majority of the voters, and too few of them answer.
+    NoMajority,
 }
 
 impl From<String> for Denial {

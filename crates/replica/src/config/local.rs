@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::LogReport;
 use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -58,7 +59,7 @@ impl LocalCluster {
     /// # Errors
     /// [`ReplicaError::System`] if the operating system provides no random numbers.
     pub fn new() -> Result<Self, ReplicaError> {
-        Self::for_shard(ClusterId(random()?), ShardId(0), DEFAULT_SEGMENT_BYTES)
+        Self::for_shard(ClusterId::first(random()?), ShardId(0), DEFAULT_SEGMENT_BYTES)
     }
 
     /// Creates a cluster without replicas for this shard, with log segments of `segment_bytes`
@@ -271,14 +272,7 @@ impl ConfigStore for LocalConfigStore {
         self.shared.notify();
     }
 
-    fn report(
-        &self,
-        epoch: Epoch,
-        durable: Lsn,
-        _commit: Lsn,
-        _applied: Lsn,
-        _truncated_at: Option<Lsn>,
-    ) {
+    fn report(&self, LogReport { epoch, durable, .. }: LogReport) {
         let report = DurableReport { instance: self.instance, epoch: epoch.number, durable };
         if let Err(refused) = self.shared.inner.lock().register.report(&report) {
             tracing::debug!(%refused, "the register ignored a report");

@@ -42,6 +42,7 @@ pub enum BackupRefused {
 /// Permission to take a base backup, with the state of the source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupGrant {
+    pub primary: InstanceId,
     /// The epoch in which the primary serves.
     pub epoch: Epoch,
     /// The configuration version of the source.
@@ -144,6 +145,7 @@ impl ReplicaCore {
         }
 
         Ok(BackupGrant {
+            primary: self.instance(),
             epoch,
             version: config.version,
             coordinator_epoch: self.control.coordinator_epoch,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_net::ShardConfig;
 use outrigger_wal::Epoch;
 
 use super::ReplicaCore;
@@ -17,17 +17,12 @@ impl ReplicaCore {
     /// Accepts a configuration that the configuration store sent: as an answer, a push, or the
     /// outcome of a compare-and-swap.
     pub(super) fn on_config_recorded(&mut self, config: ShardConfig, coordinator_epoch: u64) {
-        if !self.accept_coordinator(coordinator_epoch, &config) {
+        if !self.accept_coordinator(coordinator_epoch) {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
             return;
         }
 
         self.config_requested_at = Some(self.now);
-        // A coordinator sends no configuration when it only announces its epoch.
-        if config.version == ConfigVersion::NONE {
-            return;
-        }
-
         if self.rules.enforces(Rule::S0Version) {
             let newest_version = self.newest_config().map(|newest| newest.version);
             if newest_version == Some(config.version) {
@@ -47,21 +42,11 @@ impl ReplicaCore {
         self.pending_configs.push_back((generation, config));
     }
 
-    /// Returns whether to obey the coordinator that has sent `config`. Accepting a newer one
+    /// Returns whether to obey the coordinator of this epoch. Accepting a newer one
     /// deposes all earlier ones, even if its configuration is then ignored.
-    fn accept_coordinator(&mut self, coordinator_epoch: u64, config: &ShardConfig) -> bool {
+    fn accept_coordinator(&mut self, coordinator_epoch: u64) -> bool {
         if coordinator_epoch <= self.control.coordinator_epoch {
             return coordinator_epoch == self.control.coordinator_epoch;
-        }
-
-        // S8: a forced coordinator changes nothing until all replicas report that they have
-        // accepted its epoch. If it holds another configuration under the version that is stored
-        // here, its catalog has diverged, so this replica must never report that.
-        if let Some(stored) = &self.control.config
-            && stored.version == config.version
-            && (stored.epoch != config.epoch || stored.members().ne(config.members()))
-        {
-            return false;
         }
 
         self.control.coordinator_epoch = coordinator_epoch;

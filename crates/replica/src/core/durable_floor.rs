@@ -111,9 +111,12 @@ impl ReplicaCore {
 
     pub(super) fn report(&mut self, truncated_at: Option<Lsn>, out: &mut Vec<Action>) {
         self.reported_at = self.now;
+        let durable = self.log.durable();
+        let last = self.log.epochs().iter().rfind(|entry| entry.start < durable);
         out.push(Action::Report {
             epoch: self.history.epoch(),
-            durable: self.log.durable(),
+            log_epoch: last.map_or(0, |entry| entry.epoch.number),
+            durable,
             commit: self.commit,
             applied: self.apply_queue.applied(),
             truncated_at,

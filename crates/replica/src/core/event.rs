@@ -138,6 +138,8 @@ pub enum Action {
     Report {
         /// The epoch that the log's history belongs to.
         epoch: Epoch,
+        /// The number of the last epoch that has a block in the durable log.
+        log_epoch: u64,
         durable: Lsn,
         commit: Lsn,
         applied: Lsn,

@@ -370,7 +370,7 @@ impl ReplicaCore {
         self.control.identity.instance
     }
 
-    fn history(&self) -> History {
+    pub(crate) fn history(&self) -> History {
         let skip = self.log.epochs().len().saturating_sub(MAX_HELLO_EPOCHS);
         History {
             epochs: self.log.epochs().iter().skip(skip).copied().collect(),

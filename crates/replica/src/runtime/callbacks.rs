@@ -88,9 +88,24 @@ impl Callbacks {
             Action::Event(event) => self.notify(&event),
             Action::ReadConfig => store.read(),
             Action::SwapConfig { expected, new } => store.compare_and_swap(expected, new),
-            Action::Report { epoch, durable, commit, applied, truncated_at, coordinator_epoch } => {
+            Action::Report {
+                epoch,
+                log_epoch,
+                durable,
+                commit,
+                applied,
+                truncated_at,
+                coordinator_epoch,
+            } => {
                 store.report_coordinator_epoch(coordinator_epoch);
-                store.report(epoch, durable, commit, applied, truncated_at);
+                store.report(super::LogReport {
+                    epoch,
+                    log_epoch,
+                    durable,
+                    commit,
+                    applied,
+                    truncated_at,
+                });
             }
             Action::SteppedDown { epoch, at } => store.report_step_down(epoch, at),
             Action::SwitchoverFailed { to, reason } => store.report_switchover_failed(to, &reason),

@@ -13,6 +13,22 @@ use super::Status;
 use super::driver::Shared;
 use crate::core::{Input, SwitchoverRequest};
 
+/// The progress of a replica's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct LogReport {
+    /// The epoch that the log's history belongs to.
+    pub epoch: Epoch,
+    /// The number of the last epoch that has a block in the durable log. Logs rank by it, and then
+    /// by `durable`.
+    pub log_epoch: u64,
+    pub durable: Lsn,
+    pub commit: Lsn,
+    pub applied: Lsn,
+    /// The divergence point, if the log was just truncated.
+    pub truncated_at: Option<Lsn>,
+}
+
 /// A configuration store: the compare-and-swap register that decides which replica is primary and
 /// which ones are in sync.
 ///
@@ -35,16 +51,8 @@ pub trait ConfigStore: Send + Sync {
         tracing::trace!(coordinator_epoch, "accepted a coordinator epoch durably");
     }
 
-    /// Reports the replica's progress. `epoch` is the one that its log's history belongs to.
-    /// `truncated_at` is the divergence point if the log was just truncated.
-    fn report(
-        &self,
-        epoch: Epoch,
-        durable: Lsn,
-        commit: Lsn,
-        applied: Lsn,
-        truncated_at: Option<Lsn>,
-    );
+    /// Reports the replica's progress.
+    fn report(&self, report: LogReport);
 
     /// Reports that the primary has durably ended this epoch, and that nothing beyond `at` was
     /// committed in it. Nothing commits until another primary is recorded.

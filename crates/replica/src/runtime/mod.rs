@@ -50,7 +50,7 @@ use crate::store::{StateStore, StoreError};
 
 pub use self::applier::Replay;
 pub use self::commit::{CommitOutcome, PendingCommit};
-pub use self::config_store::{ConfigSink, ConfigStore};
+pub use self::config_store::{ConfigSink, ConfigStore, LogReport};
 pub use self::connections::ClientService;
 pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
@@ -289,6 +289,19 @@ impl Replica {
         cluster: outrigger_wal::ClusterId,
     ) -> Result<(), ReplicaError> {
         open::set_cluster(data_dir, cluster)
+    }
+
+    /// Runs `work` on the files of a stopped instance, such as a step of a
+    /// [founding](crate::generation). `_lock` must be that of `data_dir`.
+    ///
+    /// # Errors
+    /// The directory holds no complete instance.
+    pub fn with_files<T>(
+        data_dir: &Path,
+        _lock: &DirLock,
+        work: impl FnOnce(&mut dyn outrigger_wal::disk::Disk) -> T,
+    ) -> Result<T, ReplicaError> {
+        open::with_files(data_dir, work)
     }
 
     /// Opens an instance: recovers its log, listens, and becomes mirror or primary as

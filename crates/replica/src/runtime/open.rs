@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use outrigger_wal::disk::{
-    Dir, DirLock, DiskExt, FileId, MethodConstraints, PlainDisk, PlainOptions, choose_method,
+    Dir, DirLock, Disk, DiskExt, FileId, MethodConstraints, PlainDisk, PlainOptions, choose_method,
 };
 use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
 
@@ -136,6 +136,18 @@ pub(super) fn set_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), Rep
     control.replace(&mut disk.blocking(), generation).map_err(control_error(data_dir))?;
     disk.close();
     Ok(())
+}
+
+/// Opens the files of a replica whose directory is locked, for work outside of a running process.
+pub(super) fn with_files<T>(
+    data_dir: &Path,
+    work: impl FnOnce(&mut dyn Disk) -> T,
+) -> Result<T, ReplicaError> {
+    check_not_rebuilding(data_dir)?;
+    let mut disk = disk(data_dir, IfMissing::Fail)?;
+    let result = work(&mut disk);
+    disk.close();
+    Ok(result)
 }
 
 pub(super) fn lock(data_dir: &Path) -> Result<DirLock, ReplicaError> {

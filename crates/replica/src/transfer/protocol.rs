@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RangeDigest;
 use crate::core::PauseAt;
+use crate::generation::PrimaryHistory;
 use crate::runtime::UnrepairedRange;
 
 /// Maximum size of the raw bytes of a response. A longer range or block is sent in parts.
@@ -74,6 +75,8 @@ pub enum TransferRequest {
     },
     /// Releases the snapshot of a base backup. Its log is retained until the replica streams it.
     ReleaseSnapshot { session: u64 },
+    /// Returns the history of a primary, for this stopped replica of another generation.
+    History(InstanceId),
 }
 
 /// A response of a replica.
@@ -142,6 +145,8 @@ pub enum TransferResponse {
         /// Why it is refused.
         reason: String,
     },
+    /// The history of the primary.
+    History(PrimaryHistory),
 }
 
 impl TransferResponse {

@@ -181,6 +181,10 @@ impl TransferServer {
     ) -> Answer {
         Ok(match *request {
             TransferRequest::Summary => TransferResponse::Summary(source.summary()),
+            TransferRequest::History(replica) => match source.grant(replica) {
+                Ok(grant) => TransferResponse::History(grant.into()),
+                Err(refused) => TransferResponse::retry_later(refused),
+            },
             TransferRequest::CorruptRanges => {
                 TransferResponse::CorruptRanges(source.corrupt_ranges())
             }
@@ -322,7 +326,7 @@ impl TransferServer {
 
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
-        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs } =
+        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs, .. } =
             grant(source, target)?;
         let segment = at.0.saturating_sub(1).checked_div(segment_bytes).unwrap_or_default();
         let from = Lsn(segment.saturating_mul(segment_bytes));

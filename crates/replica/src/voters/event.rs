@@ -7,7 +7,6 @@ use outrigger_wal::{Epoch, InstanceId};
 
 use super::list::{VoterChange, VoterId, VoterList};
 use super::message::{VoterReply, VoterRequest};
-use super::outcome::ElectionOutcome;
 use crate::config::Denial;
 use crate::config::register::{DurableReport, Initiator};
 
@@ -79,8 +78,6 @@ pub enum Input {
     Activate {
         /// Request id, echoed in the result.
         op: u64,
-        /// Accepts fewer voters than a majority, and a replica that is not known to be in sync.
-        force: bool,
     },
     /// How long the process's own replica has not heard its primary; `None` if it has no other
     /// primary.
@@ -113,9 +110,7 @@ pub enum Action {
         /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
         config: ShardConfig,
-        /// Whether a majority took part and the replica was in sync. If not, commits may be lost.
-        outcome: ElectionOutcome,
-        /// `outcome` as a message for the operator.
+        /// The message for the operator.
         text: String,
     },
     /// The activation was refused or timed out.
@@ -189,6 +184,4 @@ pub enum Event {
     },
     /// A change is pending, and no majority has accepted it yet.
     Undecided,
-    /// A majority now holds a value that was recorded by force.
-    MajorityRestored,
 }

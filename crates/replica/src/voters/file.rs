@@ -23,10 +23,11 @@ pub struct VoterFile {
 }
 
 impl VoterFile {
-    /// Creates the file of a new voter. Only `init` and the formation of a group may call this.
+    /// Creates the file of a new voter. It takes the place of a vote of an earlier generation in one
+    /// step.
     ///
     /// # Errors
-    /// [`ConfigError::Exists`] if there is a file already, or an I/O error.
+    /// [`ConfigError::Exists`] if there is any other vote, or an I/O error.
     ///
     /// # Durability
     /// The file is durable when this returns.
@@ -36,7 +37,8 @@ impl VoterFile {
         rules: Rules,
     ) -> Result<Self, ConfigError> {
         let (mut file, body) = DualSlotFile::open(slots, FileKind::Voter)?;
-        if body.is_some() {
+        let is_earlier = |old: Acceptor| acceptor.cluster().is_later_than(old.cluster());
+        if body.is_some_and(|body| !Acceptor::decode(&body).is_ok_and(is_earlier)) {
             return Err(ConfigError::Exists { place: file.location() });
         }
         save(&mut file, &acceptor)?;

@@ -95,23 +95,12 @@ impl PaxosProposer {
                 "the proposer watches an epoch that it does not hold"
             );
         }
-        if let Some(voters) = self.forced_quorum {
-            assert!(voters > 0, "a value was forced without any voter");
-            assert!(
-                self.outcome().is_some_and(|outcome| !outcome.had_majority),
-                "a minority decides although the election had a majority"
-            );
-        }
 
         match &self.stage {
             Stage::Idle => {}
             Stage::Reading { replies, .. } => self.check_learned(replies.values()),
-            Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
+            Stage::Preparing { purpose, epoch, replies } => {
                 assert_ne!(*purpose, Purpose::Read, "a read asks for promises");
-                assert!(
-                    !lacks_majority || purpose.is_forced(),
-                    "a round went on without a majority or force"
-                );
                 assert!(epoch.number <= self.highest_epoch, "an epoch number could be used again");
                 self.check_learned(replies.values());
             }
@@ -152,7 +141,6 @@ impl PaxosProposer {
         }
         if self.has_majority() {
             assert_eq!(recorded, Some(value), "a majority holds a value that is not recorded");
-            assert!(!self.is_forced(), "a majority holds a value that still counts as forced");
         }
     }
 }

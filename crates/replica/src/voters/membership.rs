@@ -177,8 +177,7 @@ pub fn remove_member(
         return MemberStep::Refuse("it is the last voter");
     }
 
-    // A lost voter may always be removed, because after a forced start that is the way back to a
-    // majority.
+    // The removal of a lost voter leaves the others no worse off.
     let answering = staying.iter().filter(|(voter, _)| answers(*voter)).count();
     if vote.is_some_and(&answers) && answering * 2 <= staying.len() {
         return MemberStep::Refuse(

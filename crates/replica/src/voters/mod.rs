@@ -1,4 +1,4 @@
-//! Replicated register for the catalog's own configuration, held by one voter on each host.
+//! Replicated register for the catalog's own configuration, held by voters on up to five hosts.
 //!
 //! The protocol is Paxos for a single compare-and-swap register (safety rule S8). A value is
 //! recorded once a majority of the voters holds it durably. Every later start of a coordinator, or
@@ -38,8 +38,7 @@ pub use list::{MAX_VOTERS, VoterChange, VoterChangeError, VoterId, VoterList};
 pub use membership::{MemberKind, MemberStep, NodeIdentity, admit_member, remove_member};
 pub use message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 pub use outcome::{
-    CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
-    ProposerIdentity, QuorumRead, RolledBack,
+    Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
 };
 pub use position::ReplicaPosition;
 pub use proposer::PaxosProposer;

@@ -18,17 +18,6 @@ pub struct ProposerIdentity {
     pub instance: InstanceId,
 }
 
-/// Parameters for replacing a lost catalog.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct CatalogReplacement {
-    /// Addresses of the new coordinator.
-    pub addresses: Vec<String>,
-    /// The newest value, by (epoch, version), when the old catalog was declared lost.
-    pub last_seen: (u64, u64),
-    /// The highest coordinator epoch known from other sources than the voters.
-    pub highest_epoch: u64,
-}
-
 /// Action that a [`PaxosProposer`] requests from its driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProposerAction {
@@ -55,8 +44,6 @@ pub enum ProposerAction {
         /// The mismatch.
         text: String,
     },
-    /// A majority now holds a value that was recorded by force.
-    MajorityRestored,
 }
 
 /// Result of a read.
@@ -70,28 +57,6 @@ pub struct QuorumRead {
     pub newest: ShardConfig,
 }
 
-/// How a start or activation was decided.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct ElectionOutcome {
-    /// Number of voters that promised.
-    pub answered: usize,
-    /// Number of voters in the list.
-    pub voters: usize,
-    /// Whether these voters were a majority.
-    pub had_majority: bool,
-    /// Whether the candidate was in sync in the newest value of these voters, and its log reached
-    /// the commit LSN that they know.
-    pub was_in_sync: bool,
-}
-
-impl ElectionOutcome {
-    /// Returns whether the result lacks a majority or an in-sync candidate.
-    #[must_use]
-    pub const fn is_forced(self) -> bool {
-        !self.was_in_sync || !self.had_majority
-    }
-}
-
 /// Reason why the newest value rules a candidate out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ineligibility {
@@ -103,8 +68,6 @@ pub enum Ineligibility {
     NotInSync(ShardConfig),
     /// The candidate is in sync in it, but its log does not reach what it once held (S6).
     RolledBack(RolledBack),
-    /// It was recorded after the catalog was declared lost, so a coordinator is alive.
-    Superseded(ShardConfig),
 }
 
 /// Evidence that the disk of a replica was rolled back.

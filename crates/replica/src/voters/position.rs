@@ -39,7 +39,7 @@ impl ReplicaPosition {
         commit: DurableMark,
     ) -> Option<DurableMark> {
         let floor = config.replica(me)?.durable;
-        let commit = valid_commit(config, commit);
+        let commit = commit.max(config.commit);
         if has_held(config, me, commit) && self.lacks(commit) {
             return Some(commit);
         }
@@ -83,18 +83,6 @@ fn served_commit(serving: Option<Epoch>, lsn: Lsn) -> DurableMark {
     serving.map_or(DurableMark::NONE, |epoch| DurableMark { epoch: epoch.number, lsn })
 }
 
-/// Returns the highest commit that the next primary must hold, given the one that the voters know.
-///
-/// An administrator may have accepted a loss since, or may have replaced a lost catalog by one
-/// that has a durable floor of a later epoch. The first state of a group, in epoch 0, is no catalog.
-pub(super) fn valid_commit(config: &ShardConfig, commit: DurableMark) -> DurableMark {
-    let commit = commit.max(config.commit);
-    let is_given_up = config.accepted_loss.is_some_and(|loss| loss.epoch > commit.epoch);
-    let is_replaced = commit.epoch > 0
-        && config.replicas.iter().any(|replica| replica.durable.epoch > commit.epoch);
-    if is_given_up || is_replaced { DurableMark::NONE } else { commit }
-}
-
 /// Returns whether a replica must have held this commit: it was the primary, or is one of a pair.
 fn has_held(config: &ShardConfig, instance: InstanceId, commit: DurableMark) -> bool {
     (config.commits_on_all_members() && config.is_member(instance))
@@ -104,47 +92,10 @@ fn has_held(config: &ShardConfig, instance: InstanceId, commit: DurableMark) -> 
 /// Records a commit in `new`, which follows `old`: no epoch may begin without it, and it raises the
 /// durable floors of the replicas that have held it. One of these that was rolled back is then lost.
 pub(super) fn record_commit(old: &ShardConfig, new: &mut ShardConfig, commit: DurableMark) {
-    let commit = valid_commit(new, commit);
+    let commit = commit.max(new.commit);
     new.commit = commit;
     for replica in new.replicas.iter_mut().filter(|replica| has_held(old, replica.instance, commit))
     {
         replica.durable = replica.durable.max(commit);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind};
-
-    use super::*;
-
-    /// Returns a configuration whose only replica has a durable floor of epoch 2.
-    fn config(commit: DurableMark) -> ShardConfig {
-        let replica = ReplicaInfo {
-            instance: InstanceId(1),
-            addresses: Vec::new(),
-            is_member: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark { epoch: 2, lsn: Lsn::ZERO },
-        };
-        ShardConfig {
-            version: ConfigVersion(1),
-            epoch: Epoch { number: 2, nonce: 1 },
-            primary: replica.instance,
-            replicas: vec![replica],
-            min_in_sync: MinInSync::One,
-            accepted_loss: None,
-            commit,
-        }
-    }
-
-    #[test]
-    fn a_later_durable_floor_voids_the_commit_of_a_lost_catalog_but_not_the_first_state() {
-        let lost_catalog = DurableMark { epoch: 1, lsn: Lsn(4096) };
-        assert_eq!(valid_commit(&config(lost_catalog), DurableMark::NONE), DurableMark::NONE);
-
-        let first_state = DurableMark { epoch: 0, lsn: Lsn(4096) };
-        assert_eq!(valid_commit(&config(first_state), DurableMark::NONE), first_state);
     }
 }

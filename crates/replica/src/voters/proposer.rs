@@ -14,31 +14,28 @@
 //! newer voters from the answers, and asks them too. A change of the voters takes two values: the
 //! first one needs majorities of both lists, and the second one only of the new list.
 //!
-//! [`ProposerAction::Recorded`] is emitted only when a majority holds the value durably or, if
-//! forced, every voter that promised. A retry repeats request id, epoch, version and value. At most
-//! one change is pending. Replies to earlier requests are ignored.
+//! [`ProposerAction::Recorded`] is emitted only when a majority holds the value durably. Nothing
+//! overrides that: the way back from a lost majority is a new [generation](crate::generation).
+//!
+//! A retry repeats request id, epoch, version and value. At most one change is pending. Replies to
+//! earlier requests are ignored.
 //! [`QuorumClient`](super::QuorumClient) decides when to retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::{AcceptedDataLoss, ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
+use outrigger_net::{ConfigVersion, ReplicaKind, ShardConfig};
+use outrigger_wal::{DurableMark, Epoch, InstanceId};
 
 use super::list::{VoterChange, VoterId, VoterList};
 use super::message::{PaxosReply, PaxosRequest, VoterReply, VoterRequest};
 use super::outcome::{
-    CatalogReplacement, ElectionOutcome, Ineligibility, ProposalError, ProposerAction,
-    ProposerIdentity, QuorumRead, RolledBack,
+    Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
 };
-use super::position::{ReplicaPosition, record_commit, valid_commit};
+use super::position::{ReplicaPosition, record_commit};
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
 use crate::config::register::{Conflict, Initiator, Register};
 use crate::rules::{Rule, Rules};
-
-/// Distance that a forced round keeps from every epoch and version it has seen, so that values of
-/// unreachable voters stay below.
-const FORCED_STEP: u64 = 1_000_000;
 
 /// The proposer of one candidate.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -58,12 +55,7 @@ pub struct PaxosProposer {
     pub(super) highest_version: ConfigVersion,
     /// The highest epoch that a voter has missed. No older value is the newest one.
     pub(super) missed_epoch: u64,
-    outcome: Option<ElectionOutcome>,
-    /// Number of voters that suffice until a majority holds a forced value.
-    pub(super) forced_quorum: Option<usize>,
     pub(super) watch_op: Option<u64>,
-    /// The only replica of a catalog that replaces a lost one.
-    sole_replica: Option<ReplicaInfo>,
     position: Option<ReplicaPosition>,
     /// The highest commit LSN that a voter has returned.
     commit: DurableMark,
@@ -92,10 +84,7 @@ impl PaxosProposer {
             highest_epoch: 0,
             highest_version: ConfigVersion::NONE,
             missed_epoch: 0,
-            outcome: None,
-            forced_quorum: None,
             watch_op: None,
-            sole_replica: None,
             position: None,
             commit: DurableMark::NONE,
         }
@@ -124,7 +113,7 @@ impl PaxosProposer {
 
     /// Returns whether the candidate's log lacks a commit that the voters know.
     pub(super) fn is_behind(&self, config: &ShardConfig) -> bool {
-        self.position.is_some_and(|position| position.lacks(valid_commit(config, self.commit)))
+        self.position.is_some_and(|position| position.lacks(self.commit.max(config.commit)))
     }
 
     /// Returns whether the candidate is a member that holds all that it has acknowledged, as far as
@@ -145,61 +134,32 @@ impl PaxosProposer {
     }
 
     /// Starts a new epoch for the current coordinator, with this nonce and at least this number
-    /// (S5). While fewer than a majority hold a forced value, the same number of voters suffices
-    /// again.
+    /// (S5).
     pub fn start(&mut self, epoch: Epoch, out: &mut Vec<ProposerAction>) {
         let Epoch { number, nonce } = epoch;
-        self.begin(Purpose::Start { nonce, number, force: self.is_forced() }, out);
+        self.begin(Purpose::Start { nonce, number }, out);
     }
 
     /// Makes the candidate the coordinator, in an epoch with this nonce.
-    pub fn activate(&mut self, nonce: u128, force: bool, out: &mut Vec<ProposerAction>) {
-        self.begin(Purpose::Activate { nonce, force }, out);
+    pub fn activate(&mut self, nonce: u128, out: &mut Vec<ProposerAction>) {
+        self.begin(Purpose::Activate { nonce }, out);
     }
 
-    /// As [`PaxosProposer::activate`] without force, right after a read that has found `newest`. That
-    /// read stands for the first step, which saves a round trip.
+    /// As [`PaxosProposer::activate`], right after a read that has found `newest`. That read stands
+    /// for the first step, which saves a round trip.
     pub(super) fn activate_after_read(
         &mut self,
         nonce: u128,
         newest: &ShardConfig,
         out: &mut Vec<ProposerAction>,
     ) {
-        let purpose = Purpose::Activate { nonce, force: false };
+        let purpose = Purpose::Activate { nonce };
         if newest.epoch.number < self.missed_epoch {
             // The voters that have answered are no majority, so their promises would only disturb.
             return self.begin(purpose, out);
         }
 
-        let lacks_majority = false;
-        self.prepare(purpose, newest, lacks_majority, out);
-    }
-
-    /// Replaces a lost catalog by an empty one with this candidate as its only replica. Fails if a
-    /// voter holds anything newer than `replacement.last_seen`. Earlier catalog replicas are
-    /// excluded and cannot start an epoch again.
-    ///
-    /// The caller has to make sure that the old catalog is lost or may be discarded.
-    pub fn replace(
-        &mut self,
-        nonce: u128,
-        replacement: CatalogReplacement,
-        force: bool,
-        out: &mut Vec<ProposerAction>,
-    ) {
-        let CatalogReplacement { addresses, last_seen, highest_epoch } = replacement;
-        self.highest_epoch = self.highest_epoch.max(highest_epoch);
-        let instance = self.identity.instance;
-        let durable = DurableMark::NONE;
-        self.sole_replica = Some(ReplicaInfo {
-            instance,
-            addresses,
-            is_member: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable,
-        });
-        self.begin(Purpose::Replace { nonce, force, last_seen }, out);
+        self.prepare(purpose, newest, out);
     }
 
     /// Abandons the current round. Values that voters have accepted stay there and may still be
@@ -326,8 +286,7 @@ impl PaxosProposer {
         }
     }
 
-    /// Stops waiting for further replies. A read returns what it has; a forced round continues with
-    /// the voters that replied.
+    /// Stops waiting for further replies. A read that a majority has answered returns what it has.
     pub fn stop_waiting(&mut self, out: &mut Vec<ProposerAction>) {
         self.advance(MoreReplies::NotExpected, out);
     }
@@ -415,44 +374,24 @@ impl PaxosProposer {
     /// Enters the next phase if enough voters have replied.
     fn advance(&mut self, more: MoreReplies, out: &mut Vec<ProposerAction>) {
         let stop_waiting = more == MoreReplies::NotExpected;
-        let answered = self.stage.answered();
         let has_majority = self.has_majority();
         let all_replied = self.missing().next().is_none();
         match &self.stage {
-            Stage::Idle => {}
             Stage::Reading { purpose: Purpose::Read, .. } => {
                 self.finish_read(all_replied || (stop_waiting && has_majority), out)
             }
-            Stage::Reading { purpose, replies } => {
-                let purpose = *purpose;
-                let newest = newest(replies).cloned();
-
-                // A forced round waits for every voter first.
-                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
-                let goes_on = if purpose.is_forced() {
-                    all_replied || settles_for_fewer
-                } else {
-                    has_majority
-                };
-                if goes_on && let Some(newest) = newest {
-                    self.prepare(purpose, &newest.config, !has_majority, out);
+            Stage::Reading { purpose, replies } if has_majority => {
+                if let Some(newest) = newest(replies).cloned() {
+                    self.prepare(*purpose, &newest.config, out);
                 }
             }
-            Stage::Preparing { purpose, epoch, lacks_majority, replies } => {
-                let purpose = *purpose;
-                let epoch = *epoch;
-                let newest = newest(replies).cloned();
-                let settles_for_fewer = purpose.is_forced() && stop_waiting && answered > 0;
-
-                if has_majority || (settles_for_fewer && *lacks_majority) {
-                    self.propose(purpose, epoch, newest, answered, out);
-                } else if settles_for_fewer {
-                    // A majority replied a moment ago. Read again: the new epoch has to exceed
-                    // every epoch that the missing voters hold.
-                    self.begin(purpose, out);
+            Stage::Preparing { purpose, epoch, replies } if has_majority => {
+                if let Some(newest) = newest(replies).cloned() {
+                    self.propose(*purpose, *epoch, newest, out);
                 }
             }
-            Stage::Accepting { .. } => self.finish_accept(out),
+            Stage::Accepting { .. } if has_majority => self.finish_accept(out),
+            _ => {}
         }
 
         if cfg!(debug_assertions) {
@@ -481,32 +420,22 @@ impl PaxosProposer {
     }
 
     /// S8: sends prepare requests if the newest value allows the candidate.
-    fn prepare(
-        &mut self,
-        purpose: Purpose,
-        newest: &ShardConfig,
-        lacks_majority: bool,
-        out: &mut Vec<ProposerAction>,
-    ) {
+    fn prepare(&mut self, purpose: Purpose, newest: &ShardConfig, out: &mut Vec<ProposerAction>) {
         if let Some(ineligibility) = self.ineligibility(purpose, newest) {
             self.stage = Stage::Idle;
             out.push(ProposerAction::Ineligible(ineligibility));
             return;
         }
 
-        let step = if lacks_majority { FORCED_STEP } else { 1 };
         let (nonce, at_least) = match purpose {
             Purpose::Read => return,
-            Purpose::Start { nonce, number, .. } => (nonce, number),
-            Purpose::Activate { nonce, .. } | Purpose::Replace { nonce, .. } => (nonce, 0),
+            Purpose::Start { nonce, number } => (nonce, number),
+            Purpose::Activate { nonce } => (nonce, 0),
         };
 
-        let epoch = Epoch { number: self.highest_epoch.saturating_add(step).max(at_least), nonce };
+        let epoch = Epoch { number: self.highest_epoch.saturating_add(1).max(at_least), nonce };
         self.highest_epoch = epoch.number;
-        self.enter_stage(
-            Stage::Preparing { purpose, epoch, lacks_majority, replies: BTreeMap::new() },
-            out,
-        );
+        self.enter_stage(Stage::Preparing { purpose, epoch, replies: BTreeMap::new() }, out);
     }
 
     /// S8: the newest value must be accepted again, with the candidate as primary, before anybody
@@ -515,11 +444,10 @@ impl PaxosProposer {
         &mut self,
         purpose: Purpose,
         epoch: Epoch,
-        newest: Option<RegisterValue>,
-        answered: usize,
+        newest: RegisterValue,
         out: &mut Vec<ProposerAction>,
     ) {
-        let Some(RegisterValue { config: newest, voters }) = newest else { return };
+        let RegisterValue { config: newest, voters } = newest;
         if let Some(ineligibility) = self.ineligibility(purpose, &newest) {
             self.stage = Stage::Idle;
             out.push(ProposerAction::Ineligible(ineligibility));
@@ -527,72 +455,20 @@ impl PaxosProposer {
         }
 
         let me = self.identity.instance;
-        let lacks_majority = !self.has_majority();
-        let was_in_sync = match purpose {
-            // A replacement catalog has no predecessor to be in sync with.
-            Purpose::Replace { .. } => true,
-            Purpose::Activate { .. } if self.rolled_back(&newest).is_some() => false,
-            // A forced candidate hears no other member, and may lag unless it is one of a pair.
-            Purpose::Activate { force: true, .. } => {
-                self.is_intact_member(&newest) && newest.commits_on_all_members()
-            }
-            _ => newest.is_member(me),
-        };
-
-        let outcome = ElectionOutcome {
-            answered,
-            voters: voters.len(),
-            had_majority: !lacks_majority,
-            was_in_sync,
-        };
-        let step = if lacks_majority { FORCED_STEP } else { 1 };
         self.observe_version(newest.version);
-        self.highest_version = ConfigVersion(self.highest_version.0.saturating_add(step));
+        self.highest_version = self.highest_version.next();
 
         let mut config =
             ShardConfig { version: self.highest_version, epoch, primary: me, ..newest.clone() };
-        if let (Purpose::Replace { .. }, Some(replica)) = (purpose, &self.sole_replica) {
-            // This durable floor outranks the commit LSN of the lost catalog, which the voters
-            // still know.
-            let durable = DurableMark { epoch: epoch.number, lsn: Lsn::ZERO };
-            config.replicas = vec![ReplicaInfo { durable, ..replica.clone() }];
-            config.accepted_loss = None;
-        } else if outcome.is_forced() {
-            // The loss is recorded together with the epoch. The next coordinator then knows of it,
-            // however early this one fails.
-            let end = self.position.map_or(Lsn(u64::MAX), |position| position.end);
-            config.accepted_loss =
-                Some(AcceptedDataLoss { instance: me, epoch: epoch.number, end });
-        }
-
         record_commit(&newest, &mut config, self.commit);
 
-        // A primary is a member by definition; only a forced one was none before. One that was
-        // about to leave the set stays.
+        // A member that was about to leave the set stays, because a primary is a member.
         for replica in config.replicas.iter_mut().filter(|replica| replica.instance == me) {
             replica.is_member = true;
             replica.kind = replica.kind.as_member();
         }
 
-        // S10: a forced primary commits alone, and the others join again. A pair gets there by
-        // itself if it may shrink.
-        let is_forced =
-            outcome.is_forced() || matches!(purpose, Purpose::Activate { force: true, .. });
-        if is_forced && !config.shrinks_on_failure() {
-            for replica in &mut config.replicas {
-                replica.is_member = replica.instance == me;
-            }
-        }
-
-        // An interrupted forced round has made this replica in sync, which proves nothing.
-        let loss = config.accepted_loss.filter(|loss| loss.instance == me);
-        let is_unproved =
-            loss.zip(self.position).is_some_and(|(loss, position)| position.epoch < loss.epoch);
-        let was_in_sync = was_in_sync && !is_unproved;
         let value = RegisterValue { config, voters };
-
-        self.outcome = Some(ElectionOutcome { was_in_sync, ..outcome });
-        self.forced_quorum = lacks_majority.then_some(answered);
         if !self.rules.enforces(Rule::S8Again) {
             let recorded = Some(value.clone());
             self.op = self.next_op();
@@ -604,21 +480,15 @@ impl PaxosProposer {
         self.enter_stage(Stage::Accepting { value, replies: BTreeSet::new(), recorded: None }, out);
     }
 
+    /// Records the value that a majority has accepted.
     fn finish_accept(&mut self, out: &mut Vec<ProposerAction>) {
-        let has_majority = self.has_majority();
-        let Stage::Accepting { value, replies, recorded } = &mut self.stage else { return };
-        let is_forced = self.forced_quorum.is_some_and(|voters| replies.len() >= voters);
-        if (has_majority || is_forced) && recorded.as_ref() != Some(value) {
+        let Stage::Accepting { value, recorded, .. } = &mut self.stage else { return };
+        if recorded.as_ref() != Some(value) {
             *recorded = Some(value.clone());
             out.push(ProposerAction::Recorded(value.config.clone()));
         }
 
-        if has_majority && self.forced_quorum.take().is_some() {
-            out.push(ProposerAction::MajorityRestored);
-        }
-
-        // A majority of the old voters may be lost for good, and then the change is forced, too.
-        if (has_majority || is_forced) && value.voters.is_changing() {
+        if value.voters.is_changing() {
             let next = value.with_voters(value.voters.changed());
             self.propose_next(next, out);
         }
@@ -671,30 +541,21 @@ impl PaxosProposer {
         let me = self.identity.instance;
         match purpose {
             Purpose::Read => None,
-            Purpose::Replace { last_seen, .. }
-                if (newest.epoch.number, newest.version.0) > last_seen =>
-            {
-                Some(Ineligibility::Superseded(newest.clone()))
-            }
-            Purpose::Replace { .. } => None,
             Purpose::Start { .. } if !self.rules.enforces(Rule::S8Start) => None,
             _ if newest.replica(me).is_none() => Some(Ineligibility::NotAReplica(newest.clone())),
             Purpose::Start { .. } if newest.primary != me => {
                 Some(Ineligibility::Deposed(newest.clone()))
             }
-            Purpose::Activate { force: false, .. } if !self.is_intact_member(newest) => {
+            Purpose::Activate { .. } if !self.is_intact_member(newest) => {
                 Some(Ineligibility::NotInSync(newest.clone()))
             }
-            Purpose::Activate { force: false, .. } => {
-                self.rolled_back(newest).map(Ineligibility::RolledBack)
-            }
+            Purpose::Activate { .. } => self.rolled_back(newest).map(Ineligibility::RolledBack),
             // A restarted primary adopts what it lacks from another replica (S5), if its durable
             // floor shows the gap. A durable floor does not reveal a longer log of an older epoch.
             Purpose::Start { .. } => self
                 .rolled_back(newest)
                 .filter(|evidence| evidence.end.lsn >= evidence.held.lsn)
                 .map(Ineligibility::RolledBack),
-            _ => None,
         }
     }
 
@@ -817,18 +678,6 @@ impl PaxosProposer {
     #[must_use]
     pub fn is_watch(&self, op: u64) -> bool {
         self.watch_op == Some(op)
-    }
-
-    /// Returns how the last start or activation was decided.
-    #[must_use]
-    pub const fn outcome(&self) -> Option<ElectionOutcome> {
-        self.outcome
-    }
-
-    /// Returns whether fewer than a majority hold the recorded value, because it was forced.
-    #[must_use]
-    pub const fn is_forced(&self) -> bool {
-        self.forced_quorum.is_some()
     }
 
     /// Returns whether the current round waits for voters to save a promise or a value.

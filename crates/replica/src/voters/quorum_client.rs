@@ -11,7 +11,6 @@
 //! - Only the process that has recorded an epoch can record changes in it. So the replica is never
 //!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
 //!   keeps asking until it has a new one or knows its successor.
-//! - An activation needs at least one voter, even with force.
 //! - Time decides only when to retry, when to report a timeout, and when to give way.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +48,6 @@ pub(super) enum Goal {
     Activate {
         op: u64,
         nonce: u128,
-        force: bool,
         attempts_left: u32,
     },
 }
@@ -57,7 +55,7 @@ pub(super) enum Goal {
 impl Goal {
     /// Activates the process's own replica. The voters refuse that unless it is a member.
     const fn takeover(nonce: u128) -> Self {
-        Self::Activate { op: TAKEOVER_OP, nonce, force: false, attempts_left: 1 }
+        Self::Activate { op: TAKEOVER_OP, nonce, attempts_left: 1 }
     }
 
     /// Returns whether the goal changes nothing at the voters, so that another one may replace it.
@@ -201,7 +199,7 @@ impl QuorumClient {
             Input::ChangeVoters(change) => self.change_voters(change, &mut proposer_actions, out),
             Input::Voters(voters) => self.proposer.set_voters(voters),
             Input::Report(report) => self.report(&report, out),
-            Input::Activate { op, force } => self.activate(op, force, &mut proposer_actions, out),
+            Input::Activate { op } => self.activate(op, &mut proposer_actions, out),
             Input::PrimarySilence(silence) => self.primary_silence = silence,
             Input::PrimarySteppedDown => {
                 if self.options.takeover.is_some()
@@ -402,8 +400,7 @@ impl QuorumClient {
 
         let is_current =
             self.proposer.recorded().is_some_and(|recorded| recorded.epoch == exit.new.epoch);
-        let may_propose = self.proposer.is_forced()
-            || self.proposer.is_majority(&succession.answering_after(exit.since));
+        let may_propose = self.proposer.is_majority(&succession.answering_after(exit.since));
         if !is_current {
             self.pending_exit = None;
         } else if may_propose && let Some(exit) = self.pending_exit.take() {
@@ -436,22 +433,18 @@ impl QuorumClient {
     fn activate(
         &mut self,
         op: u64,
-        force: bool,
         proposer_actions: &mut Vec<ProposerAction>,
         out: &mut Vec<Action>,
     ) {
         let denied = |text: String| Action::Denied { op, denial: text.into() };
-        // A coordinator that has lost its majority for good can be forced, too.
-        if self.proposer.recorded().is_some() && !force {
+        if self.proposer.recorded().is_some() {
             out.push(denied("this process is already the coordinator".to_owned()));
         } else if matches!(self.goal, Goal::Activate { .. }) {
             out.push(denied("another activation is in progress".to_owned()));
-        } else if self.voters().len() < 3 && !force {
-            out.push(denied(text::too_few_voters(self.voters().len())));
         } else {
             let nonce = self.next_random();
             let attempts_left = self.options.max_attempts;
-            self.pursue(Goal::Activate { op, nonce, force, attempts_left }, proposer_actions);
+            self.pursue(Goal::Activate { op, nonce, attempts_left }, proposer_actions);
         }
     }
 
@@ -474,9 +467,7 @@ impl QuorumClient {
                 self.proposer.read(proposer_actions)
             }
             Goal::Start(epoch) => self.proposer.start(epoch, proposer_actions),
-            Goal::Activate { nonce, force, .. } => {
-                self.proposer.activate(nonce, force, proposer_actions)
-            }
+            Goal::Activate { nonce, .. } => self.proposer.activate(nonce, proposer_actions),
         }
     }
 
@@ -503,12 +494,6 @@ impl QuorumClient {
             ProposerAction::Misdirected { voter, text } => {
                 out.push(Action::Event(Event::Misdirected { voter, text }))
             }
-            ProposerAction::MajorityRestored => {
-                out.push(Action::Event(Event::MajorityRestored));
-                if let Some(config) = self.proposer.recorded().cloned() {
-                    self.notify(config, out);
-                }
-            }
         }
     }
 
@@ -518,12 +503,11 @@ impl QuorumClient {
             *known_mark = replica.durable.max(*known_mark);
         }
 
-        let outcome = self.proposer.outcome();
-        if let (Goal::Activate { op, .. }, Some(outcome)) = (self.goal, outcome)
+        if let Goal::Activate { op, .. } = self.goal
             && op != TAKEOVER_OP
         {
-            let text = text::activated(&config, outcome);
-            out.push(Action::Activated { op, config: config.clone(), outcome, text });
+            let text = text::activated(&config);
+            out.push(Action::Activated { op, config: config.clone(), text });
         }
 
         if let Some(succession) = &mut self.succession
@@ -594,7 +578,7 @@ impl QuorumClient {
         }
 
         if config.replica(me).is_none() {
-            out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(me, &config) }));
+            out.push(Action::Event(Event::NotAReplica { text: text::not_a_replica(&config) }));
         }
 
         let is_restart = is_recorded && config.primary == me && self.is_restart(&config);
@@ -646,7 +630,7 @@ impl QuorumClient {
     fn log_rollback(&mut self, evidence: RolledBack, out: &mut Vec<Action>) {
         if self.logged_rollback != Some(evidence) {
             self.logged_rollback = Some(evidence);
-            let text = text::rolled_back(self.identity.instance, evidence);
+            let text = text::rolled_back(evidence);
             out.push(Action::Event(Event::RolledBack { text }));
         }
     }
@@ -657,7 +641,7 @@ impl QuorumClient {
         proposer_actions: &mut Vec<ProposerAction>,
         out: &mut Vec<Action>,
     ) {
-        let text = text::ineligible(self.identity.instance, ineligibility);
+        let text = text::ineligible(ineligibility);
         if let Goal::Activate { op, .. } = self.goal {
             self.goal = Goal::Idle;
             let reason = match ineligibility {
@@ -670,11 +654,18 @@ impl QuorumClient {
         }
 
         match ineligibility {
-            Ineligibility::NotAReplica(_) | Ineligibility::Superseded(_) => {
-                out.push(Action::Event(Event::NotAReplica { text }));
-            }
+            Ineligibility::NotAReplica(_) => out.push(Action::Event(Event::NotAReplica { text })),
             Ineligibility::Deposed(newest) | Ineligibility::NotInSync(newest) => {
                 out.push(Action::Event(Event::Deposed { primary: newest.primary, text }));
+
+                // If the successor has died before a majority held its value, nothing else ends the
+                // old epoch, and a coordinator that can record nothing would seem to serve.
+                let own =
+                    self.last_notified.as_ref().filter(|it| it.primary == self.identity.instance);
+                if let Some(own) = own.filter(|_| self.has_held_epoch && self.succession.is_none())
+                {
+                    out.push(Action::StepDown(own.epoch));
+                }
             }
             Ineligibility::RolledBack(evidence) => self.log_rollback(*evidence, out),
         }
@@ -696,9 +687,9 @@ impl QuorumClient {
                 self.goal = Goal::Idle;
                 return deny(op, text::preempted(by).into(), out);
             }
-            Goal::Activate { op, force, attempts_left, .. } => {
+            Goal::Activate { op, attempts_left, .. } => {
                 let nonce = self.next_random();
-                self.goal = Goal::Activate { op, nonce, force, attempts_left: attempts_left - 1 };
+                self.goal = Goal::Activate { op, nonce, attempts_left: attempts_left - 1 };
             }
             Goal::Start(_) => {}
             Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
@@ -790,14 +781,13 @@ impl QuorumClient {
         let voters = self.voters().len();
         let outdated = self.proposer.missed_epoch().map(text::outdated);
 
-        if let Goal::Activate { op, force, .. } = self.goal {
+        if let Goal::Activate { op, .. } = self.goal {
             self.goal = Goal::Idle;
             self.retry_at = None;
             self.proposer.stop();
             let missing = missing.iter().map(|voter| self.describe(*voter)).collect::<Vec<_>>();
-            let text =
-                outdated.unwrap_or_else(|| text::no_majority(answered, voters, &missing, force));
-            deny(op, text.into(), out);
+            let text = outdated.unwrap_or_else(|| text::no_majority(answered, voters, &missing));
+            deny(op, Denial { reason: DenialReason::NoMajority, text }, out);
         } else if let Some(text) = outdated {
             out.push(Action::Event(Event::OutdatedVoters { text }));
         } else {
@@ -843,8 +833,7 @@ impl QuorumClient {
                 epoch
             }
             Fitness::Blocked(epoch)
-                if !self.proposer.is_forced()
-                    && self.now.since(succession.elected_at) >= patience
+                if self.now.since(succession.elected_at) >= patience
                     && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
             {
                 epoch

@@ -13,27 +13,10 @@ use super::value::RegisterValue;
 pub(super) enum Purpose {
     /// Reads the recorded value.
     Read,
-    /// Starts a new epoch of the current coordinator. `force`: this epoch was forced and continues
-    /// with fewer than a majority.
-    Start { nonce: u128, number: u64, force: bool },
-    /// Makes a standby the coordinator. `force`: accept fewer than a majority, or a candidate that
-    /// was not in sync.
-    Activate { nonce: u128, force: bool },
-    /// Replaces a lost catalog by an empty one with its own log. `last_seen` is the newest value,
-    /// by (epoch, version), when the loss was established; a newer value means that a coordinator
-    /// has acted since. `force`: accept fewer than a majority.
-    Replace { nonce: u128, force: bool, last_seen: (u64, u64) },
-}
-
-impl Purpose {
-    pub(super) const fn is_forced(self) -> bool {
-        matches!(
-            self,
-            Self::Activate { force: true, .. }
-                | Self::Start { force: true, .. }
-                | Self::Replace { force: true, .. }
-        )
-    }
+    /// Starts a new epoch of the current coordinator, with at least this number.
+    Start { nonce: u128, number: u64 },
+    /// Makes a standby the coordinator.
+    Activate { nonce: u128 },
 }
 
 /// Phase of a round.
@@ -46,11 +29,10 @@ pub(super) enum Stage {
         purpose: Purpose,
         replies: BTreeMap<VoterId, RegisterValue>,
     },
-    /// Phase 1 (prepare). `lacks_majority`: fewer than a majority answered the read before it.
+    /// Phase 1 (prepare).
     Preparing {
         purpose: Purpose,
         epoch: Epoch,
-        lacks_majority: bool,
         replies: BTreeMap<VoterId, RegisterValue>,
     },
     /// Phase 2 (accept). A change is pending while `value` differs from `recorded`, the last

@@ -168,6 +168,7 @@ impl TransferSource for Primary {
         }
 
         Ok(BackupGrant {
+            primary: InstanceId::default(),
             epoch: self.log.epoch(),
             version: self.version,
             coordinator_epoch: 1,

@@ -98,7 +98,7 @@ impl ConfigStore for Register {
         self.push();
     }
 
-    fn report(&self, _: Epoch, _: Lsn, _: Lsn, _: Lsn, _: Option<Lsn>) {}
+    fn report(&self, _: outrigger_replica::LogReport) {}
 
     fn report_step_down(&self, epoch: Epoch, _: Lsn) {
         let current = self.config.lock().as_ref().map(|config| config.epoch);

@@ -493,7 +493,7 @@ impl World {
 
     pub(crate) fn activate(&mut self, index: usize) {
         self.activations += 1;
-        self.step_client(index, Input::Activate { op: 0, force: false });
+        self.step_client(index, Input::Activate { op: 0 });
         self.prune();
     }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use outrigger_node::{GroupState, MemberKind, NodeReport, NodeRole, build_runtime};
+use outrigger_node::{GroupState, MemberKind, NewGeneration, NodeReport, NodeRole, build_runtime};
 use outrigger_wal::Lsn;
 
 use super::admin_client::{Caller, DryRun, NO_CLUSTER, Timeouts};
@@ -61,11 +61,12 @@ enum Verb {
         #[arg(long, conflicts_with = "witness")]
         read_replica: bool,
     },
-    /// Make a node the primary after a majority was lost for good; writes that it lacks are lost
+    /// Go on without a majority that is lost for good: the survivor with the best log takes over
     ForcePrimary {
-        /// Its address
-        address: String,
-        /// Confirm that no other node serves, and that acknowledged writes may be lost
+        /// The nodes that are off, and stay off
+        #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+        lost: Vec<String>,
+        /// Confirm that they are off, and that writes which only they have acknowledged are lost
         #[arg(long)]
         accept_data_loss: bool,
     },
@@ -106,18 +107,19 @@ impl Group {
                 runtime.block_on(state.switch_over(&to, limit))?;
                 format!("{to} is the primary")
             }
-            Verb::ForcePrimary { address, accept_data_loss: false } => {
+            Verb::ForcePrimary { accept_data_loss: false, .. } => {
                 if !self.json {
                     print_state(&state, self.json)?;
                 }
-                return Err(Error::refused(format!(
-                    "the writes that {address} lacks would be lost; make sure that the nodes which \
-                     do not answer stay down, then repeat this with --accept-data-loss"
-                )));
+                return Err(Error::refused(
+                    "the writes that only the lost nodes have acknowledged would be lost; make sure \
+                     that those stay off, then repeat this with --accept-data-loss",
+                ));
             }
-            Verb::ForcePrimary { address, .. } => {
-                plan(format!("make {address} the primary, and lose the writes that it lacks"))?;
-                format!("{address}: {}", runtime.block_on(state.force_primary(&address, limit))?)
+            Verb::ForcePrimary { lost, .. } => {
+                plan(format!("found a new generation of the group without [{}]", lost.join(", ")))?;
+                let founded = runtime.block_on(state.force_primary(&lost, limit))?;
+                describe_generation(&founded)
             }
             Verb::AddNode { address, witness, read_replica } => {
                 let kind = if witness {
@@ -142,6 +144,15 @@ impl Group {
         Page::default().remark("notes", done).print(self.json)?;
         Ok(Verdict::Good)
     }
+}
+
+fn describe_generation(NewGeneration { group, primary, absent, .. }: &NewGeneration) -> String {
+    let loss = if absent.is_empty() {
+        "no write is lost".to_owned()
+    } else {
+        format!("a write is lost only if nobody but {} has acknowledged it", absent.join(", "))
+    };
+    format!("{primary} has the best log, and is the primary of generation {group}; {loss}")
 }
 
 fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
@@ -180,27 +191,31 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
     let emptied = reports.filter(|node| node.group().is_none()).count();
     let is_alone = state.newest.is_primary && state.newest.is_short_of_copies && min_in_sync == 1;
 
+    let is_gone = |address: &&String| state.reports().all(|node| node.address != **address);
+    let gone: Vec<_> = state.newest.members.iter().filter(is_gone).map(String::as_str).collect();
+    let force = match gone.join(",") {
+        lost if lost.is_empty() => "`outrigger group force-primary`".to_owned(),
+        lost => format!("`outrigger group force-primary --lost {lost}`"),
+    };
+
     if state.newest.group().is_none() {
         let advice = "if they are new, found a group with `outrigger group init`";
         warnings.push(format!("these nodes are empty; {advice}"));
     } else if emptied * 2 >= members.len() {
         warnings.push(format!(
             "{emptied} of {} members have lost their files, so no primary can start; mount their \
-             disks, or run `outrigger group force-primary` for a node that has the data",
+             disks, or run {force}",
             members.len()
         ));
-    } else if voting <= members.len() / 2 && is_alone {
-        let advice = "remove the lost nodes, and add new ones";
-        warnings.push(format!("the forced primary has no majority; {advice}"));
     } else if voting <= members.len() / 2 {
         warnings.push(format!(
             "{voting} of {} nodes answer, so nothing fails over and writes may wait; start the \
-             others, or run `outrigger group force-primary` if they are lost for good",
+             others, or run {force} if they are lost for good",
             members.len()
         ));
     } else if !state.newest.is_primary {
-        let advice = "start a node that was in sync, or run `outrigger group force-primary`";
-        warnings.push(format!("no node is the primary; {advice}"));
+        warnings
+            .push(format!("no node is the primary; start one that was in sync, or run {force}"));
     }
 
     let is_in_sync = |node: &NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
@@ -235,6 +250,17 @@ fn problem(
             "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
              {address}`"
         )),
+        Ok(node) if is_stranger(state, node) && node.is_same_group(&state.newest) => {
+            Some(match is_member {
+                true => format!(
+                    "has not entered this generation: {}",
+                    node.waiting.as_deref().unwrap_or("")
+                ),
+                false => format!(
+                    "was lost, and has returned; take it back with `outrigger group add-node {address}`"
+                ),
+            })
+        }
         Ok(node) if is_stranger(state, node) => Some(format!(
             "belongs to another group, {}, and takes no part in this one; if it should be a \
              member, move its directory away and start it with an empty one",
@@ -268,6 +294,7 @@ fn is_stranger(state: &GroupState, node: &NodeReport) -> bool {
 fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
     let role = report.map_or("down", |node| match node.role {
         _ if node.group().is_none() => "empty",
+        _ if is_stranger(state, node) && node.is_same_group(&state.newest) => "old generation",
         _ if is_stranger(state, node) => "other group",
         NodeRole::Primary => "primary",
         NodeRole::Mirror => "mirror",

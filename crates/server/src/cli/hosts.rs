@@ -86,7 +86,7 @@ pub(super) async fn is_same_cluster(
             return Err(other_cluster(client, state, &format!("at {address}, {reason}")));
         }
 
-        if cluster == state.cluster {
+        if cluster.is_same_cluster(state.cluster) {
             has_member = true;
         } else if cluster != ClusterId::default() {
             let reason = format!("the agent at {address} belongs to cluster {cluster}");

@@ -197,7 +197,7 @@ const fn role(placed: &PlacedInstance) -> &'static str {
 }
 
 fn notes(layout: &Layout) -> Vec<String> {
-    let voters = layout.hosts.len();
+    let hosts = layout.hosts.len();
     let has_standby = layout.replica(CATALOG, Role::Mirror).is_some();
 
     let mut notes = Vec::new();
@@ -205,12 +205,13 @@ fn notes(layout: &Layout) -> Vec<String> {
         let note =
             "there is no standby: while the coordinator's host is down, no primary fails over";
         notes.push(note.to_owned());
-    } else if voters < MIN_VOTERS {
-        notes.push(format!(
-            "{voters} hosts are voters for the coordinator: with fewer than {MIN_VOTERS}, \
-             activating the standby needs --force; to add a voter without data, add a host with \
-             segments = false"
-        ));
+    }
+    if (2..MIN_VOTERS).contains(&hosts) {
+        let note = "with two hosts only the coordinator's votes: the loss of the other one fails \
+                    over by itself, and that of the coordinator's takes `outrigger standby activate \
+                    --lost HOST`, which cannot prove that the host is off. A third host, even one \
+                    with segments = false, lets the standby take over without that risk";
+        notes.push(note.to_owned());
     }
     notes
 }

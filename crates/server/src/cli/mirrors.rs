@@ -152,7 +152,9 @@ fn parse(text: &str) -> Result<Vec<MoveRequest>, (usize, String)> {
 
         let shard = shard.parse().map_err(|_| wrong("the content is not a number"))?;
         if shard < 0 {
-            return Err(wrong("the standby cannot be moved: use remove-standby and init-standby"));
+            return Err(wrong(
+                "the standby cannot be moved: use `standby remove` and `standby init`",
+            ));
         }
 
         let port = port.parse().map_err(|_| wrong("the port is not a number"))?;

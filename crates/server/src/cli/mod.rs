@@ -3,6 +3,7 @@
 //! Ctrl-C ends a command that only reads at once (130 in a shell). Commands that own processes or
 //! files shut down cleanly, and those that write say what is left unfinished.
 
+mod activation;
 mod admin_client;
 mod backup;
 mod catalog;
@@ -11,6 +12,7 @@ mod compare;
 mod context;
 mod data_owner;
 mod expand;
+mod founding;
 mod group;
 mod hosts;
 mod init;
@@ -27,7 +29,6 @@ mod process;
 mod promote;
 mod readdress;
 mod rebuild;
-mod rebuild_catalog;
 mod recover;
 mod remove_host;
 mod settings;
@@ -81,6 +82,9 @@ enum Verb {
     Operations(operations::Operations),
     /// Swap the roles of a content's primary and mirror, without a failed write
     Switchover(switchover::Switchover),
+    /// Activate, create or remove the standby; also spelled activate-standby and so on
+    #[command(subcommand)]
+    Standby(Standby),
     /// Configure, verify, read and restore the archive, and manage a second site
     #[command(subcommand)]
     Backup(backup::Backup),
@@ -106,9 +110,6 @@ enum Verb {
     /// Add or move mirrors; also spelled add-mirrors and move-mirrors
     #[command(subcommand)]
     Mirrors(Mirrors),
-    /// Create, remove or activate the standby; also spelled init-standby and so on
-    #[command(subcommand)]
-    Standby(Standby),
     /// Remove a host that has no instances any more, with its vote
     RemoveHost(remove_host::RemoveHost),
     /// Show which agents vote, and give or take votes
@@ -120,8 +121,6 @@ enum Verb {
     Restore(init::Restore),
     /// Delete the data of a stopped cluster, so that its hosts can take a new one
     Wipe(wipe::Wipe),
-    /// Rebuild a lost catalog from what agents, instances and voters still hold
-    RebuildCatalog(rebuild_catalog::RebuildCatalog),
     /// Show a table of the catalog, with WarehousePG's columns
     Catalog(catalog::Catalog),
     /// Show the release of every process, and the protocols that it speaks
@@ -164,7 +163,7 @@ enum Verb {
     #[command(hide = true)]
     RemoveStandby(standby::RemoveStandby),
     #[command(hide = true)]
-    ActivateStandby(standby::ActivateStandby),
+    ActivateStandby(activation::ActivateStandby),
 }
 
 #[derive(Debug, Subcommand)]
@@ -181,8 +180,13 @@ enum Standby {
     Init(standby::InitStandby),
     /// Remove the standby coordinator and its data
     Remove(standby::RemoveStandby),
-    /// Promote the standby to coordinator
-    Activate(standby::ActivateStandby),
+    /// Promote the standby to coordinator, or go on without hosts that are lost
+    ///
+    /// The standby takes over without loss if it is in sync and a majority of the votes answers.
+    /// In every other case, name the hosts that are off for good with --lost. The other hosts then
+    /// restart as a new generation of the cluster, in which the logs choose the primaries. With no
+    /// host after it, --lost replaces a catalog that is lost, corrupt or out of date.
+    Activate(activation::ActivateStandby),
 }
 
 fn block_on(command: impl Future<Output = Result<Verdict, Error>>) -> Result<Verdict, Error> {
@@ -230,7 +234,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<Verdict, Error> {
         Verb::Standby(Standby::Activate(command)) | Verb::ActivateStandby(command) => {
             block_on(command.run())
         }
-        Verb::RebuildCatalog(rebuild) => block_on(rebuild.run()),
         Verb::Operations(operations) => block_on(operations.run()),
         Verb::State(state) => block_on(state.run()),
         Verb::Top(top) => top.run(),

@@ -54,7 +54,7 @@ pub(super) async fn readdress(
     let mut agents = find_agents(client, &hosts).await?;
     let newest = agents.iter().map(|agent| &agent.backup).max().map(|backup| &backup.body);
     let backup = newest.and_then(|body| CatalogBackup::decode(body).ok());
-    let CatalogBackup { rows: old, voters } =
+    let CatalogBackup { rows: old, .. } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
     let new = readdressed(&old, &hosts).map_err(|error| denied(error.to_string()))?;
 
@@ -124,7 +124,8 @@ pub(super) async fn readdress(
     }
 
     let mut left = addresses_in_use(&old);
-    left.extend(voters.into_iter().flatten());
+    let specs = agents.iter().flat_map(|agent| &agent.specs);
+    left.extend(specs.flat_map(|(_, spec)| spec.voters.iter().flatten().cloned()));
     let request = MachineRequest::Move { old: left, new: addresses_in_use(&new) };
     for agent in &agents {
         agent.ask_machine(client, &request).await?;
@@ -160,8 +161,7 @@ pub(super) async fn readdress(
     Ok(())
 }
 
-/// Returns whether a coordinator serves, and has only the new addresses for all replicas. A rebuilt
-/// catalog has those that the instances were told last.
+/// Returns whether a coordinator serves, and has only the new addresses for all replicas.
 async fn is_recorded(client: &AdminClient, new: &CatalogState) -> bool {
     let in_use = addresses_in_use(new);
     client.state().await.is_ok_and(|state| {
@@ -272,7 +272,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
 
     match renamed {
         Some(cluster) => Ok(cluster),
-        None => Ok(ClusterId(outrigger_node::random()?)),
+        None => Ok(ClusterId::first(outrigger_node::random()?)),
     }
 }
 
@@ -327,13 +327,14 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
 
         match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
-                cluster,
+                standing,
                 host: name,
                 coordinator_epoch,
                 catalog_backup: backup,
                 instances,
             }) => {
                 let specs = instances.into_iter().map(|found| (found.dbid, found.spec)).collect();
+                let cluster = standing.generation();
                 let host = host.clone();
                 let machine = MachineReport::default();
                 let agent =
@@ -437,7 +438,7 @@ impl HostAgent {
         }
         self.send(client, specs.clone()).await?;
 
-        let request = AgentRequest::Watch { known_generation: 0 };
+        let request = AgentRequest::Watch { known_revision: 0 };
         let started = Instant::now();
         while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await? {
             let running = instances.iter().find(|instance| {

@@ -36,6 +36,7 @@ fn parse_assignment(text: &str) -> Result<(String, u64), String> {
 
 impl Settings {
     pub(super) async fn run(self) -> Result<Verdict, Error> {
+        let changed: Vec<_> = self.set.iter().map(|(name, _)| name.clone()).collect();
         let requests = self.set.into_iter().map(|(key, value)| Request::Set { key, value });
         self.dry_run
             .stop(&self.client, requests.clone().filter_map(|request| request.change()))
@@ -45,12 +46,13 @@ impl Settings {
         }
 
         let state = self.client.state().await?;
-        page(&state).print(self.client.json)?;
+        page(&state, &changed).print(self.client.json)?;
         Ok(Verdict::Good)
     }
 }
 
-fn page(state: &ClusterState) -> Page {
+/// Shows the settings with these names, or all of them if there are none.
+fn page(state: &ClusterState, names: &[String]) -> Page {
     let cell = |setting: &Setting, number| {
         let text = setting.text(number);
         match text.parse::<u64>() {
@@ -71,8 +73,12 @@ fn page(state: &ClusterState) -> Page {
         ])
     };
 
+    let is_shown =
+        |setting: &&Setting| names.is_empty() || names.iter().any(|it| it == setting.name);
+    let rows = settings_table().iter().filter(is_shown).map(row).collect();
+
     let mut page = Page::default();
-    page.rows("settings", UNTITLED, COLUMNS, settings_table().iter().map(row).collect());
+    page.rows("settings", UNTITLED, COLUMNS, rows);
     page
 }
 

@@ -1,26 +1,19 @@
-//! `outrigger init-standby`, `outrigger remove-standby` and `outrigger activate-standby`.
+//! `outrigger standby init` and `outrigger standby remove`.
 //!
-//! A standby on the coordinator's own host is refused. The activation is sent to the standby
-//! itself, because the coordinator may be gone.
-
-use std::time::Duration;
+//! A standby on the coordinator's own host is refused.
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, ReplicaPlan, Request};
+use outrigger_cluster::admin::{ClusterSpec, ClusterState, ReplicaPlan};
 use outrigger_cluster::placement::{InstanceLocation, Role};
-use outrigger_cluster::{DesiredState, Instance, ask_coordinator};
-use tokio::time::{Instant, sleep};
+use outrigger_cluster::{DesiredState, Instance};
 
-use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::admin_client::{AdminClient, Confirm};
 use super::hosts::check_data_dirs;
 use super::layout::{add_instances, existing_layout, new_row, place_of, with_dbids};
 use super::operations::Follow;
 use super::page::Page;
 use super::state::replicas::{CATALOG, Pair, pairs};
-use crate::launcher::host_survey::HostSurvey;
 use crate::{Error, Verdict};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub(super) struct InitStandby {
@@ -38,21 +31,6 @@ pub(super) struct InitStandby {
 
 #[derive(Debug, Args)]
 pub(super) struct RemoveStandby {
-    #[command(flatten)]
-    confirm: Confirm,
-    #[command(flatten)]
-    client: AdminClient,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ActivateStandby {
-    /// Address of the standby; with --force also of a coordinator that has lost its majority
-    /// [default: the standby that the agents report]
-    #[arg(long, value_name = "HOST:PORT", default_value = "", hide_default_value = true)]
-    standby: String,
-    /// Activate it even if it may lack changes; the possible loss is reported
-    #[arg(long)]
-    force: bool,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -89,7 +67,7 @@ impl InitStandby {
         let coordinator = pair.primary().ok_or_else(incomplete)?;
         if let Some(standby) = pair.mirrors().find(|replica| !replica.is_being_removed()) {
             return Err(Error::refused(format!(
-                "there is a standby on host {}; remove it first with `outrigger remove-standby`",
+                "there is a standby on host {}; remove it first with `outrigger standby remove`",
                 standby.host()
             )));
         }
@@ -168,65 +146,6 @@ impl RemoveStandby {
         self.confirm.plan(&plan, client, "Remove the standby?").await?;
         let task = ReplicaPlan { removed: vec![standby.id()], ..ReplicaPlan::default() }.into();
         Follow::default().run(client, task).await?.print(client, "the standby was removed")
-    }
-}
-
-impl ActivateStandby {
-    pub(super) async fn run(mut self) -> Result<Verdict, Error> {
-        if self.standby.is_empty() {
-            let survey = HostSurvey::ask(&self.client.cluster, self.client.address.agents()).await;
-            // The agents that answer may have missed a change of roles, so force needs an address.
-            let known = survey.standby().filter(|_| !self.force);
-            let cause = "give the address of the process to activate".to_owned();
-            self.standby = known.ok_or(Error::Option { option: "--standby", cause })?;
-        }
-
-        let client = &self.client;
-        let mut plan = Page::default();
-        plan.line(format!("plan: make the process at {} the coordinator", self.standby));
-        if self.force {
-            plan.line(
-                "changes that the old coordinator recorded and the standby has not \
-                 received are lost",
-            );
-        }
-
-        let cluster = client.address.label();
-        self.confirm.plan_for(&cluster, &plan, client.json, "Activate the standby?")?;
-        let request = Request::Activate { force: self.force };
-        let time_limit = client.timeouts.stall();
-
-        // A coordinator that is forced still answers in its old epoch for a moment.
-        let old_epoch = if self.force { self.serving_epoch().await } else { None };
-        let text = match ask_coordinator(&self.client.cluster, &self.standby, &request, time_limit)
-            .await?
-        {
-            Answer::Done { text } => text,
-            answer => return Err(answer_error(answer)),
-        };
-        let until = Instant::now() + time_limit;
-
-        loop {
-            if self.serving_epoch().await > old_epoch {
-                client.print_done(&format!("{} serves now: {text}", self.standby))?;
-                return Ok(Verdict::Good);
-            }
-            if Instant::now() >= until {
-                let text = format!("{text}; it does not serve yet: see `outrigger state`");
-                return Err(Error::Partial(text));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns the epoch in which the process serves as the coordinator, if it does.
-    async fn serving_epoch(&self) -> Option<u64> {
-        let max_wait = self.client.timeouts.response();
-        match ask_coordinator(&self.client.cluster, &self.standby, &Request::State, max_wait).await
-        {
-            Ok(Answer::State(state)) => Some(state.coordinator_epoch),
-            _ => None,
-        }
     }
 }
 

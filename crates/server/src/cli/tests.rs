@@ -172,7 +172,7 @@ fn conflicting_options_are_refused() {
         "outrigger recover -o file --content 3",
         "outrigger stop --host sdw2 -a --coordinator a:1,b:1",
         "outrigger promote --content 1 --accept-data-loss --old-primary-is-fenced -a",
-        "outrigger activate-standby --standby b:1 --force -a",
+        "outrigger activate-standby --lost a,c -a",
     ] {
         assert_eq!(parse(line).map_err(|error| error.to_string()), Ok(()), "{line}");
     }

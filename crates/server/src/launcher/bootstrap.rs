@@ -14,7 +14,7 @@ use outrigger_cluster::placement::{CATALOG, HostSpec, Layout, PlacedInstance, Ro
 use outrigger_cluster::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CatalogBackup, ClusterConfig,
     ClusterRunState, DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState,
-    ask_agent, ask_coordinator, read_config, read_voters,
+    ask_agent, ask_coordinator, first_voters, read_config, read_voters,
 };
 use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -158,9 +158,10 @@ async fn existing_or_new_cluster(
     for host in &config.hosts {
         let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
         match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
-            AgentResponse::Inventory { cluster, catalog_backup, .. }
-                if cluster != ClusterId::default() =>
+            AgentResponse::Inventory { standing, catalog_backup, .. }
+                if standing.generation() != ClusterId::default() =>
             {
+                let cluster = standing.generation();
                 found.insert(cluster);
                 let backup = CatalogBackup::decode(&catalog_backup.body);
                 if backup.is_ok_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
@@ -186,7 +187,7 @@ async fn existing_or_new_cluster(
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
         (Some(cluster), None) => Ok(cluster),
-        (None, _) => Ok(ClusterId(outrigger_node::random()?)),
+        (None, _) => Ok(ClusterId::first(outrigger_node::random()?)),
         (Some(one), Some(other)) => Err(Error::Partial(format!(
             "the agents belong to several clusters ({one}, {other}); give the new cluster its \
              own agents"
@@ -220,8 +221,9 @@ impl<'a> ClusterCreation<'a> {
         creation.check_data_dirs().await?;
         creation.claim_agents().await?;
         creation.report(&format!(
-            "claimed {} agents as voters for cluster {cluster}",
-            config.hosts.len()
+            "claimed {} agents for cluster {cluster}, with {} votes",
+            config.hosts.len(),
+            creation.voters().len()
         ))?;
         Ok(creation)
     }
@@ -289,8 +291,12 @@ impl<'a> ClusterCreation<'a> {
         InstanceId(self.derived_id(&format!("instance {}", placed.dbid)))
     }
 
+    /// Returns the addresses of the agents that vote at first.
     fn voters(&self) -> Vec<Vec<String>> {
-        self.config.hosts.iter().map(|host| host.agent.clone()).collect()
+        let hosts: Vec<_> = catalog_hosts(self.config).map(|(_, row)| row).collect();
+        let coordinator = self.layout.replica(CATALOG, Role::Primary);
+        let voters = first_voters(&hosts, coordinator.map_or("", |placed| &placed.location.host));
+        voters.into_iter().map(|host| host.agent_addresses.clone()).collect()
     }
 
     /// Returns the first configuration of the catalog. Only the coordinator is in sync.
@@ -353,16 +359,16 @@ impl<'a> ClusterCreation<'a> {
         // S8: once anybody has voted, an agent without a vote may have lost it. It must not come
         // back under its first id; the coordinator gives it a new one.
         let found = read_voters(&self.client, self.voters(), REQUEST_TIMEOUT).await;
-        let has_voted = found.iter().any(|(voter, _)| voter.promised() != first.config.epoch);
+        let mut votes = found.into_iter().filter_map(|answer| answer.vote);
+        let has_voted = votes.any(|vote| vote.promised() != first.config.epoch);
 
-        for (host, voter_id) in self.config.hosts.iter().zip(first.voters.voter_ids()) {
+        for host in &self.config.hosts {
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
             let ask = AgentRequest::Claim { cluster: self.cluster, host: host.name().to_owned() };
             expect_accepted(&host.agent, ask_agent(&agent, &ask, REQUEST_TIMEOUT).await?)?;
 
-            if has_voted {
-                continue;
-            }
+            let listed = first.voters.iter().find(|(_, addresses)| *addresses == host.agent);
+            let Some((voter_id, _)) = listed.filter(|_| !has_voted) else { continue };
 
             let body = Acceptor::create(self.cluster, voter_id, first.clone())
                 .and_then(|voter| voter.encode())
@@ -403,8 +409,7 @@ impl<'a> ClusterCreation<'a> {
         let host = self.config.hosts.iter().find(|host| host.name() == placed.location.host);
         let agent = host.map(|host| host.agent.clone()).unwrap_or_default();
         let target = AgentTarget::of_host(&self.client, &placed.location.host, &agent);
-        let failed_before =
-            coordinator_status(&target, placed).await.map(|(generation, _)| generation);
+        let failed_before = coordinator_status(&target, placed).await.map(|(revision, _)| revision);
 
         let ask = AgentRequest::SetDesiredStates {
             cluster: self.cluster,
@@ -435,8 +440,8 @@ impl<'a> ClusterCreation<'a> {
             let host = &placed.location.host;
             match coordinator_status(&target, placed).await {
                 // An exit from before this command may have a cause that is gone.
-                Some((generation, ProcessState::Exited { text, .. }))
-                    if is_late || Some(generation) != failed_before =>
+                Some((revision, ProcessState::Exited { text, .. }))
+                    if is_late || Some(revision) != failed_before =>
                 {
                     return Err(Error::NoCoordinator(format!("on {host}, {text}; {REPEAT}")));
                 }
@@ -496,15 +501,15 @@ impl<'a> ClusterCreation<'a> {
     }
 }
 
-/// Returns the generation of an agent's status, and the coordinator's process in it.
+/// Returns the revision of an agent's status, and the coordinator's process in it.
 async fn coordinator_status(
     agent: &AgentTarget,
     placed: &PlacedInstance,
 ) -> Option<(u64, ProcessState)> {
     let answer =
-        ask_agent(agent, &AgentRequest::Watch { known_generation: 0 }, REQUEST_TIMEOUT).await;
-    let Ok(AgentResponse::Status { generation, instances, .. }) = answer else { return None };
-    Some((generation, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
+        ask_agent(agent, &AgentRequest::Watch { known_revision: 0 }, REQUEST_TIMEOUT).await;
+    let Ok(AgentResponse::Status { revision, instances, .. }) = answer else { return None };
+    Some((revision, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
 }
 
 fn expect_accepted(agent: &[String], reply: AgentResponse) -> Result<(), Error> {

@@ -1,5 +1,6 @@
 //! What the agents know while no coordinator answers: which processes run, and why others exited.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_cluster::placement::CATALOG;
@@ -8,9 +9,12 @@ use outrigger_cluster::{
     InstanceInventory, ProcessState, ask_agent,
 };
 use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_replica::generation::Standing;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The port at which agents are looked for if none is named.
+const USUAL_AGENT_PORT: u16 = 7070;
 /// Time limit of an agent's answer. All agents are asked at once.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -20,8 +24,8 @@ pub(crate) struct HostSurvey {
     pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
     /// The newest backup of the catalog that an agent has.
     pub(crate) backup: CatalogBackup,
-    /// The coordinator's epoch and the number of that backup, by which backups are ordered.
-    backup_age: (u64, u64),
+    /// The standing of each agent that has answered, by its host.
+    standings: BTreeMap<String, Standing>,
     cluster: RpcClient,
 }
 
@@ -36,7 +40,7 @@ impl HostSurvey {
         let mut survey = Self {
             hosts: Vec::new(),
             backup: CatalogBackup::default(),
-            backup_age: (0, 0),
+            standings: BTreeMap::new(),
             cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
         };
         survey.add(hosts, limit).await;
@@ -56,6 +60,25 @@ impl HostSurvey {
         survey
     }
 
+    /// Asks the agents on the hosts of these coordinators, at their usual port.
+    pub(crate) async fn beside(client: &RpcClient, coordinators: &str) -> Option<Self> {
+        let places: Vec<_> =
+            coordinators.split(',').filter_map(|address| address.trim().rsplit_once(':')).collect();
+        let hosts = places.iter().map(|(host, _)| Host {
+            name: (*host).to_owned(),
+            agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
+            ..Host::default()
+        });
+
+        let survey = Self::ask(client, hosts.collect()).await;
+        // The agents of another cluster on the same hosts have their coordinator at another port.
+        let is_ours = survey
+            .coordinators()
+            .filter_map(|(_, instance)| instance.spec.addresses.first()?.rsplit_once(':'))
+            .any(|(_, port)| places.iter().any(|place| place.1 == port));
+        is_ours.then_some(survey)
+    }
+
     async fn add(&mut self, hosts: Vec<Host>, limit: Duration) {
         let ask = |host: Host| {
             let agent = AgentTarget::at(&self.cluster, &host.agent_addresses);
@@ -64,21 +87,27 @@ impl HostSurvey {
         let asked: tokio::task::JoinSet<_> = hosts.into_iter().map(ask).collect();
 
         for (answer, host) in asked.join_all().await {
-            let Ok(AgentResponse::Inventory { host: name, catalog_backup, instances, .. }) = answer
+            let Ok(AgentResponse::Inventory {
+                host: name,
+                standing,
+                catalog_backup,
+                instances,
+                ..
+            }) = answer
             else {
                 self.hosts.push((host, None));
                 continue;
             };
 
-            let age = (catalog_backup.coordinator_epoch, catalog_backup.number);
-            if age > self.backup_age
-                && let Ok(backup) = CatalogBackup::decode(&catalog_backup.body)
+            let order = |backup: &CatalogBackup| (backup.rows.cluster, backup.rows.revision);
+            if let Ok(backup) = CatalogBackup::decode(&catalog_backup.body)
+                && order(&backup) > order(&self.backup)
             {
                 self.backup = backup;
-                self.backup_age = age;
             }
 
             let host = if name.is_empty() { host } else { Host { name, ..host } };
+            self.standings.insert(host.name.clone(), standing);
             self.hosts.push((host, Some(instances)));
         }
     }
@@ -102,9 +131,28 @@ impl HostSurvey {
         let hosts = self.hosts.iter();
         let all = hosts
             .flat_map(|(host, found)| found.iter().flatten().map(move |instance| (host, instance)));
-        all.filter(|(_, instance)| {
-            instance.spec.shard == CATALOG && instance.spec.desired_state != DesiredState::Removed
+        all.filter(|(host, instance)| {
+            instance.spec.shard == CATALOG
+                && instance.spec.desired_state != DesiredState::Removed
+                && !self.is_left_out(host)
         })
+    }
+
+    /// Returns whether a later generation than the host's was founded.
+    fn is_left_out(&self, host: &Host) -> bool {
+        let Some(own) = self.standings.get(&host.name) else { return false };
+        self.standings.values().any(|other| other.latest_founded().is_later_than(own.generation()))
+    }
+
+    /// Returns the command that founds a generation without the hosts that do not answer.
+    pub(crate) fn founding_command(&self) -> String {
+        if self.hosts.is_empty() {
+            return "`outrigger standby activate --lost HOST,... --cluster FILE.toml`".to_owned();
+        }
+
+        let silent = self.hosts.iter().filter(|(_, answer)| answer.is_none());
+        let lost: Vec<_> = silent.map(|(host, _)| host.name.as_str()).collect();
+        format!("`{}`", format!("outrigger standby activate --lost {}", lost.join(",")).trim_end())
     }
 
     /// Returns the coordinator according to the newest control file, if its agent answers.
@@ -119,12 +167,10 @@ impl HostSurvey {
         })
     }
 
-    /// Returns the standby's addresses, or else those of a coordinator that may have been replaced.
-    pub(crate) fn standby(&self) -> Option<String> {
+    /// Returns the standby, or else a coordinator that may have been replaced.
+    pub(crate) fn standby(&self) -> Option<(&Host, &InstanceInventory)> {
         let acting = self.acting().map(|(_, instance)| instance.dbid);
-        let (_, standby) =
-            self.coordinators().min_by_key(|(_, instance)| Some(instance.dbid) == acting)?;
-        Some(standby.spec.addresses.join(","))
+        self.coordinators().min_by_key(|(_, instance)| Some(instance.dbid) == acting)
     }
 
     /// Returns whether the coordinator's process has exited by itself.
@@ -143,20 +189,36 @@ impl HostSurvey {
             .collect();
         let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
 
-        let voters = &self.backup.voters;
+        let found = self.founding_command();
+        if self.standings.values().any(|standing| standing.last_seal().is_some()) {
+            return Some(format!("the founding of a new generation has not finished: {found}"));
+        }
+
+        let Some((_, any_coordinator)) = self.coordinators().next() else {
+            let has_catalog = !self.backup.rows.hosts.is_empty() && !silent.is_empty();
+            return has_catalog.then(|| {
+                format!(
+                    "no host with the catalog answers; start the agent of {names}, or if the \
+                     hosts are off for good: {found}"
+                )
+            });
+        };
+
+        let voters = &any_coordinator.spec.voters;
         let lost = silent.iter().filter(|host| voters.contains(&host.agent_addresses)).count();
         let all = voters.len();
         let left = voters.len().saturating_sub(lost);
         if lost > 0 && left <= all / 2 && !self.has_coordinator_exited() {
             return Some(format!(
                 "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
-                 of {names}",
+                 of {names}, or if the hosts are off for good: {found}",
                 all / 2 + 1
             ));
         }
 
         let Some((host, coordinator)) = self.acting() else {
-            let activate = format!("`outrigger activate-standby --standby {}`", self.standby()?);
+            let addresses = self.standby()?.1.spec.addresses.join(",");
+            let activate = format!("`outrigger standby activate --standby {addresses}`");
             return Some(if silent.is_empty() {
                 format!("no agent has the coordinator any more: {activate}")
             } else {

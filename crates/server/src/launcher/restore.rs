@@ -67,7 +67,7 @@ impl EarlierRestore {
         for host in &config.hosts {
             let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
-                ask_agent(&agent, &AgentRequest::Watch { known_generation: 0 }, max_wait).await?;
+                ask_agent(&agent, &AgentRequest::Watch { known_revision: 0 }, max_wait).await?;
             let has_instances = match status {
                 AgentResponse::Status { instances, .. } => !instances.is_empty(),
                 _ => true,

@@ -29,7 +29,7 @@ pub const ARCHIVE_RULES: [Rule; 5] = [
     Rule::WriteIfAbsent,
     Rule::CompareAndSwap,
     Rule::FloorBeforeDeletion,
-    Rule::SameGeneration,
+    Rule::SameSeries,
     Rule::SameHistory,
 ];
 /// The events that each suite must exercise.

@@ -13,8 +13,9 @@ use outrigger_cluster::{
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Voter, VoterFile};
 use outrigger_replica::{Denial, DenialReason, MemorySlots};
-use outrigger_wal::Micros;
+use outrigger_wal::{ClusterId, Micros};
 
+use super::generations::Question;
 use super::instances::dbid;
 use super::{Bug, ClusterSim};
 use crate::world::ProcessId;
@@ -27,15 +28,15 @@ pub(super) struct Host {
     pub(super) life: u64,
     pub(super) is_paused: bool,
     /// The requests that arrived while the agent was paused.
-    inbox: VecDeque<(Option<AgentClient>, AgentRequest)>,
+    inbox: VecDeque<(Option<Client>, AgentRequest)>,
     /// The state that the agent has saved.
     pub(super) agent_state: Bytes,
     pub(super) voter_slots: MemorySlots,
     pub(super) voter: Option<Voter>,
     /// Whether its voter still asks the others, after a start.
     pub(super) is_catching_up: bool,
-    /// The highest coordinator epoch that the agent has obeyed.
-    pub(super) highest_obeyed_epoch: u64,
+    /// The latest generation and the highest coordinator epoch in it that the agent has obeyed.
+    pub(super) highest_obeyed: (ClusterId, u64),
     pending_requests: BTreeMap<u64, PendingRequest>,
     pub(super) agent_port_closed_until: Micros,
     pub(super) datagrams_closed_until: Micros,
@@ -58,15 +59,21 @@ pub(super) fn agent_address(host: usize) -> String {
 }
 
 struct PendingRequest {
-    /// `None` for an administrator, or a client that no longer exists.
-    client: Option<AgentClient>,
-    /// The epoch of the coordinator if the request is an order, and otherwise 0.
-    coordinator_epoch: u64,
+    /// `None` if nobody reads the response.
+    client: Option<Client>,
+    /// The generation and the epoch of the coordinator, if the request is one of its orders.
+    order: Option<(ClusterId, u64)>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Client {
+    Coordinator(AgentClient),
+    Founding(Question),
 }
 
 /// One connection of one coordinator to one start of an agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct AgentClient {
+pub(super) struct AgentClient {
     coordinator: ProcessId,
     id: u64,
     agent_life: u64,
@@ -90,7 +97,8 @@ impl ClusterSim {
             Ok(state) => state,
             Err(error) => return self.record_violation(format!("the state of h{host}: {error}")),
         };
-        state.coordinator_epoch = state.coordinator_epoch.max(self.instances_epoch(host));
+        let followed = self.instances_epoch(host, state.cluster());
+        state.coordinator_epoch = state.coordinator_epoch.max(followed);
 
         let running = self.nodes_on(host).into_iter().filter(|node| self.is_up(*node));
         let running: Vec<_> =
@@ -238,9 +246,13 @@ impl ClusterSim {
                 });
                 Some(AgentInput::DataDirsChecked { op, unusable: unusable.collect() })
             }
-            // This simulator never recovers a lost catalog.
-            AgentAction::InspectDataDirs { op, .. } => {
-                Some(AgentInput::DataDirsInspected { op, data: Vec::new() })
+            AgentAction::InspectDataDirs { op, specs, sealed } => {
+                let delay = self.faults.micros(0..if sealed.is_some() { 200_000 } else { 1_000 });
+                self.after_if_agent_runs(delay, host, move |world| {
+                    let data = world.inspect_data_dirs(host, &specs, sealed.as_ref());
+                    world.step_agent(host, AgentInput::DataDirsInspected { op, data });
+                });
+                None
             }
             AgentAction::Respond { op, response } => {
                 self.send_agent_response(host, op, response);
@@ -269,17 +281,17 @@ impl ClusterSim {
             return;
         }
         if self.can_reach_agent(self.nodes[client.coordinator.node].host, host) {
-            return self.handle_agent_request(host, Some(client), request);
+            return self.handle_agent_request(host, Some(Client::Coordinator(client)), request);
         }
 
         let delay = self.network.rng.micros(10_000..40_000);
         self.after(delay, move |world| world.deliver_agent_request(host, client, request));
     }
 
-    fn handle_agent_request(
+    pub(super) fn handle_agent_request(
         &mut self,
         host: usize,
-        client: Option<AgentClient>,
+        client: Option<Client>,
         mut request: AgentRequest,
     ) {
         let op = self.control.new_id();
@@ -290,9 +302,9 @@ impl ClusterSim {
             return receiver.inbox.push_back((client, request));
         }
 
-        let mut pending = PendingRequest { client, coordinator_epoch: 0 };
-        if let AgentRequest::SetDesiredStates { coordinator_epoch, .. } = &mut request {
-            pending.coordinator_epoch = *coordinator_epoch;
+        let mut pending = PendingRequest { client, order: None };
+        if let AgentRequest::SetDesiredStates { cluster, coordinator_epoch, .. } = &mut request {
+            pending.order = Some((*cluster, *coordinator_epoch));
             if obeys_lower {
                 *coordinator_epoch = agent.state().coordinator_epoch.max(*coordinator_epoch);
             }
@@ -308,17 +320,16 @@ impl ClusterSim {
     fn send_agent_response(&mut self, host: usize, op: u64, response: AgentResponse) {
         let sender = &mut self.control.hosts[host];
         let Some(pending) = sender.pending_requests.remove(&op) else { return };
-        let epoch = pending.coordinator_epoch;
-        let obeyed = sender.highest_obeyed_epoch;
+        let obeyed = sender.highest_obeyed;
+        let order = pending.order.unwrap_or(obeyed);
 
         match &response {
-            AgentResponse::Accepted { .. } if (1..obeyed).contains(&epoch) => {
+            AgentResponse::Accepted { .. } if order < obeyed => {
                 self.record_violation(format!(
-                    "the agent of h{host} has obeyed a coordinator of epoch {obeyed} and now obeys \
-                     one of epoch {epoch}"
+                    "the agent of h{host} has obeyed the coordinator {obeyed:?}, and now obeys {order:?}"
                 ));
             }
-            AgentResponse::Accepted { .. } => sender.highest_obeyed_epoch = obeyed.max(epoch),
+            AgentResponse::Accepted { .. } => sender.highest_obeyed = order,
             AgentResponse::Denied(Denial { reason, text }) => {
                 self.trace(|| format!("the agent of h{host} refuses: {text}"));
                 if *reason == DenialReason::StaleEpoch {
@@ -328,9 +339,15 @@ impl ClusterSim {
             _ => {}
         }
 
-        if let Some(client) = pending.client {
-            let delay = self.network.delay();
-            self.deliver_agent_response(delay, host, client, response);
+        let delay = self.network.delay();
+        match pending.client {
+            Some(Client::Coordinator(client)) => {
+                self.deliver_agent_response(delay, host, client, response);
+            }
+            Some(Client::Founding(question)) => {
+                self.after(delay, move |world| world.answer_founding(question, Ok(response)));
+            }
+            None => {}
         }
     }
 
@@ -352,12 +369,8 @@ impl ClusterSim {
                 return;
             }
 
-            if let AgentResponse::Status { generation, .. } = response {
-                world.send_to_agent(
-                    node,
-                    host,
-                    AgentRequest::Watch { known_generation: generation },
-                );
+            if let AgentResponse::Status { revision, .. } = response {
+                world.send_to_agent(node, host, AgentRequest::Watch { known_revision: revision });
             }
 
             let input = Input::AgentResponse { host: host_name(host), response };
@@ -396,7 +409,7 @@ impl ClusterSim {
         let input = Input::AgentConnection { host: host_name(host), connected };
         self.step_coordinator(node, input);
         if connected {
-            self.send_to_agent(node, host, AgentRequest::Watch { known_generation: 0 });
+            self.send_to_agent(node, host, AgentRequest::Watch { known_revision: 0 });
         }
     }
 }

@@ -7,6 +7,7 @@
 use outrigger_cluster::ProcessState;
 
 use super::{CATALOG_NODES, ClusterSim};
+use crate::world::instance;
 
 impl ClusterSim {
     pub(super) fn unconverged_coordinator_reason(&self) -> Option<String> {
@@ -16,11 +17,17 @@ impl ClusterSim {
             return Some(format!("{} coordinators serve", serving.len()));
         };
 
-        for node in (CATALOG_NODES.end..self.nodes.len()).filter(|node| self.is_member(*node)) {
+        let is_member =
+            |node: &usize| self.shards[self.nodes[*node].shard].config.is_member(instance(*node));
+        for node in (CATALOG_NODES.end..self.nodes.len()).filter(is_member) {
             let known = self.core(node).map_or(0, |core| core.control().coordinator_epoch);
             if known != epoch {
                 return Some(format!("n{node} knows coordinator epoch {known}, not {epoch}"));
             }
+        }
+
+        if let Some(host) = (0..self.host_count).find(|host| !self.standing_of(*host).is_active()) {
+            return Some(format!("h{host} works in no generation"));
         }
 
         let state =

@@ -13,10 +13,10 @@ use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, LocalIdentity, Message, Role, SessionId,
     ShardConfig, check_welcome,
 };
-use outrigger_replica::{Action, Identity, Input, LinkId, SwitchoverRequest};
-use outrigger_wal::{Epoch, InstanceId, Micros};
+use outrigger_replica::{Action, ControlFile, Identity, Input, LinkId, SwitchoverRequest};
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
-use super::{Bug, CATALOG_NODES, ClusterSim};
+use super::{CATALOG_NODES, ClusterSim};
 use crate::world::{FIRST_CONTROL_LINK, Packet, instance};
 
 /// How long a coordinator may take to answer `Hello`.
@@ -45,6 +45,8 @@ struct Connection {
     /// When the instance sent `Hello` or its last `Keepalive`.
     last_sent: Micros,
     last_received: Micros,
+    /// How much of the committed log the replica held at its first report, and when that was.
+    first_report: Option<(Lsn, Micros)>,
 }
 
 impl ClusterSim {
@@ -93,11 +95,8 @@ impl ClusterSim {
 
         // The accepted version survives a restart, so that a coordinator with an older catalog
         // learns about it.
-        if !self.control.has_bug(Bug::ForgetVersion) {
-            let version = control.version;
-            let coordinator_epoch = control.coordinator_epoch;
-            self.link_of(node).learn(version, coordinator_epoch);
-        }
+        let ControlFile { version, coordinator_epoch, .. } = *control;
+        self.link_of(node).learn(version, coordinator_epoch);
 
         let link = LinkId(FIRST_CONTROL_LINK.0 + self.control.new_id());
         self.connect(node, link, coordinator, link);
@@ -120,8 +119,15 @@ impl ClusterSim {
 
         let last_sent = self.now;
         let last_received = self.now;
-        self.link_of(node).connection =
-            Some(Connection { link, envelope, hello, is_open: false, last_sent, last_received });
+        self.link_of(node).connection = Some(Connection {
+            link,
+            envelope,
+            hello,
+            is_open: false,
+            last_sent,
+            last_received,
+            first_report: None,
+        });
     }
 
     /// Sends the request of a replica core to the coordinator.
@@ -142,9 +148,24 @@ impl ClusterSim {
                 }
                 (Epoch::NONE, Message::CompareAndSwap { op, expected, new })
             }
-            Action::Report { epoch, durable, commit, applied, truncated_at, coordinator_epoch } => {
-                let report =
-                    Message::Report { durable, commit, applied, truncated_to: truncated_at };
+            Action::Report {
+                epoch,
+                log_epoch,
+                durable,
+                commit,
+                applied,
+                truncated_at,
+                coordinator_epoch,
+            } => {
+                self.note_reported_log(node);
+
+                let report = Message::Report {
+                    log_epoch,
+                    durable,
+                    commit,
+                    applied,
+                    truncated_to: truncated_at,
+                };
                 self.link_of(node).durable_coordinator_epoch = coordinator_epoch;
                 if truncated_at.is_some() {
                     self.link_of(node).truncation_report = Some((epoch, report.clone()));
@@ -155,6 +176,31 @@ impl ClusterSim {
             _ => (Epoch::NONE, Message::ReadConfig { op }),
         };
         self.send_to_coordinator(node, epoch, message);
+    }
+
+    fn note_reported_log(&mut self, node: usize) {
+        let shadow = &self.nodes[node].shadow;
+        let held = self.shard_of(node).checker.committed_prefix(shadow, shadow.durable);
+        let now = self.now;
+        if let Some(Connection { is_open: true, first_report, .. }) =
+            &mut self.link_of(node).connection
+        {
+            first_report.get_or_insert((held, now));
+        }
+    }
+
+    /// Returns how much of the committed log a replica holds at least, if its coordinator has heard
+    /// that and still hears it.
+    pub(super) fn reported_log(&self, node: usize) -> Option<Lsn> {
+        let connection = self.control.instances[node].coordinator_link.connection.as_ref()?;
+        let (held, reported_at) = connection.first_report?;
+        let coordinator = self.serving_coordinator()?;
+        let is_heard = self.now.since(reported_at) > MAX_SILENCE
+            && self.now.since(connection.last_received) < KEEPALIVE_INTERVAL
+            && self.can_connect(node, coordinator)
+            && self.can_connect(coordinator, node)
+            && !self.is_paused(node);
+        is_heard.then_some(held)
     }
 
     /// Without an open connection the message is dropped, because the core repeats it.

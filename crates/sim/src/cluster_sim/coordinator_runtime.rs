@@ -16,19 +16,17 @@ use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{self, QuorumClient, QuorumOptions, RegisterValue, VoterList};
 use outrigger_replica::{Action, Identity, Initiator, Input};
-use outrigger_wal::{Epoch, Micros};
+use outrigger_wal::{ClusterId, Epoch, Micros};
 
 use super::agents::{AgentConnection, host_name};
 use super::instances::dbid;
-use super::{Bug, ClusterSim, DATA_SHARDS};
-use crate::world::{FIRST_CONTROL_LINK, RecordedConfig, config_order, instance, quorum_input};
+use super::{ClusterSim, DATA_SHARDS};
+use crate::world::{FIRST_CONTROL_LINK, config_order, instance, quorum_input};
 
 pub(super) struct CoordinatorRuntime {
     pub(super) quorum: QuorumClient,
     pub(super) coordinator: Coordinator,
     next_deadline: Option<Micros>,
-    /// Whether it was activated by force since its process started.
-    pub(super) was_forced: bool,
     /// The hosts whose agents the coordinator must reach.
     pub(super) agent_hosts: Vec<String>,
     /// The open connections to agents, by host.
@@ -86,7 +84,6 @@ impl ClusterSim {
             quorum: QuorumClient::new(cluster, instance, &list, options, rules, salt, now),
             coordinator: coordinator.with_voters(voters),
             next_deadline: None,
-            was_forced: false,
             agent_hosts: Vec::new(),
             agents: BTreeMap::new(),
         });
@@ -108,8 +105,9 @@ impl ClusterSim {
         }
 
         let other = 1 - node;
-        let answers =
-            !self.is_paused(other) && self.can_reach(self.nodes[other].host, self.nodes[node].host);
+        let answers = self.nodes[other].identity.cluster == self.nodes[node].identity.cluster
+            && !self.is_paused(other)
+            && self.can_reach(self.nodes[other].host, self.nodes[node].host);
         let core = if answers { self.core(other) } else { None };
         let commit = core.map(|core| core.commit()).unwrap_or_default();
         let progress = outrigger_cluster::Input::CatalogReplicaProgress {
@@ -198,7 +196,13 @@ impl ClusterSim {
                 }
                 RuntimeInput::Coordinator(input) => {
                     let mut actions = Vec::new();
-                    runtime.coordinator.step(now, input, &mut actions);
+                    let is_tick = matches!(input, outrigger_cluster::Input::Tick);
+                    runtime.coordinator.receive(now, input, &mut actions);
+
+                    // A busy process settles once for all events that have gathered.
+                    if is_tick || !self.rng.chance_per_mille(200) {
+                        runtime.coordinator.settle(&mut actions);
+                    }
                     runtime.coordinator.check_invariants();
                     runtime.coordinator.check_catalog_invariants();
                     self.mix_into_hash(node, actions.len() as u64);
@@ -237,8 +241,15 @@ impl ClusterSim {
         let Some(runtime) = &self.control.instances[node].runtime else { return };
         match action {
             voters::Action::Send(request) => {
-                if let Some(host) = self.host_at(runtime.quorum.addresses(request.voter)) {
-                    self.send_to_voter(node, host, &request);
+                match self.host_at(runtime.quorum.addresses(request.voter)) {
+                    // An agent of another generation refuses the connection.
+                    Some(host) if self.standing_of(host).generation() != request.cluster => {
+                        let unreachable = voters::Input::Unreachable(request.voter);
+                        let delay = Duration::from_millis(1);
+                        self.send_to_quorum(delay, self.process_id(node), unreachable);
+                    }
+                    Some(host) => self.send_to_voter(node, host, &request),
+                    None => {}
                 }
             }
             voters::Action::Recorded { config } => {
@@ -250,26 +261,24 @@ impl ClusterSim {
 
                 let value = RegisterValue { config: config.clone(), voters };
                 waiting.push_back(outrigger_cluster::Input::Voters(value).into());
-                let mut known = config.clone();
-                if self.control.has_bug(Bug::ForgetForce) && !runtime.was_forced {
-                    known.accepted_loss = None;
-                }
+                let known = outrigger_cluster::Input::CatalogConfig { config: config.clone() };
+                waiting.push_back(known.into());
 
-                waiting.push_back(outrigger_cluster::Input::CatalogConfig { config: known }.into());
                 let coordinator_epoch = config.epoch.number;
-                if config_order(&self.shards[0].config) < config_order(&config) {
-                    self.record_config(0, coordinator_epoch, config.clone());
+                if config_order(&self.shard_of(node).config) < config_order(&config) {
+                    let generation = self.nodes[node].identity.cluster;
+                    self.record_config_in(0, generation, coordinator_epoch, config.clone());
                 }
                 self.deliver(node, Input::Config { config, coordinator_epoch });
             }
             voters::Action::StepDown(epoch) => self.deliver(node, Input::QuorumLost(epoch)),
-            voters::Action::Activated { outcome, text, .. } => {
+            voters::Action::Activated { text, .. } => {
                 self.trace(|| format!("n{node} is activated: {text}"));
-                self.on_activated(node, outcome);
+                self.stats.activations += 1;
             }
             voters::Action::Denied { denial, .. } => {
                 self.trace(|| format!("n{node} is not activated: {denial}"));
-                self.on_activation_refused(node, denial.reason);
+                self.on_activation_refused(denial.reason);
             }
             voters::Action::Event(event) => {
                 self.trace(|| format!("n{node} voters: {event:?}"));
@@ -293,7 +302,8 @@ impl ClusterSim {
         match action {
             Action::Append { ticket, record } => {
                 let epoch = ticket.epoch;
-                let owner = *self.control.epoch_owners.entry(epoch).or_insert(node);
+                let generation = self.nodes[node].identity.cluster;
+                let owner = *self.control.epoch_owners.entry((generation, epoch)).or_insert(node);
                 if owner != node {
                     self.record_violation(format!("n{node} and n{owner} append in epoch {epoch}"));
                 }
@@ -339,7 +349,7 @@ impl ClusterSim {
             Action::Activate { .. } => {
                 let op = self.control.new_id();
                 self.stats.planned_activations += 1;
-                waiting.push_back(voters::Input::Activate { op, force: false }.into());
+                waiting.push_back(voters::Input::Activate { op }.into());
             }
             Action::AskAgent { host, request } => self.send_order(node, &host, request),
             Action::Ping { address, ping } => self.send_heartbeat_request(node, &address, ping),
@@ -391,60 +401,57 @@ impl ClusterSim {
 
     /// Examines the newly applied records of a catalog for configurations of shards.
     pub(super) fn record_shard_configs(&mut self, node: usize) {
+        let generation = self.nodes[node].identity.cluster;
         let store = &self.nodes[node].store;
-        let shadow = &self.nodes[node].shadow;
-        let is_new = !shadow.holds_lost_commits && store.applied() > self.control.catalog_end;
-
-        // A coordinator that was replaced without a majority goes on until it learns of that.
-        let is_rival = shadow.holds_lost_commits && self.coordinator_epoch(node).is_some();
-        if !is_new && !is_rival {
-            return;
-        }
         let Some(catalog) = store.catalog().cloned() else { return };
 
-        if is_new {
-            self.control.catalog_end = store.applied();
+        let end = self.control.catalog_ends.entry(generation).or_default();
+        if store.applied() <= *end {
+            return;
         }
+        *end = store.applied();
 
-        // The last records of a forced coordinator may be older than this check. They must not
-        // count as recorded again.
-        let is_tail = is_new && std::mem::take(&mut self.control.is_log_tail_unread);
-        let coordinator_epoch = self.shards[0].config.epoch.number;
-
+        let coordinator_epoch = self.shard_of(node).config.epoch.number;
         for number in DATA_SHARDS {
-            let shard = &self.shards[number];
-            let config =
-                catalog.read(|state| state.shards.get(&shard.id)?.register.config().cloned());
+            let id = self.shards[number].id;
+            let config = catalog.read(|state| state.shards.get(&id)?.register.config().cloned());
             let Some(config) = config else { continue };
 
-            let is_known = shard.history.iter().any(|recorded| recorded.config == config);
-            if is_known && !is_new {
-                continue;
-            }
-
+            // A shard that is created in a later generation begins empty there.
+            let shard = self.add_generation(number, generation);
             if config_order(&shard.config) < config_order(&config) {
-                self.record_config(number, coordinator_epoch, config);
-            } else if is_tail {
-                self.shards[number].history.push(RecordedConfig { coordinator_epoch, config });
-            } else if is_new && self.control.has_lost_catalog_records && !is_known {
-                self.replace_lost_config(number, coordinator_epoch, config);
+                let before = shard.config.clone();
+                self.check_accepted_loss(generation, &before, &config);
+                self.record_config_in(number, generation, coordinator_epoch, config);
             }
         }
     }
 
-    /// A coordinator that was forced without all records may record new configurations under the
-    /// numbers of the missing ones, once all replicas have proved that they know nothing of those.
-    fn replace_lost_config(&mut self, shard: usize, coordinator_epoch: u64, config: ShardConfig) {
-        let lost = &self.shards[shard].config;
-        let knows_lost = |node: &usize| {
-            self.core(*node).and_then(|core| core.config()).is_some_and(|known| **known == *lost)
-        };
+    /// Checks that no loss is accepted for a replica while another one that runs has more commits,
+    /// except for the primary that the administrator gives up (S10).
+    fn check_accepted_loss(
+        &mut self,
+        generation: ClusterId,
+        before: &ShardConfig,
+        new: &ShardConfig,
+    ) {
+        let loss = new.accepted_loss.filter(|_| new.accepted_loss != before.accepted_loss);
+        let Some(chosen) = loss.and_then(|loss| self.node_of(loss.instance)) else { return };
+        let shard = self.shard_of(chosen);
+        let shadow = &self.nodes[chosen].shadow;
+        let kept = shard.checker.committed_prefix(shadow, shadow.durable);
 
-        match self.shards[shard].nodes.clone().find(knows_lost) {
-            Some(node) => self.record_violation(format!(
-                "n{node} knows a configuration whose number was assigned again"
-            )),
-            None => self.record_config(shard, coordinator_epoch, config),
+        let has_more = |other: &usize| {
+            let rival = &self.nodes[*other];
+            rival.identity.cluster == generation
+                && (before.primary != instance(*other) || rival.shadow.is_damaged)
+                && !rival.shadow.holds_lost_commits
+                && self.reported_log(*other).is_some_and(|held| held > kept)
+        };
+        if let Some(other) = shard.nodes.clone().find(has_more) {
+            self.record_violation(format!(
+                "a loss is accepted for n{chosen}, but n{other} has more"
+            ));
         }
     }
 }

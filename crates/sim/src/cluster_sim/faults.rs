@@ -13,9 +13,9 @@ use crate::clock::Pause;
 const LONG_PAUSE: Duration = Duration::from_secs(30);
 const HANGING_SYNC_MICROS: u64 = 3_000_000;
 
-/// How far the scenario of a forced activation has come, and the shard that it concerns.
+/// How far the scenario of a stale standby has come, and the shard that it concerns.
 #[derive(Clone, Copy)]
-pub(super) enum ForcedScenario {
+pub(super) enum StaleStandby {
     Waiting,
     StandbyIsolated(usize),
     MirrorKilled(usize),
@@ -131,12 +131,42 @@ impl ClusterSim {
             }
         }
 
+        if self.happens(faults.lose_hosts) {
+            self.lose_hosts();
+        }
+
         if self.happens(faults.flap) {
             self.stats.flaps += 1;
             let (host, other) = self.random_host_pair();
             let times = self.faults.range(5..30);
             self.flap(host, other, times);
         }
+    }
+
+    /// Takes some hosts from the others for a while, and lets the operator give them up.
+    fn lose_hosts(&mut self) {
+        let (lost, survivors): (Vec<_>, Vec<_>) =
+            (0..self.host_count).partition(|_| self.faults.chance_per_mille(400));
+        let duration = self.faults.micros(3_000_000..15_000_000);
+
+        for &host in &lost {
+            for &other in &survivors {
+                self.block_for(host, other, duration);
+                self.block_for(other, host, duration);
+            }
+            if self.faults.chance_per_mille(400) {
+                self.cut_host_power(host, duration);
+            }
+        }
+
+        let delay = self.faults.micros(0..3_000_000);
+        self.after(delay, Self::want_generation);
+    }
+
+    /// Lets the operator found a generation, if the faults last and the cluster exists.
+    pub(super) fn want_generation(&mut self) {
+        let is_created = self.shards[DATA_SHARDS.start].commits > 0;
+        self.control.founder.is_wanted |= is_created && !self.healed;
     }
 
     fn block_outgoing(&mut self, host: usize, duration: Duration) {
@@ -191,20 +221,20 @@ impl ClusterSim {
     }
 
     /// Plays a fixed scenario. The standby is isolated, a mirror dies and leaves the in-sync set,
-    /// and the coordinator's host fails. The operator must then force the activation of the
-    /// standby, whose catalog still lists that mirror as in sync. Finally the primary dies.
+    /// and the coordinator's host fails. The catalog of the standby still lists that mirror as in
+    /// sync, so the operator has to found a generation. Finally the primary dies.
     ///
     /// In half of the runs the replicas on other hosts fall silent instead. Then none of them can
     /// tell the standby that its catalog is old.
-    pub(super) fn advance_forced_scenario(&mut self) {
-        let Some(began) = self.control.plan.forced_at else { return };
+    pub(super) fn advance_stale_standby(&mut self) {
+        let Some(began) = self.control.plan.stale_standby_at else { return };
         let elapsed = self.now.since(began);
         let has_witnesses = self.plan.seed % 2 == 1;
         let coordinator_host = 0;
         let standby_host = 1;
 
-        match self.control.forced_scenario {
-            ForcedScenario::Waiting if !elapsed.is_zero() => {
+        match self.control.stale_standby {
+            StaleStandby::Waiting if !elapsed.is_zero() => {
                 self.isolate(standby_host, Duration::from_secs(5));
                 let avoids_standby = |shard: &usize| {
                     self.shards[*shard]
@@ -215,10 +245,10 @@ impl ClusterSim {
 
                 let shard =
                     DATA_SHARDS.into_iter().find(avoids_standby).unwrap_or(DATA_SHARDS.start);
-                self.control.forced_scenario = ForcedScenario::StandbyIsolated(shard);
+                self.control.stale_standby = StaleStandby::StandbyIsolated(shard);
             }
-            ForcedScenario::StandbyIsolated(shard) if elapsed > Duration::from_millis(1_500) => {
-                self.control.forced_scenario = ForcedScenario::MirrorKilled(shard);
+            StaleStandby::StandbyIsolated(shard) if elapsed > Duration::from_millis(1_500) => {
+                self.control.stale_standby = StaleStandby::MirrorKilled(shard);
                 let primary = self.primary(shard);
                 let mirror = self.shards[shard].nodes.clone().find(|node| Some(*node) != primary);
                 if let Some(mirror) = mirror
@@ -227,8 +257,8 @@ impl ClusterSim {
                     self.kill(mirror);
                 }
             }
-            ForcedScenario::MirrorKilled(shard) if elapsed > Duration::from_millis(4_500) => {
-                self.control.forced_scenario = ForcedScenario::CoordinatorLost(shard);
+            StaleStandby::MirrorKilled(shard) if elapsed > Duration::from_millis(4_500) => {
+                self.control.stale_standby = StaleStandby::CoordinatorLost(shard);
                 self.cut_host_power(coordinator_host, Duration::from_secs(14));
                 for node in CATALOG_NODES.end..self.nodes.len() {
                     if !has_witnesses && self.nodes[node].host != standby_host {
@@ -236,7 +266,7 @@ impl ClusterSim {
                     }
                 }
             }
-            ForcedScenario::CoordinatorLost(shard) if self.control.has_lost_catalog_records => {
+            StaleStandby::CoordinatorLost(shard) if self.stats.generations > 0 => {
                 if let Some(primary) = self.primary(shard)
                     && has_witnesses
                     && self.faults.chance_per_mille(100)

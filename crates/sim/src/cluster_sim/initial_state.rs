@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 
 use outrigger_cluster::{AgentState, CATALOG, DesiredState, InstanceSpec};
 use outrigger_net::rpc::Encoding;
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_wal::ShardId;
 
 use super::agents::{Host, agent_address, host_name};
-use super::faults::ForcedScenario;
+use super::faults::StaleStandby;
+use super::generations::Founder;
 use super::instances::{Instance, dbid};
 use super::operator::Operator;
 use super::rows::key_value_store;
@@ -28,11 +30,10 @@ impl ClusterSim {
             hosts: (0..hosts).map(|_| Host::new()).collect(),
             instances: Vec::new(),
             operator: Operator::default(),
-            catalog_end: Lsn::ZERO,
+            founder: Founder::default(),
+            catalog_ends: BTreeMap::new(),
             epoch_owners: BTreeMap::new(),
-            has_lost_catalog_records: false,
-            is_log_tail_unread: false,
-            forced_scenario: ForcedScenario::Waiting,
+            stale_standby: StaleStandby::Waiting,
             snapshots: Snapshots::default(),
             dead_host: None,
             last_id: 0,
@@ -98,7 +99,7 @@ impl ClusterSim {
 
             let nodes = CATALOG_NODES.filter(|node| self.nodes[*node].host == number);
             let state = AgentState {
-                cluster: CLUSTER,
+                standing: Standing::new(CLUSTER),
                 host: host_name(number),
                 specs: nodes.map(|node| (dbid(node), spec(node))).collect(),
                 ..AgentState::default()

@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_cluster::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
-use outrigger_replica::{ControlFile, Input as CoreInput};
-use outrigger_wal::Micros;
+use outrigger_replica::{BackupGrant, ControlFile, Input as CoreInput};
 use outrigger_wal::disk::FileId;
+use outrigger_wal::{ClusterId, Micros};
 
 use super::coordinator_links::CoordinatorLink;
 use super::coordinator_runtime::CoordinatorRuntime;
 use super::rows::key_value_store;
 use super::{Bug, CATALOG_NODES, ClusterSim};
+use crate::checker::Shadow;
 use crate::disk::{SimDisk, SimDiskOptions};
 use crate::world::{Exit, NodeState, OpenError, Store, instance};
 
@@ -30,8 +31,11 @@ pub(super) struct Instance {
     is_rebuilding: bool,
     /// A rebuild is running or was interrupted.
     pub(super) is_partly_rebuilt: bool,
-    /// By the run number of an order to rebuild it: the start of the agent that executed the order.
-    executed_rebuilds: BTreeMap<u64, u64>,
+    /// By the generation and the run number of an order to rebuild it: the start of the agent that
+    /// executed the order.
+    executed_rebuilds: BTreeMap<(ClusterId, u64), u64>,
+    /// The generation in which its process was started.
+    generation: ClusterId,
     /// Since when a process has been reading its log.
     pub(super) opening_since: Option<Micros>,
     pub(super) incarnation: u64,
@@ -69,6 +73,8 @@ fn exit_input(node: usize, exit: Exit) -> AgentInput {
         Exit::Killed | Exit::PowerCut => (ExitCause::Interrupted, "signal 9".to_owned()),
         Exit::Completed => (ExitCause::Completed, "it exited normally".to_owned()),
         Exit::MissingLog => (ExitCause::Failed, "exit status 2: it lacks log".to_owned()),
+        Exit::SourceUnavailable => (ExitCause::SourceUnavailable, "no primary answers".to_owned()),
+        Exit::HasOtherCommits => (ExitCause::HasOtherCommits, "it has other commits".to_owned()),
         Exit::Failed(reason) => (ExitCause::Failed, format!("exit status 2: {reason}")),
     };
     AgentInput::Exited { dbid: dbid(node), cause, text }
@@ -88,26 +94,32 @@ impl ClusterSim {
         }
 
         let pid = u32::try_from(self.control.new_id()).unwrap_or(u32::MAX);
+        let generation = self.standing_of(self.nodes[node].host).generation();
+        let is_new_catalog = CATALOG_NODES.contains(&node)
+            && order.desired_state == DesiredState::New
+            && self.nodes[node].identity.cluster != generation;
+
         let started = &mut self.control.instances[node];
+        started.generation = generation;
         started.incarnation = self.rng.next_u64();
         started.pid = pid;
 
         if matches!(order.desired_state, DesiredState::Rebuild(_)) {
-            if !self.start_rebuild(node, order.run) {
-                let text = "no primary grants a base backup".to_owned();
-                let cause = ExitCause::SourceUnavailable;
-                return AgentInput::Exited { dbid: dbid(node), cause, text };
+            if !self.start_rebuild(node, order) {
+                return exit_input(node, Exit::SourceUnavailable);
             }
             return AgentInput::RebuildProgress { dbid: dbid(node), done_bytes: 0, total_bytes: 0 };
         }
 
-        if !started.is_created {
+        if !started.is_created && order.desired_state != DesiredState::New {
+            let text = "its directory is empty".to_owned();
+            return AgentInput::Exited { dbid: dbid(node), cause: ExitCause::NoData, text };
+        }
+        if !started.is_created || is_new_catalog {
             started.is_created = true;
-            // The coordinator draws the log ids of data shards and sends them with its orders.
-            let identity = &mut self.nodes[node].identity;
-            identity.log = order.log;
-            identity.segment_bytes = order.segment_bytes;
-            self.replace_disk(node);
+            started.is_partly_rebuilt = false;
+            self.assign_identity(node, order);
+            self.empty_files(node);
             self.create_files(node, self.is_member(node));
         }
 
@@ -137,11 +149,45 @@ impl ClusterSim {
         });
     }
 
-    fn replace_disk(&mut self, node: usize) {
+    /// The coordinator draws the ids of logs, and sends them with its orders.
+    fn assign_identity(&mut self, node: usize, order: &InstanceSpec) {
+        self.move_to_generation(node, self.control.instances[node].generation);
+        let identity = &mut self.nodes[node].identity;
+        identity.log = order.log;
+        identity.segment_bytes = order.segment_bytes;
+    }
+
+    fn empty_files(&mut self, node: usize) {
+        let is_catalog = CATALOG_NODES.contains(&node);
+        let empty_store =
+            if is_catalog { Store::for_catalog(self.plan.rules) } else { Ok(key_value_store()) };
+        match empty_store {
+            Ok(store) => self.nodes[node].store = store,
+            Err(error) => self.record_violation(error),
+        }
+
+        self.nodes[node].shadow = Shadow::default();
         self.nodes[node].disk = SimDisk::new(SimDiskOptions::new(self.rng.next_u64()));
     }
 
+    /// Returns whether the directory of an instance holds a complete replica.
+    pub(super) fn has_files(&self, node: usize) -> bool {
+        let own = &self.control.instances[node];
+        own.is_created && !own.is_removed && !own.is_partly_rebuilt
+    }
+
+    /// Returns what the primary of a generation grants to a replica.
+    pub(super) fn grant_in(&self, generation: ClusterId, node: usize) -> Option<BackupGrant> {
+        let others = self.shard_of(node).nodes.clone();
+        let kin = others.filter(|other| self.nodes[*other].identity.cluster == generation);
+        kin.filter_map(|other| self.core(other)?.grant_backup(instance(node)).ok()).next()
+    }
+
     fn open_replica(&mut self, node: usize) {
+        if let Err(exit) = self.admit_instance(node, self.control.instances[node].generation) {
+            return self.exit(node, exit);
+        }
+
         match self.open_log(node) {
             Ok(()) => {}
             Err(OpenError::Disk(_)) => self.exit(node, Exit::Failed("its disk failed")),
@@ -152,25 +198,29 @@ impl ClusterSim {
 
     /// Returns `false` if no primary grants a base backup. It refuses a mirror that has yet to leave
     /// its pair, which then stays unchanged.
-    fn start_rebuild(&mut self, node: usize, run: u64) -> bool {
+    fn start_rebuild(&mut self, node: usize, order: &InstanceSpec) -> bool {
+        let run = order.run;
+        let generation = self.control.instances[node].generation;
         let agent = self.control.hosts[self.nodes[node].host].life;
-        if self.control.instances[node].executed_rebuilds.insert(run, agent) == Some(agent) {
+        if self.control.instances[node].executed_rebuilds.insert((generation, run), agent)
+            == Some(agent)
+        {
             self.record_violation(format!("the order {run} to rebuild n{node} is executed twice"));
         }
 
-        let mut cores = self.shard_of(node).nodes.clone().filter_map(|other| self.core(other));
-        if !cores.any(|core| core.grant_backup(instance(node)).is_ok()) {
+        if self.grant_in(generation, node).is_none() {
             self.stats.refused_rebuilds += 1;
             return false;
         }
 
-        let may_rebuild = self.shard_of(node).config.may_rebuild(instance(node));
-        if !may_rebuild && !self.control.has_lost_catalog_records {
+        self.assign_identity(node, order);
+        if !self.shard_of(node).config.may_rebuild(instance(node)) {
             self.record_violation(format!("n{node} is rebuilt although it is in sync"));
         }
 
         self.stats.rebuilds += 1;
         let rebuilt = &mut self.control.instances[node];
+        rebuilt.is_created = true;
         rebuilt.is_rebuilding = true;
         rebuilt.is_partly_rebuilt = true;
 
@@ -183,22 +233,15 @@ impl ClusterSim {
     }
 
     fn finish_rebuild(&mut self, node: usize) {
-        let is_catalog = CATALOG_NODES.contains(&node);
-        let empty_store =
-            if is_catalog { Store::for_catalog(self.plan.rules) } else { Ok(key_value_store()) };
-        match empty_store {
-            Ok(store) => self.nodes[node].store = store,
-            Err(error) => return self.record_violation(error),
-        }
+        let old = std::mem::take(&mut self.nodes[node].shadow);
+        self.empty_files(node);
 
         // A primary may still count what a member has acknowledged before its rebuild.
-        let old = std::mem::take(&mut self.nodes[node].shadow);
         if self.is_member(node) {
             self.stats.rebuilt_members += 1;
             self.nodes[node].shadow.rolled_back_from = old.durable.max(old.rolled_back_from);
         }
 
-        self.replace_disk(node);
         let has_joined = false;
         self.create_files(node, has_joined);
         self.mark_files_lost(node);

@@ -9,6 +9,7 @@ mod convergence;
 mod coordinator_links;
 mod coordinator_runtime;
 mod faults;
+mod generations;
 mod heartbeats;
 mod initial_state;
 mod instances;
@@ -26,10 +27,11 @@ use std::time::Duration;
 
 use outrigger_cluster::{DesiredState, Input};
 use outrigger_replica::{Action, Event as CoreEvent, LinkId, Role};
-use outrigger_wal::Lsn;
+use outrigger_wal::{ClusterId, Lsn};
 
 use self::agents::Host;
-use self::faults::ForcedScenario;
+use self::faults::StaleStandby;
+use self::generations::Founder;
 use self::instances::Instance;
 use self::operator::Operator;
 pub use self::plan::{Bug, ClusterFaults, ClusterPlan};
@@ -57,14 +59,13 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     world.run_with_faults(Duration::from_secs(2));
     world.survive_dead_host();
     world.heal();
-    world.converge();
-    if world.control.plan.has_restored_standby && Cluster::must_converge(&world) {
-        world.survive_restored_standby();
+    if !world.finish_generations() {
+        world.record_violation("no generation can be founded, although all hosts run");
     }
 
-    if !Cluster::must_converge(&world) {
-        // The safety properties still hold, and a forced activation may finish only now.
-        world.run_for(Duration::from_secs(8));
+    world.converge();
+    if world.control.plan.has_restored_standby {
+        world.survive_restored_standby();
     }
     world.finish()
 }
@@ -77,15 +78,12 @@ struct Cluster {
     /// The instance of each node, by the node's number.
     instances: Vec<Instance>,
     operator: Operator,
-    /// The highest applied LSN of any catalog replica.
-    catalog_end: Lsn,
-    /// By coordinator epoch: the node that appended records in it.
-    epoch_owners: BTreeMap<u64, usize>,
-    /// A coordinator was activated by force without all records of the catalog.
-    has_lost_catalog_records: bool,
-    /// The last records of that coordinator's log have not been examined yet.
-    is_log_tail_unread: bool,
-    forced_scenario: ForcedScenario,
+    founder: Founder,
+    /// By generation: the highest applied LSN of any catalog replica.
+    catalog_ends: BTreeMap<ClusterId, Lsn>,
+    /// By generation and coordinator epoch: the node that appended records in it.
+    epoch_owners: BTreeMap<(ClusterId, u64), usize>,
+    stale_standby: StaleStandby,
     snapshots: Snapshots,
     /// The host that stays dead although the faults have ended.
     dead_host: Option<usize>,
@@ -115,7 +113,7 @@ impl ControlPlane for Cluster {
     }
 
     fn inject_faults(world: &mut ClusterSim) {
-        world.advance_forced_scenario();
+        world.advance_stale_standby();
         world.inject_instance_faults();
         world.inject_host_faults();
         world.inject_snapshots();
@@ -131,7 +129,7 @@ impl ControlPlane for Cluster {
             catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
         });
         row.is_some_and(|row| row.desired_state == DesiredState::Removed)
-            || world.shard_of(node).config.replica(instance(node)).is_none()
+            || world.shards[world.nodes[node].shard].config.replica(instance(node)).is_none()
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {
@@ -140,8 +138,8 @@ impl ControlPlane for Cluster {
             && !world.is_start_impossible()
     }
 
-    fn must_converge(world: &ClusterSim) -> bool {
-        !world.control.has_lost_catalog_records
+    fn must_converge(_world: &ClusterSim) -> bool {
+        true
     }
 
     fn can_record(world: &ClusterSim, _primary: usize) -> bool {
@@ -237,9 +235,11 @@ impl ClusterSim {
         self.can_reach(from, to) && self.control.hosts[to].agent_port_closed_until < self.now
     }
 
-    /// Returns the coordinator that serves in the highest epoch, ignoring paused ones.
+    /// Returns the coordinator that serves in the highest epoch of the latest generation, ignoring
+    /// paused ones.
     fn serving_coordinator(&self) -> Option<usize> {
-        let running = CATALOG_NODES.filter(|node| !self.is_paused(*node));
+        let running = CATALOG_NODES
+            .filter(|node| !self.is_paused(*node) && self.is_of_latest_generation(*node));
         let serving = running.filter_map(|node| Some((self.coordinator_epoch(node)?, node)));
         serving.max().map(|(_, node)| node)
     }

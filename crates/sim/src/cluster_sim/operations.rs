@@ -82,9 +82,16 @@ impl ClusterSim {
     /// Checks that a replica is deleted only when no commit relies on it, and a moved one only
     /// after its replacement was in sync.
     pub(super) fn on_data_removed(&mut self, node: usize) {
-        let mut configs = self.shard_of(node).history.iter();
+        let shard = self
+            .shard_in(self.nodes[node].shard, self.standing_of(self.nodes[node].host).generation());
+        let mut configs = shard.history.iter();
         let is_replaced = configs.any(|recorded| recorded.config.is_member(instance(SPARE_NODE)));
-        if self.is_member(node) || !(is_replaced || node == SPARE_NODE) {
+
+        // A founding keeps a removal that the earlier generation has begun.
+        let was_listed = shard.history.iter().any(|it| it.config.replica(instance(node)).is_some());
+        if shard.config.is_member(instance(node))
+            || !(is_replaced || node == SPARE_NODE || !was_listed)
+        {
             self.record_violation(format!("the data of n{node} is removed while it is needed"));
         }
         if node != SPARE_NODE {

@@ -1,7 +1,7 @@
 //! The simulated administrator: creates the cluster, recovers failed replicas, rebalances, stops
 //! hosts, activates the standby, and sends invalid requests.
 //!
-//! Requests go to the serving coordinator, with two exceptions. `activate-standby` goes to the
+//! Requests go to the serving coordinator, with two exceptions. An activation goes to the
 //! quorum client in the standby's process, and the start of a coordinator to its agent.
 
 use std::collections::BTreeMap;
@@ -11,18 +11,18 @@ use outrigger_cluster::admin::{
     Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
 };
 use outrigger_cluster::{
-    AgentRequest, CATALOG, ClusterRunState, Dbid, DesiredState, Host, Input, Instance, placement,
+    AgentRequest, CATALOG, ClusterRunState, Dbid, DesiredState, ExitCause, Host, Input, Instance,
+    ProcessState, placement,
 };
 use outrigger_net::MinInSync;
 use outrigger_net::rpc::{Call, Encoding};
 use outrigger_net::{Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId};
-use outrigger_replica::voters::{self, ElectionOutcome};
-use outrigger_replica::{DenialReason, LinkId};
+use outrigger_replica::{DenialReason, LinkId, voters};
 use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
 use super::agents::{agent_address, host_name};
 use super::instances::dbid;
-use super::{CATALOG_NODES, ClusterSim, LAST_SHARD, SPARE_NODE};
+use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS, LAST_SHARD, SPARE_NODE};
 use crate::world::{CLUSTER, ProcessId, SEGMENT_BYTES, instance};
 
 /// The kind of a request to a coordinator.
@@ -63,6 +63,10 @@ impl ClusterSim {
         if self.control.plan.is_unattended && self.shards[1].commits > 0 {
             return;
         }
+        if self.continue_generation() {
+            return;
+        }
+
         let Some(node) = self.serving_coordinator() else {
             let since = *self.control.operator.no_coordinator_since.get_or_insert(self.now);
             let timeout = if self.healed {
@@ -115,9 +119,14 @@ impl ClusterSim {
             let mode = match self.faults.below(10) {
                 0 if !self.healed => RecoverMode::Full,
                 1 if !self.healed => RecoverMode::Differential,
+                _ if self.has_kept_replica() => RecoverMode::Full,
                 _ => RecoverMode::Auto,
             };
             self.submit_task(Task::Recover(mode));
+
+            if self.healed && self.dead.is_empty() {
+                self.accept_certain_losses();
+            }
 
             // A move whose old mirror has become primary asks for a switchover.
             let stuck = self.shards.iter().find(|shard| {
@@ -133,11 +142,31 @@ impl ClusterSim {
         }
     }
 
+    /// Follows the runbook for a double fault in which every member has really lost data.
+    fn accept_certain_losses(&mut self) {
+        let shards = self.shards[DATA_SHARDS].iter();
+        let lost = shards.filter(|it| it.commits > 0 && self.live_members(&it.config) == 0);
+        for shard in lost.map(|shard| shard.id).collect::<Vec<_>>() {
+            let request = Request::Promote { shard, loss: LossPolicy::Accepted };
+            self.send_admin_request(&request, RequestKind::Promote);
+        }
+    }
+
+    /// Returns whether a replica that has returned waits for its files to be set aside.
+    fn has_kept_replica(&self) -> bool {
+        let instance = self.serving_coordinator().map(|node| &self.control.instances[node]);
+        let runtime = instance.and_then(|instance| instance.runtime.as_ref());
+        let instances = runtime.map(|runtime| runtime.coordinator.cluster_state().instances);
+        instances.into_iter().flatten().any(|instance| {
+            matches!(instance.process, Some(ProcessState::Exited { cause, .. }) if cause == ExitCause::HasOtherCommits)
+        })
+    }
+
     /// Sends random requests beyond recovery.
     fn send_random_requests(&mut self) {
         let faults = self.control.plan.faults;
         if self.faults.chance_per_mille(faults.admin_requests * 3)
-            && self.control.plan.forced_at.is_none()
+            && self.control.plan.stale_standby_at.is_none()
         {
             self.submit_random_task();
         }
@@ -159,7 +188,7 @@ impl ClusterSim {
 
         if self.faults.chance_per_mille(faults.move_vote) {
             let host = host_name(self.random_host());
-            // With fewer than three voters, an activation would need force.
+            // With fewer than three voters, no majority survives the loss of a host.
             let votes = self.host_count < 4 || self.faults.chance_per_mille(400);
             let without_vote = &mut self.control.operator.host_without_vote;
             if votes || *without_vote.get_or_insert_with(|| host.clone()) == host {
@@ -170,9 +199,7 @@ impl ClusterSim {
         if self.faults.chance_per_mille(faults.activate_standby) {
             self.activate_random();
         }
-        if self.faults.chance_per_mille(faults.accept_loss)
-            && !self.control.has_lost_catalog_records
-        {
+        if self.faults.chance_per_mille(faults.accept_loss) {
             self.promote_with_loss();
         }
         if self.faults.chance_per_mille(faults.rename_host) {
@@ -310,70 +337,35 @@ impl ClusterSim {
         }
     }
 
-    /// Activates a catalog instance that is not serving, as `activate-standby` does. Only after the
+    /// Activates a catalog instance that is not serving, as `standby activate` does. Only after the
     /// faults may that be the recorded coordinator.
     fn activate_random(&mut self) {
         let candidate = self.pick_node(|world, node| {
             world.control.instances[node].runtime.is_some()
+                && world.is_of_latest_generation(node)
                 && world.coordinator_epoch(node).is_none()
                 && (world.healed || world.primary(0) != Some(node))
         });
         if let Some(node) = candidate {
-            self.activate(node, false);
+            self.activate(node);
         }
     }
 
-    pub(super) fn activate(&mut self, node: usize, force: bool) {
-        self.trace(|| format!("activating n{node} (by force: {force})"));
+    pub(super) fn activate(&mut self, node: usize) {
+        self.trace(|| format!("activating n{node}"));
         let op = self.control.new_id();
-        self.deliver_to_coordinator(node, voters::Input::Activate { op, force });
+        self.deliver_to_coordinator(node, voters::Input::Activate { op });
     }
 
-    /// Handles a refused activation. If the coordinator is lost, the administrator may force it.
-    pub(super) fn on_activation_refused(&mut self, node: usize, reason: DenialReason) {
+    /// Handles a refused activation. The administrator may then give up the hosts that are missing.
+    pub(super) fn on_activation_refused(&mut self, reason: DenialReason) {
         self.stats.refused_activations += 1;
-        if reason == DenialReason::DataLoss {
-            self.stats.stale_coordinators += 1;
-            if !self.is_up(1 - node) && self.happens(self.control.plan.faults.force_activation) {
-                self.activate(node, true);
-            }
-        }
-    }
+        self.stats.stale_coordinators += u64::from(reason == DenialReason::DataLoss);
 
-    /// Handles a recorded activation. If it was forced, the records that the new coordinator lacks
-    /// are lost (S8).
-    pub(super) fn on_activated(&mut self, node: usize, election: ElectionOutcome) {
-        self.stats.activations += 1;
-        if !election.is_forced() {
-            return;
+        let is_advised = matches!(reason, DenialReason::DataLoss | DenialReason::NoMajority);
+        if is_advised && self.happens(self.control.plan.faults.found_generation) {
+            self.want_generation();
         }
-
-        self.stats.forced_activations += 1;
-        if let Some(runtime) = &mut self.control.instances[node].runtime {
-            runtime.was_forced = true;
-        }
-
-        if self.happens(500) {
-            // The coordinator can crash before it has recorded anything.
-            let delay = self.faults.micros(0..20_000);
-            self.kill_later(node, delay);
-        }
-
-        // A log of equal length can have another history, from a coordinator that was forced
-        // earlier.
-        let shadow = &self.nodes[node].shadow;
-        let is_complete = self.shards[0].checker.has_all_commits(shadow) && election.had_majority;
-        if is_complete && !self.control.has_lost_catalog_records {
-            return;
-        }
-
-        let end = shadow.durable;
-        self.trace(|| format!("n{node} has the catalog up to {end}; the rest is lost"));
-        self.stats.lost_catalogs += 1;
-        self.control.has_lost_catalog_records = true;
-        self.control.is_log_tail_unread = true;
-        self.control.catalog_end = self.control.catalog_end.min(end);
-        self.record_loss(node, end);
     }
 
     /// Sends a request to the serving coordinator.
@@ -410,7 +402,7 @@ impl ClusterSim {
 
     fn send_admin_message(&mut self, session: Session, message: Message) {
         let envelope = Envelope {
-            cluster: CLUSTER,
+            cluster: CLUSTER.any_generation(),
             shard: CATALOG,
             epoch: Epoch::NONE,
             coordinator_epoch: 0,

@@ -1,11 +1,14 @@
 //! The phase in which one host of a cluster stays dead, the disk of a voter may be slow, and the
-//! rest must commit.
+//! rest must commit. If that takes a new generation, the operator founds one.
 
 use std::time::Duration;
 
+use outrigger_cluster::AgentState;
+use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, VoterFile};
 
-use super::{ClusterSim, DATA_SHARDS};
+use super::instances::dbid;
+use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS};
 use crate::world::config_order;
 
 impl ClusterSim {
@@ -13,10 +16,7 @@ impl ClusterSim {
     /// or the standby, and demands commits again.
     pub(super) fn survive_dead_host(&mut self) {
         let is_created = self.shards[DATA_SHARDS].iter().all(|shard| shard.commits > 0);
-
-        // After a forced activation, a shard waits for the reports of all its replicas (S8).
-        let was_forced = self.shards[0].config.accepted_loss.is_some();
-        if !is_created || was_forced || self.control.plan.is_unattended {
+        if !is_created || self.control.plan.is_unattended {
             return;
         }
 
@@ -29,11 +29,18 @@ impl ClusterSim {
         self.control.dead_host = Some(host);
         self.dead.extend(self.nodes_on(host));
 
-        if self.can_have_coordinator() {
-            self.stats.dead_hosts += 1;
-            self.cut_host_power(host, Duration::ZERO);
-            self.heal();
+        self.stats.dead_hosts += 1;
+        self.cut_host_power(host, Duration::ZERO);
+        self.heal();
 
+        // A founding that is under way may leave the cluster without the dead host, or depend on it.
+        let mut can_go_on = self.finish_generations();
+        if can_go_on && !self.can_have_coordinator() {
+            self.control.founder.is_wanted = true;
+            can_go_on = self.finish_generations();
+        }
+
+        if can_go_on {
             // A slow vote matters most when no operator repeats a takeover that it delays.
             let has_takeover = self.control.plan.takeover_millis.is_some();
             if self.faults.chance_per_mille(if has_takeover { 800 } else { 400 }) {
@@ -61,23 +68,40 @@ impl ClusterSim {
             && self.shards.iter().any(|shard| !self.has_live_replicas(&shard.config))
     }
 
+    /// Returns whether a live replica of the catalog can learn who votes. A standby hears of a new
+    /// list with a delay, and until then may know only the voter on the dead host.
+    fn knows_live_voter(&self) -> bool {
+        let is_alive = |addresses: &[String]| self.host_at(addresses) != self.control.dead_host;
+        CATALOG_NODES.filter(|node| !self.dead.contains(node)).any(|node| {
+            if let Some(runtime) = &self.control.instances[node].runtime {
+                return runtime.quorum.voters().iter().any(|(_, addresses)| is_alive(addresses));
+            }
+
+            let state = AgentState::decode(&self.control.hosts[self.nodes[node].host].agent_state);
+            let spec = state.unwrap_or_default().specs.remove(&dbid(node));
+            spec.is_none_or(|spec| spec.voters.iter().any(|addresses| is_alive(addresses)))
+        })
+    }
+
     /// Returns whether every value that may count has a majority of live voters, and a live replica
     /// of the catalog in sync.
     pub(super) fn can_have_coordinator(&self) -> bool {
         let rules = self.plan.rules;
         let recorded = config_order(&self.shards[0].config);
-        let hosts = (0..self.host_count).filter(|host| Some(*host) != self.control.dead_host);
+        let hosts = (0..self.host_count).filter(|host| {
+            Some(*host) != self.control.dead_host && self.standing_of(*host).is_active()
+        });
         let files = hosts.filter_map(|host| {
             VoterFile::open(Box::new(self.control.hosts[host].voter_slots.clone()), rules).ok()
         });
-        let votes: Vec<Acceptor> = files.map(|file| file.acceptor().clone()).collect();
+        let mut votes: Vec<Acceptor> = files.map(|file| file.acceptor().clone()).collect();
+        votes.retain(|vote| vote.cluster() == self.shards[0].generation);
         let values = votes.iter().map(Acceptor::accepted);
         let mut values = values.filter(|value| config_order(&value.config) >= recorded).peekable();
-        !self.control.has_lost_catalog_records
-            && values.peek().is_some()
+        values.peek().is_some()
             && values.all(|value| {
-                value.config.accepted_loss.is_none()
-                    && self.has_live_replicas(&value.config)
+                self.has_live_replicas(&value.config)
+                    && self.knows_live_voter()
                     && value.voters.is_quorum(|id| votes.iter().any(|vote| vote.id() == id), rules)
             })
     }

@@ -14,17 +14,10 @@ use crate::world::{Faults, Plan};
 /// A defect that only the cluster simulator can detect. With one of them, some seed must fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// After a forced activation, a shard fails over before all its replicas have reported.
-    FailoverUnproved,
     /// An agent obeys a coordinator of a lower epoch than it has accepted.
     ObeyLower,
     /// An agent restarts an exited instance without an order.
     RunAgain,
-    /// After a forced activation, only the coordinator's process knows that it was forced, until
-    /// the catalog has recorded it.
-    ForgetForce,
-    /// A restarted instance does not tell the coordinator which version it has accepted.
-    ForgetVersion,
     /// An agent that was restored from a disk snapshot votes with what the snapshot holds.
     TrustImage,
     /// A standby whose disk was rolled back is activated.
@@ -35,25 +28,14 @@ pub enum Bug {
 
 impl Bug {
     /// All defects.
-    pub const ALL: [Self; 8] = [
-        Self::FailoverUnproved,
-        Self::ObeyLower,
-        Self::RunAgain,
-        Self::ForgetForce,
-        Self::ForgetVersion,
-        Self::TrustImage,
-        Self::TrustStandby,
-        Self::AbandonEpoch,
-    ];
+    pub const ALL: [Self; 5] =
+        [Self::ObeyLower, Self::RunAgain, Self::TrustImage, Self::TrustStandby, Self::AbandonEpoch];
 
     /// Returns whether a run is worth its time in the search for this defect. Most defects show
     /// only in one scenario, which few seeds play.
     #[must_use]
     pub const fn may_show_in(self, plan: &ClusterPlan) -> bool {
         match self {
-            Self::FailoverUnproved | Self::ForgetForce | Self::ForgetVersion => {
-                plan.forced_at.is_some()
-            }
             Self::TrustImage => plan.has_restored_voter,
             Self::TrustStandby => plan.has_restored_standby,
             Self::AbandonEpoch => plan.takeover_millis.is_some(),
@@ -102,14 +84,18 @@ pub struct ClusterFaults {
     pub duplicate_process: u32,
     /// Takes the snapshot of an agent or a replica, or restores it.
     pub snapshot: u32,
+    /// Takes some hosts from the others, who then found a generation.
+    pub lose_hosts: u32,
+    /// Kills the command that founds a generation, drawn at each of its steps.
+    pub kill_founding: u32,
 
     // The operator draws the rest at each of its checks.
     /// Sends a request beyond recovery: another operation, a promotion, or an invalid one.
     pub admin_requests: u32,
     /// Activates the standby although the coordinator is healthy.
     pub activate_standby: u32,
-    /// Forces an activation, drawn whenever one is refused.
-    pub force_activation: u32,
+    /// Founds a generation, drawn whenever an activation is refused.
+    pub found_generation: u32,
     /// Accepts a loss while a replica with all commits is unavailable (S10).
     pub accept_loss: u32,
     /// Gives a host a vote, or takes it.
@@ -145,9 +131,9 @@ pub struct ClusterPlan {
     pub has_restored_voter: bool,
     /// Whether the standby is restored from a disk snapshot at the end of the run.
     pub has_restored_standby: bool,
-    /// When the scenario of a forced activation begins: the standby is isolated, and later the
-    /// coordinator is lost (S8).
-    pub forced_at: Option<Micros>,
+    /// When the scenario of a stale standby begins: the standby is isolated, and later the
+    /// coordinator is lost (S11).
+    pub stale_standby_at: Option<Micros>,
     /// The seeded defect.
     pub bug: Option<Bug>,
 }
@@ -157,16 +143,18 @@ impl ClusterPlan {
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let rng = &mut Rng::new(seed).fork("cluster");
-        let hosts = 3 + rng.index(2);
+        let hosts = [2, 3, 3, 4, 4][rng.index(5)];
+        let voters = if rng.chance_per_mille(500) { 3 } else { hosts };
         let mut plan = Self {
             world: draw_world(seed, rng),
             hosts,
-            voters: if rng.chance_per_mille(500) { 3 } else { hosts },
+            voters: if hosts == 2 { 1 } else { voters },
             faults: ClusterFaults {
                 kill_promotion: rng.rate(400, 100..500),
                 kill_rebuild: rng.rate(600, 200..800),
                 kill_agent_saving: rng.rate(250, 5..40),
                 late_order: rng.rate(500, 20..300),
+                kill_founding: rng.rate(500, 30..200),
                 ..ClusterFaults::default()
             },
             auto_rejoin_millis: rng.chance_per_mille(400).then(|| rng.range(100..3_000)),
@@ -176,7 +164,7 @@ impl ClusterPlan {
             is_unattended: false,
             has_restored_voter: false,
             has_restored_standby: seed % 16 == 2,
-            forced_at: None,
+            stale_standby_at: None,
             bug: None,
         };
 
@@ -186,13 +174,12 @@ impl ClusterPlan {
 
         // The scenarios have no periodic faults, which would end them early.
         if rng.chance_per_mille(70) {
-            plan.faults.force_activation = 1_000;
+            plan.faults.found_generation = 1_000;
             plan.faults.admin_requests = 30;
             plan.auto_rejoin_millis = None;
             plan.takeover_millis = None;
-            plan.voters = hosts;
             plan.has_restored_standby = false;
-            plan.forced_at = Some(Micros(rng.range(3_000_000..5_000_000)));
+            plan.stale_standby_at = Some(Micros(rng.range(3_000_000..5_000_000)));
             plan.world.fault_phase = Duration::from_secs(24);
             plan.world.faults.crash_open = 0;
         } else if rng.chance_per_mille(40) {
@@ -243,9 +230,10 @@ impl ClusterPlan {
             lose_voter_file: rng.rate(120, 5..30),
             duplicate_process: rng.rate(200, 5..20),
             snapshot: rng.rate(300, 50..300),
+            lose_hosts: rng.rate(200, 4..20),
             admin_requests: rng.rate(600, 10..60),
             activate_standby: rng.rate(400, 3..20),
-            force_activation: rng.rate(300, 200..900),
+            found_generation: rng.rate(300, 200..900),
             accept_loss: rng.rate(400, 100..700),
             move_vote: rng.rate(300, 100..500),
             rename_host: if self.world.seed % 8 == 5 { 30 } else { 0 },
@@ -254,7 +242,7 @@ impl ClusterPlan {
         };
 
         self.expands = rng.chance_per_mille(150);
-        self.moves_mirror = rng.chance_per_mille(300);
+        self.moves_mirror = rng.chance_per_mille(300) && self.hosts > 2;
     }
 
     /// Returns the enforced safety rules.
@@ -263,7 +251,6 @@ impl ClusterPlan {
         {
             use outrigger_replica::Rule;
             match self.bug {
-                Some(Bug::FailoverUnproved) => return Rules::without(Rule::S8Proof),
                 Some(Bug::TrustStandby) => return Rules::without(Rule::S6Voters),
                 Some(Bug::AbandonEpoch) => return Rules::without(Rule::S8OwnEpoch),
                 _ => {}

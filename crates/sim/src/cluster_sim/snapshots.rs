@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_replica::MemorySlots;
 use outrigger_replica::voters::{Acceptor, VoterFile};
-use outrigger_replica::{ControlFile, MemorySlots};
-use outrigger_wal::disk::DiskExt as _;
+use outrigger_wal::ClusterId;
 
 use super::{CATALOG_NODES, ClusterSim};
-use crate::disk::FaultRates;
-use crate::world::{DiskSnapshot, instance};
+use crate::world::{CLUSTER, DiskSnapshot, instance};
 
 #[derive(Default)]
 pub(super) struct Snapshots {
@@ -57,16 +56,11 @@ impl ClusterSim {
     }
 
     /// Returns the highest epoch of a coordinator in the control files of a host's instances.
-    pub(super) fn instances_epoch(&self, host: usize) -> u64 {
+    pub(super) fn instances_epoch(&self, host: usize, generation: ClusterId) -> u64 {
         let nodes = self.nodes[CATALOG_NODES.end..].iter().filter(|node| node.host == host);
-        let files = nodes.map(|node| {
-            // The read must not disturb the disk of a running process.
-            let disk = node.disk.duplicate(0);
-            disk.kill();
-            disk.set_faults(FaultRates::default());
-            ControlFile::read(&mut disk.reopen().blocking())
-        });
-        files.flatten().map(|(_, control)| control.coordinator_epoch).max().unwrap_or(0)
+        let files = nodes.filter_map(|node| node.read_control());
+        let own = files.filter(|control| control.identity.cluster == generation);
+        own.map(|control| control.coordinator_epoch).max().unwrap_or(0)
     }
 
     /// Plays a fixed scenario. The coordinator's host fails, and the standby takes over. Then the
@@ -81,7 +75,8 @@ impl ClusterSim {
         };
 
         let epoch = self.shards[0].config.epoch.number;
-        let is_known = self.instances_epoch(2) == epoch && epoch > snapshot.vote.promised().number;
+        let is_known =
+            self.instances_epoch(2, CLUSTER) == epoch && epoch > snapshot.vote.promised().number;
         if is_known && self.serving_coordinator() == Some(1) && !self.control.hosts[0].is_up {
             self.isolate(1, Duration::from_secs(8));
             self.restore_agent();
@@ -110,7 +105,13 @@ impl ClusterSim {
         let is_current = |other: &Acceptor| {
             other.promised() == current.promised() && other.accepted() == current.accepted()
         };
-        !is_current(vote) && self.answering_voters(*host, vote).iter().any(is_current)
+
+        // An agent that forgets a seal counts as a lost host, which is another fault.
+        let standing = self.standing_of(*host);
+        let is_same_generation = standing.is_active() && standing.generation() == vote.cluster();
+        is_same_generation
+            && !is_current(vote)
+            && self.answering_voters(*host, vote).iter().any(is_current)
     }
 
     fn restore_agent(&mut self) {
@@ -122,16 +123,17 @@ impl ClusterSim {
         self.stats.restored_agents += 1;
         self.kill_agent(host);
 
+        let generation = vote.cluster();
         let slots = MemorySlots::default();
         if let Err(error) = VoterFile::create(Box::new(slots.clone()), vote, self.plan.rules) {
             return self.record_violation(error);
         }
 
-        let known_epoch = self.instances_epoch(host);
+        let known_epoch = self.instances_epoch(host, generation);
         let restored = &mut self.control.hosts[host];
         restored.agent_state = state;
         restored.voter_slots = slots;
-        restored.highest_obeyed_epoch = known_epoch;
+        restored.highest_obeyed = (generation, known_epoch);
 
         // No fault may hide the other voters in between.
         let rate = std::mem::take(&mut self.control.plan.faults.kill_agent_saving);
@@ -157,7 +159,7 @@ impl ClusterSim {
         self.stats.restored_standbys += 1;
         self.start_catalog_node(standby);
         self.run_for(Duration::from_secs(1));
-        self.activate(standby, false);
+        self.activate(standby);
         self.run_for(Duration::from_millis(1_500));
         self.dead.clear();
         self.start_catalog_node(coordinator);
@@ -183,8 +185,9 @@ impl ClusterSim {
             })
             .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);
 
-        // An accepted loss gives up the commits or the floors that this relies on.
-        let may_lose = faults.accept_loss > 0 || faults.force_activation > 0;
+        // An accepted loss or a founding gives up the commits or the floors that this relies on.
+        let may_lose =
+            faults.accept_loss > 0 || faults.found_generation > 0 || faults.lose_hosts > 0;
         if may_lose || !is_below_floor || shard.config.members().count() < 2 {
             return;
         }

@@ -1,7 +1,7 @@
 //! The voters of the simulated agents, in the production file format over slots in memory. The
 //! production coordinator creates and moves them.
 
-use outrigger_cluster::{AgentRequest, AgentResponse};
+use outrigger_cluster::{AgentInput, AgentRequest, AgentResponse};
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
 
@@ -20,6 +20,7 @@ impl Voters for Cluster {
         match world.control.hosts[host] {
             _ if !world.can_reach_agent(from, host) => Availability::Unreachable,
             Host { voter: None, .. } => Availability::Down,
+            Host { is_catching_up: false, .. } if !world.may_vote(host) => Availability::Down,
             Host { is_paused: false, is_catching_up: false, .. } => Availability::Ready,
             _ => Availability::Busy,
         }
@@ -45,16 +46,22 @@ impl ClusterSim {
         host: usize,
         request: &AgentRequest,
     ) -> Option<AgentResponse> {
-        let Host { voter, voter_slots, .. } = &mut self.control.hosts[host];
+        let Host { agent, voter, voter_slots, .. } = &mut self.control.hosts[host];
+        let state = agent.as_ref()?.state();
         match request {
             AgentRequest::ReadVoter => {
                 let body = voter.as_ref().and_then(|voter| voter.acceptor().encode().ok());
-                Some(AgentResponse::Voted { body: body.unwrap_or_default() })
+                let founded = state.standing.latest_founded();
+                Some(AgentResponse::Voted { body: body.unwrap_or_default(), founded })
             }
             AgentRequest::CreateVoter { body } => {
-                if voter.is_none() {
+                let vote = Acceptor::decode(body).ok()?;
+                if !state.may_vote(&vote) {
+                    return Some(AgentResponse::Denied("it is of another generation".into()));
+                }
+
+                if voter.as_ref().is_none_or(|voter| !state.owns_vote(voter.acceptor())) {
                     let slots = Box::new(voter_slots.clone());
-                    let vote = Acceptor::decode(body).ok()?;
                     let file = VoterFile::create(slots, vote, self.plan.rules);
                     *voter = file.ok().map(|file| Voter::new(file, self.now));
                     self.stats.new_voters += 1;
@@ -67,8 +74,12 @@ impl ClusterSim {
 
     /// Lets the voter of a started agent adopt what the others hold, as far as it reaches them.
     pub(super) fn catch_up_voter(&mut self, host: usize) {
-        if std::mem::take(&mut self.control.hosts[host].is_catching_up)
-            && !self.control.has_bug(Bug::TrustImage)
+        if !std::mem::take(&mut self.control.hosts[host].is_catching_up) {
+            return;
+        }
+
+        self.ask_witnesses(host);
+        if !self.control.has_bug(Bug::TrustImage)
             && let Some(others) = self.vote_of(host).map(|own| self.answering_voters(host, own))
             && let Some(voter) = &mut self.control.hosts[host].voter
             && voter.catch_up(&others) == Ok(true)
@@ -77,27 +88,52 @@ impl ClusterSim {
         }
     }
 
+    /// Lets a started agent with a vote find out whether a generation was founded without it.
+    fn ask_witnesses(&mut self, host: usize) {
+        let Host { agent: Some(agent), voter: Some(voter), .. } = &self.control.hosts[host] else {
+            return;
+        };
+
+        let witnesses = agent.state().witnesses(voter.acceptor());
+        let witnesses = witnesses.iter().filter_map(|addresses| self.host_at(addresses));
+        let answering = witnesses.filter(|other| self.does_agent_answer(host, *other));
+        let founded = answering.map(|other| self.standing_of(other).latest_founded()).max();
+        if let Some(founded) = founded {
+            self.step_agent(host, AgentInput::Founded(founded));
+        }
+    }
+
+    fn does_agent_answer(&self, from: usize, host: usize) -> bool {
+        let Host { agent, is_paused, .. } = &self.control.hosts[host];
+        self.can_reach_agent(from, host)
+            && self.can_reach(host, from)
+            && agent.is_some()
+            && !is_paused
+    }
+
+    fn may_vote(&self, host: usize) -> bool {
+        let agent = self.control.hosts[host].agent.as_ref();
+        agent.zip(self.vote_of(host)).is_some_and(|(agent, vote)| agent.state().may_vote(vote))
+    }
+
     pub(super) fn vote_of(&self, host: usize) -> Option<&Acceptor> {
         self.control.hosts[host].voter.as_ref().map(Voter::acceptor)
     }
 
     /// Returns the voters that would answer this one now.
     pub(super) fn answering_voters(&self, host: usize, own: &Acceptor) -> Vec<Acceptor> {
-        let answers = |other: &usize| {
-            self.can_reach_agent(host, *other)
-                && self.can_reach(*other, host)
-                && !self.control.hosts[*other].is_paused
-        };
-
+        let answers = |other: &usize| self.does_agent_answer(host, *other);
         let others =
             own.other_voters().filter_map(|addresses| self.host_at(addresses)).filter(answers);
-        others.filter_map(|other| self.vote_of(other).cloned()).collect()
+        let votes = others.filter_map(|other| self.vote_of(other).cloned());
+        votes.filter(|vote| vote.cluster() == own.cluster()).collect()
     }
 
     /// Returns whether at least three voters run, and all of them hold the same settled list. The
     /// cluster then survives the loss of any vote.
     pub(super) fn are_votes_settled(&self) -> bool {
-        let votes = || (0..self.host_count).filter_map(|host| self.vote_of(host));
+        let voting = || (0..self.host_count).filter(|host| self.may_vote(*host));
+        let votes = || voting().filter_map(|host| self.vote_of(host));
         let coordinator = self.serving_coordinator().map(|node| &self.control.instances[node]);
         let Some(runtime) = coordinator.and_then(|instance| instance.runtime.as_ref()) else {
             return false;

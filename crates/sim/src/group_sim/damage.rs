@@ -128,7 +128,11 @@ impl GroupSim {
     pub(super) fn is_intact(&self, node: usize) -> bool {
         self.nodes[node].state != NodeState::Absent
             && !self.nodes[node].shadow.is_damaged
-            && !matches!(self.control.nodes[node].damage, Some(Damage::Unreadable(_)))
+            && !self.is_unreadable(node)
+    }
+
+    pub(super) fn is_unreadable(&self, node: usize) -> bool {
+        matches!(self.control.nodes[node].damage, Some(Damage::Unreadable(_)))
     }
 
     pub(super) fn has_damaged_node(&self) -> bool {

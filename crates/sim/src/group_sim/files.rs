@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use outrigger_node::node_core::{FileJob, Input};
 use outrigger_node::{Error, ErrorKind};
+use outrigger_replica::generation::{AdmissionError, Standing};
 use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
 
 use super::GroupSim;
 use super::damage::Damage;
-use crate::world::{Exit, OpenError};
+use crate::world::{Exit, OpenError, instance};
 
 /// How often, and after which pause, a rebuild asks a primary that refuses it.
 const FETCH_ATTEMPTS: u32 = 100;
@@ -55,6 +56,8 @@ impl GroupSim {
                 }
                 fault
             }
+            FileJob::StandDown(standing) => fault.map(|()| self.stand_down(node, standing)),
+            FileJob::Admit { from } => fault.and_then(|()| self.admit(node, &from)),
             FileJob::FetchState { .. } if fault.is_err() => fault,
             FileJob::FetchState { from, is_only_behind, .. } => {
                 return self.fetch(node, from, is_only_behind, FETCH_ATTEMPTS);
@@ -78,10 +81,14 @@ impl GroupSim {
 
     fn create_vote(&mut self, node: usize, vote: Acceptor) -> Result<(), Error> {
         let first = vote.accepted().config.clone();
-        let slots = Box::new(self.control.nodes[node].slots.clone());
-        let file = VoterFile::create(slots, vote, self.plan.rules)
+        let slots = self.control.nodes[node].slots.clone();
+        slots.fail_after(None);
+        let file = VoterFile::create(Box::new(slots), vote.clone(), self.plan.rules)
             .map_err(|error| Error::new(ErrorKind::InvalidData, error))?;
+
+        self.on_vote_created(node, &vote);
         self.control.nodes[node].voter = Some(Voter::new(file, self.now));
+        self.control.nodes[node].standing = None;
 
         if self.shards[0].history.is_empty() {
             self.stats.foundings += 1;
@@ -91,7 +98,60 @@ impl GroupSim {
         Ok(())
     }
 
+    fn stand_down(&mut self, node: usize, standing: Standing) {
+        self.control.nodes[node].standing = Some(standing.clone());
+        if self.core(node).is_some() {
+            self.exit(node, Exit::Completed);
+        }
+
+        let report = if self.is_unreadable(node) {
+            Err("simulated damage".to_owned())
+        } else {
+            self.seal_files(node, &standing)
+        };
+
+        // A log that the plan has left out is not read, and what it holds is not promised.
+        let is_read = report.as_ref().is_ok_and(|report| report.log.is_some());
+        let sealed = &mut self.control.founder.sealed;
+        sealed.remove(&node);
+        sealed.extend(is_read.then_some(node));
+        self.step_node(node, Input::LogRead(report));
+    }
+
+    fn admit(&mut self, node: usize, from: &[String]) -> Result<(), Error> {
+        let generation = self.generation_of(node).unwrap_or_default();
+        let primary = self.source_at(node, from).and_then(|primary| self.core(primary));
+        let Some(Ok(grant)) = primary.map(|core| core.grant_backup(instance(node))) else {
+            return Err(Error::new(ErrorKind::Unreachable, "no primary tells its history"));
+        };
+        if let Some(Damage::Unreadable(kind)) = self.control.nodes[node].damage {
+            return Err(Error::new(kind, "simulated damage"));
+        }
+
+        self.admit_files(node, generation, &grant.into()).map_err(|error| match error {
+            AdmissionError::HasOtherCommits { .. } => Error::new(ErrorKind::HasOtherCommits, error),
+            _ => Error::new(ErrorKind::InvalidData, error),
+        })
+    }
+
+    /// Returns the node at these addresses if it would serve a request of this one.
+    fn source_at(&self, node: usize, from: &[String]) -> Option<usize> {
+        self.node_at(from).filter(|source| {
+            self.reaches(node, *source)
+                && !self.is_paused(*source)
+                && self.generation_of(*source) == self.generation_of(node)
+        })
+    }
+
     fn open_replica(&mut self, node: usize) -> Result<(), Error> {
+        let generation = self.generation_of(node).unwrap_or_default();
+        match self.label_of(node) {
+            Some(label) if label != generation => {
+                return Err(Error::new(ErrorKind::OtherGeneration, "it has another generation"));
+            }
+            _ => self.move_to_generation(node, generation),
+        }
+
         if let Some(Damage::Unreadable(kind)) = self.control.nodes[node].damage {
             return Err(Error::new(kind, "simulated damage"));
         }
@@ -112,8 +172,14 @@ impl GroupSim {
 
     /// Replaces the files of a replica once the primary grants that.
     fn fetch(&mut self, node: usize, from: Vec<String>, is_only_behind: bool, attempts_left: u32) {
-        let source = self.node_at(&from).filter(|source| self.reaches(node, *source));
-        let source = source.filter(|source| !self.is_paused(*source));
+        let source = self.source_at(node, &from);
+        let generation = self.generation_of(node).unwrap_or_default();
+        if self.label_of(node) != Some(generation) {
+            // The files of another generation are set aside.
+            self.destroy_control_file(node);
+            self.control.nodes[node].damage = Some(Damage::Unreadable(ErrorKind::CorruptLog));
+        }
+        self.move_to_generation(node, generation);
 
         if source.is_some_and(|source| self.rebuild_from(node, source, is_only_behind)) {
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());

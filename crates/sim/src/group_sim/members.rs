@@ -43,6 +43,13 @@ impl GroupSim {
             return self.ask_as_administrator(node, Request::Init);
         }
 
+        if self.continue_generation() {
+            return;
+        }
+
+        if self.control.change.is_none() {
+            self.control.change = self.next_return();
+        }
         if self.control.change.is_none() && self.happens(self.control.plan.change_per_mille) {
             let change = self.begin_member_change();
             self.trace(|| format!("the members change: {change:?}"));
@@ -120,7 +127,8 @@ impl GroupSim {
 
         // A primary that has been deposed without knowing it gets the request too.
         for node in 0..self.control.nodes.len() {
-            if self.core(node).is_some_and(|core| core.role() == Role::Primary) {
+            let is_primary = self.core(node).is_some_and(|core| core.role() == Role::Primary);
+            if is_primary && self.is_of_latest_generation(node) {
                 self.ask_as_administrator(node, Request::Change(request.clone()));
             }
         }
@@ -169,7 +177,7 @@ impl GroupSim {
         let identity = NodeIdentity {
             address: self.control.nodes[node].address.clone(),
             instance: instance(node),
-            voter: self.control.nodes[node].acceptor()?.id(),
+            voter: self.latest_vote(node)?.id(),
         };
 
         let is_learning =

@@ -8,6 +8,7 @@
 mod damage;
 mod distant_failover;
 mod files;
+mod generations;
 mod lasting_faults;
 mod members;
 mod process;
@@ -19,10 +20,11 @@ use std::time::Duration;
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
 use outrigger_node::NodeRole;
 use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request, set_group_times};
-use outrigger_replica::voters::{self, RegisterValue, Voter, VoterId};
+use outrigger_replica::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
 use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
-use outrigger_wal::Lsn;
+use outrigger_wal::{ClusterId, Lsn};
 
+use self::generations::Founder;
 use self::members::MemberChange;
 use self::process::{GroupNode, THREAD_HOP};
 use self::questions::Caller;
@@ -65,6 +67,8 @@ pub(crate) struct NodesPlan {
     vote_error_per_mille: u32,
     /// That the state or the log of a node is damaged, for each tick.
     damage_per_mille: u32,
+    /// That some nodes are lost and the others found a generation, for each tick.
+    loss_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
     has_rollback: bool,
 }
@@ -108,6 +112,7 @@ impl GroupPlan {
             io_error_per_mille: rng.rate(400, 10..150),
             vote_error_per_mille: rng.rate(400, 5..30),
             damage_per_mille: rng.rate(500, 10..60),
+            loss_per_mille: rng.rate(250, 5..40),
         };
         Self { world, nodes }
     }
@@ -127,10 +132,16 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
 
     world.run_with_faults(Duration::from_millis(20));
     world.finish_founding();
+    world.finish_generations();
     let primary = world.node_of(world.newest_config().primary);
     world.survive_dead_nodes(primary, GroupSim::has_live_majority);
     world.heal();
     world.converge();
+    if !Group::must_converge(&world) {
+        world.control.founder.is_wanted = true;
+        world.finish_generations();
+        world.converge();
+    }
     world.stats.lost_groups += u64::from(!Group::must_converge(&world));
 
     if world.violation.is_none() && Group::must_converge(&world) {
@@ -151,6 +162,7 @@ struct Group {
     /// The nodes that were ever part of the group.
     nodes: Vec<GroupNode>,
     change: Option<MemberChange>,
+    founder: Founder,
     plan: NodesPlan,
     /// Stands for the LSN of the latest comparison of the states.
     compared_at: Lsn,
@@ -173,6 +185,9 @@ impl ControlPlane for Group {
         }
         if world.happens(world.plan.faults.switchover) {
             world.switch_over();
+        }
+        if world.is_founded() && world.happens(world.control.plan.loss_per_mille) {
+            world.lose_nodes();
         }
         world.inject_damage();
     }
@@ -254,7 +269,7 @@ impl Voters for Group {
         let voter = &world.control.nodes[host];
         if world.is_blocked(from, host) || (voter.is_deaf && from != host) {
             Availability::Unreachable
-        } else if voter.process.is_none() || voter.voter.is_none() {
+        } else if voter.process.is_none() || voter.voter.is_none() || voter.standing.is_some() {
             Availability::Down
         } else if world.is_paused(host) {
             Availability::Busy
@@ -281,7 +296,8 @@ impl GroupSim {
         let spares = if plan.change_per_mille > 0 { SPARE_NODES } else { 0 };
         let all_nodes = plan.founders + spares;
         let nodes = (0..plan.founders).map(|node| GroupNode::empty(first_address(node))).collect();
-        let group = Group { nodes, change: None, plan, compared_at: Lsn::ZERO };
+        let founder = Founder::default();
+        let group = Group { nodes, change: None, founder, plan, compared_at: Lsn::ZERO };
 
         let mut world = Self::empty(world, all_nodes + 1, group);
         world.add_shard(SHARD, 0..all_nodes);
@@ -335,13 +351,14 @@ impl GroupSim {
                     || (known.version < config.version) != (config_order(known) < order))
         };
 
-        let mut history = self.shards[0].history.iter().map(|recorded| &recorded.config);
+        let mut history = self.shard_of(node).history.iter().map(|recorded| &recorded.config);
         if let Some(known) = history.find(contradicts).map(config_order) {
             self.record_violation(format!(
                 "n{node} records {order:?}, which contradicts {known:?}"
             ));
-        } else if config_order(&self.shards[0].config) < order {
-            self.record_config(0, config.epoch.number, config.clone());
+        } else if config_order(&self.shard_of(node).config) < order {
+            let generation = self.nodes[node].identity.cluster;
+            self.record_config_in(0, generation, config.epoch.number, config.clone());
         }
     }
 
@@ -371,9 +388,19 @@ impl GroupSim {
         (0..self.control.nodes.len()).filter(|node| self.nodes[*node].state != NodeState::Absent)
     }
 
-    /// Returns the newest value that one of these nodes has accepted.
+    /// Returns the generation of a node's vote.
+    fn generation_of(&self, node: usize) -> Option<ClusterId> {
+        self.control.nodes[node].acceptor().map(Acceptor::cluster)
+    }
+
+    /// Returns the vote of a node, if it is of the latest generation.
+    fn latest_vote(&self, node: usize) -> Option<&Acceptor> {
+        self.control.nodes[node].acceptor().filter(|it| it.cluster() == self.shards[0].generation)
+    }
+
+    /// Returns the newest value that one of these nodes has accepted in the latest generation.
     fn newest_value(&self, nodes: impl Iterator<Item = usize>) -> Option<&RegisterValue> {
-        let values = nodes.filter_map(|node| Some(self.control.nodes[node].acceptor()?.accepted()));
+        let values = nodes.filter_map(|node| Some(self.latest_vote(node)?.accepted()));
         values.max_by_key(|value| config_order(&value.config))
     }
 
@@ -389,13 +416,16 @@ impl GroupSim {
         let nodes = &self.control.nodes;
         let recorded = config_order(&self.shards[0].config);
         let values =
-            self.present_nodes().filter_map(|node| Some(nodes[node].acceptor()?.accepted()));
+            self.present_nodes().filter_map(|node| Some(self.latest_vote(node)?.accepted()));
         values.filter(|value| config_order(&value.config) >= recorded).all(|value| {
             let is_live = |voter: VoterId| {
-                let live = self.present_nodes().filter(|node| !self.dead.contains(node));
-                live.map(|node| &nodes[node]).any(|node| {
-                    node.acceptor().is_some_and(|vote| vote.id() == voter)
-                        && value.voters.addresses(voter).is_some_and(|at| at == [&*node.address])
+                let mut live = self.present_nodes().filter(|node| !self.dead.contains(node));
+                live.any(|node| {
+                    self.latest_vote(node).is_some_and(|vote| vote.id() == voter)
+                        && value
+                            .voters
+                            .addresses(voter)
+                            .is_some_and(|at| at == [&*nodes[node].address])
                 })
             };
             value.voters.is_quorum(is_live, self.plan.rules)

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use outrigger_node::node_core::{
     Action, Draws, FileJob, FoundingTerms, Input, NodeCore, NodeOptions, QuestionId, RebuildNeed,
-    ReplicaOrder, ReplicaView, RequestId,
+    ReplicaOrder, ReplicaView, RequestId, standing_at_start,
 };
 use outrigger_node::{Error, ErrorKind, Failure};
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{self, Acceptor, Voter, VoterFile, VoterId, VoterRequest};
 use outrigger_replica::{ConfigError, FailureCause, MemorySlots, SwitchoverRequest};
 use outrigger_wal::Micros;
@@ -31,6 +32,8 @@ pub(super) struct GroupNode {
     pub(super) slots: MemorySlots,
     /// The vote as its latest process had it; `None` while the node is empty.
     pub(super) voter: Option<Voter>,
+    /// What it has saved when it left its generation, until it enters another one.
+    pub(super) standing: Option<Standing>,
     pub(super) damage: Option<Damage>,
     /// Whether the hash of its state is unlike any other, even after a rebuild.
     pub(super) has_other_release: bool,
@@ -77,6 +80,7 @@ impl GroupNode {
             previous_address: None,
             slots: MemorySlots::default(),
             voter: None,
+            standing: None,
             damage: None,
             has_other_release: false,
             is_deaf: false,
@@ -99,12 +103,16 @@ impl GroupSim {
 
         let starting = &mut self.control.nodes[node];
         let vote = starting.acceptor().cloned();
+        let group = vote.as_ref().map(Acceptor::cluster);
+        let standing = standing_at_start(group, vote.is_some(), starting.standing.clone());
+        let opens_replica = vote.is_some() && standing.is_active();
+        starting.standing.take_if(|_| standing.is_active());
         starting.life += 1;
         starting.process = Some(NodeProcess {
-            core: NodeCore::new(options, vote.clone(), now),
+            core: NodeCore::new(options, vote.clone(), standing, now),
             tick_at: None,
             asked_at: self.now,
-            told_vote: vote.clone(),
+            told_vote: vote,
             callers: BTreeMap::new(),
             last_request: 0,
             open_questions: Vec::new(),
@@ -116,7 +124,7 @@ impl GroupSim {
         });
         self.nodes[node].state = NodeState::Up;
 
-        if vote.is_some() {
+        if opens_replica {
             self.queue_job(node, FileJob::OpenReplica);
         }
         self.step_node(node, Input::Tick);
@@ -139,7 +147,7 @@ impl GroupSim {
             Exit::Killed | Exit::PowerCut => return self.on_node_exit(node, exit),
             Exit::Completed => None,
             Exit::MissingLog => Some(FailureCause::MissingLog),
-            Exit::Failed(_) => Some(FailureCause::Other),
+            _ => Some(FailureCause::Other),
         };
 
         if let Some(process) = &mut exited.process {
@@ -229,7 +237,9 @@ impl GroupSim {
 
         let vote = voter.acceptor();
         let is_known = process.told_vote.as_ref().is_some_and(|told| {
-            told.promised() == vote.promised() && told.accepted() == vote.accepted()
+            told.cluster() == vote.cluster()
+                && told.promised() == vote.promised()
+                && told.accepted() == vote.accepted()
         });
         if !is_known {
             let vote = vote.clone();
@@ -387,7 +397,10 @@ impl GroupSim {
     }
 
     fn ask_voter(&mut self, node: usize, addresses: &[String], request: &VoterRequest) {
-        match self.node_at(addresses) {
+        // A node of another generation refuses the connection.
+        let is_stranger =
+            |host: &usize| self.generation_of(*host).is_some_and(|it| it != request.cluster);
+        match self.node_at(addresses).filter(|host| !is_stranger(host)) {
             Some(host) => self.send_to_voter(node, host, request),
             None => {
                 let unreachable = voters::Input::Unreachable(request.voter);
@@ -397,7 +410,8 @@ impl GroupSim {
     }
 
     fn catch_up_vote(&mut self, node: usize, others: &[Acceptor]) {
-        if let Some(voter) = &mut self.control.nodes[node].voter {
+        if let GroupNode { voter: Some(voter), standing: None, .. } = &mut self.control.nodes[node]
+        {
             let result = voter.catch_up(others);
             self.stats.caught_up_voters += u64::from(result == Ok(true));
             self.on_vote_used(node, result.map(drop));
@@ -408,7 +422,8 @@ impl GroupSim {
     /// Closes the connections of a node to the voters, who notice that if it is their primary.
     fn disconnect_voters(&mut self, node: usize) {
         for other in (0..self.control.nodes.len()).filter(|other| *other != node) {
-            let is_reached = !self.is_blocked(node, other);
+            let is_reached = !self.is_blocked(node, other)
+                && self.generation_of(other) == self.generation_of(node);
             if let Some(voter) = &mut self.control.nodes[other].voter
                 && voter.acceptor().accepted().config.primary == instance(node)
                 && is_reached
@@ -428,6 +443,10 @@ impl GroupSim {
         let Some(failure) = process.core.status().failed.clone() else { return };
         if std::mem::replace(&mut process.has_failed, true) {
             return;
+        }
+
+        if matches!(failure, Failure::HasOnlyCopy { .. }) && self.stats.kept_replicas > 0 {
+            return self.after_in_node(Duration::ZERO, id, move |world| world.on_only_copy(node));
         }
 
         // Only the last replica of a group has nobody from whom it could fetch a state.

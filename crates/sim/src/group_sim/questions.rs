@@ -24,6 +24,8 @@ pub(super) enum Caller {
     },
     /// The administrator, who founds the group and changes its members.
     Administrator,
+    /// The administrator, who founds a generation with a request of this nonce.
+    Founder(u128),
     /// Somebody who does not care about the response.
     Bystander,
     /// The embedder, who shuts the node down after this request.
@@ -39,8 +41,10 @@ impl GroupSim {
         }
         self.answer_after(limit, from, id, None);
 
-        let is_meant =
-            |host: &usize| to.instance == InstanceId::default() || to.instance == instance(*host);
+        let is_meant = |host: &usize| {
+            (to.instance == InstanceId::default() || to.instance == instance(*host))
+                && to.cluster.accepts(self.generation_of(*host).unwrap_or_default())
+        };
         let host = self.node_at(&to.addresses).filter(is_meant);
         if host.is_some_and(|host| !self.reaches(node, host)) {
             return;
@@ -76,6 +80,7 @@ impl GroupSim {
                 self.answer_after(delay, from, question, response);
             }
             Caller::Administrator => self.trace(|| format!("n{node} responds: {response:?}")),
+            Caller::Founder(nonce) => self.on_force_answered(nonce, response),
             Caller::Embedder => {
                 let Some(id) = self.running(node) else { return };
                 self.after_in_node(Duration::ZERO, id, move |world| {

@@ -155,8 +155,8 @@ impl<C: ControlPlane> World<C> {
             && self.is_serving(node)
             && let Some(epoch) = self.core(node).and_then(|core| core.serving_epoch())
         {
-            let node = &self.nodes[node];
-            self.shards[node.shard].checker.record_visible(epoch, node.store.applied());
+            let applied = self.nodes[node].store.applied();
+            self.shard_of_mut(node).checker.record_visible(epoch, applied);
         }
         self.answer_applied(node);
     }

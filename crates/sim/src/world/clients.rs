@@ -168,6 +168,13 @@ impl<C: ControlPlane> World<C> {
             self.begin_read(self.clients[number].target);
         }
 
+        // A client stays with a host that was named as lost for a while, but not for good.
+        let target = self.clients[number].target;
+        if !self.is_of_latest_generation(target) && self.clients[number].rng.chance_per_mille(30) {
+            let nodes = self.shard_of(target).nodes.clone();
+            self.clients[number].target = nodes.start + self.clients[number].rng.index(nodes.len());
+        }
+
         let client = &mut self.clients[number];
         if client.in_flight >= MAX_IN_FLIGHT {
             return;
@@ -266,7 +273,7 @@ impl<C: ControlPlane> World<C> {
         {
             committed.push_back(write);
             self.stats.commits += 1;
-            self.shards[self.nodes[node].shard].commits += 1;
+            self.shard_of_mut(node).commits += 1;
             self.check(node, |checker, shadow| {
                 checker.record_acknowledged(node, shadow, start, end, digest)
             });

@@ -24,14 +24,19 @@ impl<C: ControlPlane> World<C> {
         let is_lost = self.network.rng.chance_per_mille(self.network.conditions.loss_per_mille);
         if !is_lost && !self.is_blocked(self.outside_host(), node) {
             let delay = self.network.datagram_delay();
-            self.after(delay, move |world| world.deliver_recorded_config(node, recorded));
+            let generation = self.nodes[node].identity.cluster;
+            self.after(delay, move |world| {
+                if world.nodes[node].identity.cluster == generation {
+                    world.deliver_recorded_config(node, recorded);
+                }
+            });
         }
     }
 
     /// Sends a random node an old configuration, usually a recent one.
     pub(crate) fn send_old_config(&mut self) {
         let node = self.random_node();
-        let history = &self.shards[0].history;
+        let history = self.shard_of(node).history.clone();
         let oldest =
             if self.faults.chance_per_mille(700) { history.len().saturating_sub(4) } else { 0 };
         let Some(old) = self.faults.pick(&history[oldest..]).cloned() else { return };

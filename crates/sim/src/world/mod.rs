@@ -13,6 +13,7 @@ mod clients;
 mod corruption;
 mod faults;
 mod forgetting;
+mod generations;
 mod messages;
 mod network;
 mod node;
@@ -37,7 +38,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use outrigger_replica::{Action, Event as CoreEvent, LinkId};
-use outrigger_wal::Micros;
+use outrigger_wal::{ClusterId, Micros};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::clients::Client;
@@ -147,7 +148,10 @@ pub struct World<C> {
     /// By node: the events that wait until its paused process resumes.
     deferred: BTreeMap<usize, Vec<Event<C>>>,
     pub(crate) nodes: Vec<Node>,
+    /// Each shard in its latest generation.
     pub(crate) shards: Vec<Shard>,
+    /// By the number of the shard, and the generation.
+    earlier_generations: BTreeMap<(usize, ClusterId), Shard>,
     pub(crate) host_count: usize,
     vote_disks: Vec<VoteDisk>,
     pub(crate) network: Network,
@@ -177,6 +181,7 @@ impl<C: ControlPlane> World<C> {
             deferred: BTreeMap::new(),
             nodes: Vec::new(),
             shards: Vec::new(),
+            earlier_generations: BTreeMap::new(),
             host_count,
             vote_disks: vec![VoteDisk::default(); host_count],
             network: Network::new(plan.network.clone(), rng.fork("network")),

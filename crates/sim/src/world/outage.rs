@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 
-use super::node::NodeState;
+use super::node::{NodeState, instance};
 use super::{ControlPlane, World};
 use crate::disk::Latency;
 
@@ -112,12 +112,14 @@ impl<C: ControlPlane> World<C> {
     }
 
     fn unfinished_failover(&self, shard: usize) -> Option<&'static str> {
-        let Some(primary) = self.primary(shard).filter(|primary| self.is_serving(*primary)) else {
+        let serves = |node: &usize| self.is_serving(*node) && self.is_of_latest_generation(*node);
+        let Some(primary) = self.primary(shard).filter(serves) else {
             return Some("the recorded primary does not serve");
         };
 
-        let is_member = |node: &usize| self.nodes[*node].shard == shard && self.is_member(*node);
-        if self.shards[shard].config.shrinks_on_failure() && self.dead.iter().any(is_member) {
+        let config = &self.shards[shard].config;
+        let is_member = |node: &usize| config.is_member(instance(*node));
+        if config.shrinks_on_failure() && self.dead.iter().any(is_member) {
             return Some("a dead mirror has not left its pair");
         }
         if !C::can_record(self, primary) {
@@ -128,6 +130,11 @@ impl<C: ControlPlane> World<C> {
 
     /// Returns whether enough intact members are alive to elect a primary and to commit.
     pub(crate) fn has_live_replicas(&self, config: &ShardConfig) -> bool {
+        self.live_members(config) >= config.required_copies()
+    }
+
+    /// Counts the members that have their whole log, and may run.
+    pub(crate) fn live_members(&self, config: &ShardConfig) -> usize {
         let is_intact = |number: usize| {
             let node = &self.nodes[number];
             matches!(node.state, NodeState::Up | NodeState::Down)
@@ -137,6 +144,6 @@ impl<C: ControlPlane> World<C> {
         };
 
         let members = config.members().filter_map(|member| self.node_of(member));
-        members.filter(|node| is_intact(*node)).count() >= config.required_copies()
+        members.filter(|node| is_intact(*node)).count()
     }
 }

@@ -4,11 +4,12 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_replica::{Action, Event as CoreEvent, Input, ReplicaCore, Role};
+use outrigger_replica::{Action, Event as CoreEvent, Identity, Input, ReplicaCore, Role};
 use outrigger_wal::disk::Disk as _;
 use outrigger_wal::{Epoch, Lsn};
 
-use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId};
+use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId, instance};
+use super::shard::Shard;
 use super::trace_format::format_input;
 use super::{ControlPlane, World};
 use crate::checker::Shadow;
@@ -26,6 +27,10 @@ pub(crate) enum Exit {
     Completed,
     /// A segment is gone that the store still needs.
     MissingLog,
+    /// It is of an earlier generation, and no primary has answered.
+    SourceUnavailable,
+    /// It is of an earlier generation, and has commits that the present one lacks.
+    HasOtherCommits,
     Failed(&'static str),
 }
 
@@ -218,17 +223,24 @@ impl<C: ControlPlane> World<C> {
             ));
         } else if commit > before && (primary_epoch.is_some() || !shadow.holds_lost_commits) {
             self.trace(|| format!("n{node} commits {commit}"));
-            let members: Vec<usize> = self
-                .shard_of(node)
-                .nodes
-                .clone()
-                .filter(|replica| self.is_member(*replica))
-                .collect();
+            let shadow_of = |number: usize| &self.nodes[number].shadow;
+            let Identity { cluster, .. } = self.nodes[node].identity;
+            let shard = self.nodes[node].shard;
+            let earlier = self.earlier_generations.get_mut(&(shard, cluster));
+            let Shard { nodes, config, checker, departed, .. } =
+                earlier.unwrap_or(&mut self.shards[shard]);
 
-            let shadows: Vec<&Shadow> = self.nodes.iter().map(|node| &node.shadow).collect();
-            let checker = &mut self.shards[self.nodes[node].shard].checker;
+            let members: Vec<_> =
+                nodes.clone().filter(|replica| config.is_member(instance(*replica))).collect();
+            let shadows = (0..self.nodes.len()).map(|number| match departed.get(&number) {
+                Some(left) if self.nodes[number].identity.cluster != cluster => left,
+                _ => shadow_of(number),
+            });
+            let shadows: Vec<&Shadow> = shadows.collect();
+
             let verdict = checker.check_commit(node, commit, primary_epoch, &shadows, &members);
             self.record_verdict(verdict);
+            self.check_inheritances(node);
         }
     }
 

@@ -19,7 +19,7 @@ impl<C: ControlPlane> World<C> {
     pub fn rebuild_from(&mut self, node: usize, source: usize, is_only_behind: bool) -> bool {
         let Some(core) = self.core(source) else { return false };
         let Ok(grant) = core.grant_backup(instance(node)) else { return false };
-        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs } = grant;
+        let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs, .. } = grant;
         let info = SessionInfo {
             log_start: core.log().start(),
             log_end,
@@ -62,8 +62,12 @@ impl<C: ControlPlane> World<C> {
 }
 
 impl Node {
-    fn read_control(&mut self) -> Option<ControlFile> {
-        let mut disk = self.disk.duplicate(0).reopen();
+    pub(crate) fn read_control(&self) -> Option<ControlFile> {
+        // The read must not disturb the disk of a running process.
+        let disk = self.disk.duplicate(0);
+        disk.kill();
+
+        let mut disk = disk.reopen();
         disk.set_faults(FaultRates::default());
         disk.set_immediate(true);
         ControlFile::open(&mut disk.blocking()).ok().map(|(_, control)| control)

@@ -166,6 +166,9 @@ impl<C: ControlPlane> World<C> {
 
         for node in shard.nodes.clone().filter(|node| !C::may_lag(self, *node)) {
             let Some(core) = self.core(node) else { return Some(format!("n{node} is down")) };
+            if !self.is_of_latest_generation(node) {
+                return Some(format!("n{node} runs in an earlier generation"));
+            }
             if !self.is_member(node) {
                 return Some(format!("n{node} is not in sync ({:?})", core.role()));
             }

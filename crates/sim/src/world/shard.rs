@@ -1,12 +1,14 @@
 //! A shard as the checker sees it: its nodes, and the configurations that were really recorded,
 //! whatever its replicas believe.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::Identity;
-use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn, ShardId};
 
+use super::generations::Inheritance;
 use super::node::{CLUSTER, LOG, Node, SEGMENT_BYTES, instance};
 use super::trace_format::format_config;
 use super::{ControlPlane, World};
@@ -22,6 +24,28 @@ pub(crate) struct Shard {
     pub(crate) history: Vec<RecordedConfig>,
     /// The number of acknowledged writes.
     pub(crate) commits: u64,
+    pub(crate) generation: ClusterId,
+    /// The logs with which replicas have left this generation.
+    pub(super) departed: BTreeMap<usize, Shadow>,
+    pub(super) inheritances: Vec<Inheritance>,
+}
+
+impl Shard {
+    pub(super) fn new(id: ShardId, nodes: Range<usize>, generation: ClusterId) -> Self {
+        let version = ConfigVersion(0);
+        let primary = InstanceId::default();
+        Self {
+            id,
+            nodes,
+            checker: Checker::default(),
+            config: ShardConfig { version, primary, ..first_config(0, |_| Vec::new()) },
+            history: Vec::new(),
+            commits: 0,
+            generation,
+            departed: BTreeMap::new(),
+            inheritances: Vec::new(),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -93,16 +117,7 @@ impl<C: ControlPlane> World<C> {
             self.nodes.push(node);
         }
 
-        let version = ConfigVersion(0);
-        let primary = InstanceId::default();
-        self.shards.push(Shard {
-            id,
-            nodes: first..self.nodes.len(),
-            checker: Checker::default(),
-            config: ShardConfig { version, primary, ..first_config(0, |_| Vec::new()) },
-            history: Vec::new(),
-            commits: 0,
-        });
+        self.shards.push(Shard::new(id, first..self.nodes.len(), CLUSTER));
     }
 
     /// Records the first configuration of shard 0, and creates the files of all its nodes.
@@ -113,8 +128,13 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
+    /// Returns the shard of a node, in the generation in which the node has last run.
     pub(crate) fn shard_of(&self, node: usize) -> &Shard {
-        &self.shards[self.nodes[node].shard]
+        self.shard_in(self.nodes[node].shard, self.nodes[node].identity.cluster)
+    }
+
+    pub(crate) fn shard_of_mut(&mut self, node: usize) -> &mut Shard {
+        self.shard_in_mut(self.nodes[node].shard, self.nodes[node].identity.cluster)
     }
 
     pub(crate) fn node_of(&self, id: InstanceId) -> Option<usize> {
@@ -148,7 +168,9 @@ impl<C: ControlPlane> World<C> {
         check: impl FnOnce(&mut Checker, &Shadow) -> Verdict,
     ) {
         let node = &self.nodes[node];
-        let verdict = check(&mut self.shards[node.shard].checker, &node.shadow);
+        let earlier = self.earlier_generations.get_mut(&(node.shard, node.identity.cluster));
+        let shard = earlier.unwrap_or(&mut self.shards[node.shard]);
+        let verdict = check(&mut shard.checker, &node.shadow);
         self.record_verdict(verdict);
     }
 
@@ -159,13 +181,23 @@ impl<C: ControlPlane> World<C> {
         coordinator_epoch: u64,
         config: ShardConfig,
     ) {
-        self.trace(|| {
-            format!("shard {} records {}", self.shards[shard].id, format_config(&config))
-        });
+        self.record_config_in(shard, self.shards[shard].generation, coordinator_epoch, config);
+    }
+
+    pub(crate) fn record_config_in(
+        &mut self,
+        shard: usize,
+        generation: ClusterId,
+        coordinator_epoch: u64,
+        config: ShardConfig,
+    ) {
+        let id = self.shards[shard].id;
+        self.trace(|| format!("shard {id} records {} in {generation}", format_config(&config)));
         self.mix_into_hash(shard, config.version.0);
         self.stats.configs += 1;
 
-        let before = std::mem::replace(&mut self.shards[shard].config, config.clone());
+        let before =
+            std::mem::replace(&mut self.shard_in_mut(shard, generation).config, config.clone());
         // No replica joins or leaves by the first configuration.
         let compared = if before.replicas.is_empty() { &[][..] } else { &config.replicas };
         for replica in compared {
@@ -180,6 +212,7 @@ impl<C: ControlPlane> World<C> {
             if let Some(node) = self.node_of(replica.instance)
                 && replica.is_member
                 && !was_in_sync
+                && self.nodes[node].identity.cluster == generation
             {
                 self.stats.in_sync_joins += 1;
                 // A replica cannot truncate its commits, so one that rejoins has no lost ones.
@@ -189,25 +222,32 @@ impl<C: ControlPlane> World<C> {
             }
         }
 
-        // Whether a forced activation loses records of the catalog is decided where it happens.
+        // What a generation has lost at its beginning is settled at its founding.
         if let Some(loss) = config.accepted_loss
             && config.accepted_loss != before.accepted_loss
-            && self.holds_rows(shard)
+            && !before.replicas.is_empty()
             && let Some(node) = self.node_of(loss.instance)
         {
             self.stats.losses += 1;
-            self.shards[shard].checker.announce_loss(loss.epoch, before.epoch);
+            self.shard_of_mut(node).checker.announce_loss(loss.epoch, before.epoch);
             self.record_loss(node, loss.end);
         }
-        self.shards[shard].history.push(RecordedConfig { coordinator_epoch, config });
+
+        let recorded = RecordedConfig { coordinator_epoch, config };
+        self.shard_in_mut(shard, generation).history.push(recorded);
     }
 
     /// Notes that only the log of `node`, up to `end`, still counts as committed (S10).
-    pub(crate) fn record_loss(&mut self, node: usize, end: Lsn) {
-        let shard = &mut self.shards[self.nodes[node].shard];
-        shard.checker.record_loss(end, &self.nodes[node].shadow);
-        for other in shard.nodes.clone().filter(|other| *other != node) {
-            self.nodes[other].shadow.holds_lost_commits = true;
+    fn record_loss(&mut self, node: usize, end: Lsn) {
+        self.check(node, |checker, shadow| {
+            checker.record_loss(end, shadow);
+            Ok(())
+        });
+
+        let generation = self.nodes[node].identity.cluster;
+        for other in self.shard_of(node).nodes.clone().filter(|other| *other != node) {
+            let other = &mut self.nodes[other];
+            other.shadow.holds_lost_commits |= other.identity.cluster == generation;
         }
     }
 }

@@ -126,7 +126,7 @@ impl Cluster {
         let standby =
             self.replicas(CATALOG).find(|placed| self.host_index(&placed.location.host) == host);
         let addresses = self.addresses(standby.ok_or("this host has no standby")?);
-        let request = Request::Activate { force: false };
+        let request = Request::Activate;
         retry(limit, async || self.ask_at(&addresses, &request).await).await?;
         Ok(())
     }

@@ -14,6 +14,7 @@ use crate::catalog::CatalogState;
 use crate::catalog::operation::Step;
 use crate::catalog::tables::{DesiredState, Instance};
 use crate::coordinator::event::Action;
+use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
 
@@ -48,8 +49,6 @@ impl Coordinator {
             "the replicas are not in sync; run `outrigger recover` first"
         } else if shard == CATALOG {
             "the standby has not been activated, which needs a majority of the agents"
-        } else if !self.is_verified(shard) {
-            "not every replica has reported since a standby was activated by force"
         } else if !self.detection.is_up(to) || !self.detection.is_up(config.primary) {
             "not both replicas are up"
         } else {
@@ -90,9 +89,18 @@ impl Coordinator {
         // that the shard is redundant again.
         let is_settled = match shard {
             CATALOG => self.replicas_to_await(turn).is_empty() || elapsed >= STEP_TIMEOUT,
-            _ => self.reports.is_settled(shard, config) && self.is_alive(primary),
+            _ => {
+                let mut rows = config.members().filter_map(|member| turn.state.row_of(member));
+                self.reports.is_settled(shard, config)
+                    && rows.all(|(_, row)| self.has_joined(row, turn))
+            }
         };
         if is_settled {
+            // The new primary may already have asked to remove a mirror that was late. A new
+            // version of the configuration makes that request fail, and the primary decides again.
+            if shard != CATALOG {
+                turn.changes.push(set_replicas(shard, config, config.replicas.clone()));
+            }
             return Ok(());
         }
 
@@ -267,7 +275,7 @@ impl Coordinator {
             if elsewhere == 0 && shard == CATALOG {
                 return Err(format!(
                     "host {host} has the coordinator, and no standby is in sync; see `outrigger \
-                     state -f`, or create one with `outrigger init-standby`"
+                     state -f`, or create one with `outrigger standby init`"
                 ));
             } else if elsewhere == 0 {
                 return Err(format!(

@@ -142,6 +142,7 @@ impl Coordinator {
         }
 
         operations.checked = revision;
+        self.review.request();
         self.catalog.shared().read(|state| self.advance_operations(state, out));
     }
 

@@ -80,6 +80,7 @@ impl Coordinator {
                     steps.push(self.switchover_away(state, shard)?);
                 }
                 steps.extend([Step::StopHost(host.clone()), Step::AwaitHostStopped(host.clone())]);
+                steps.extend(self.await_only_vote(state));
                 plan(Maintenance, &format!("stop host {host}"), steps)
             }
             Task::StartHost(host) => {
@@ -98,6 +99,7 @@ impl Coordinator {
                 let recoveries = on_host.clone().map(|row| self.recovery_of(row));
                 let mut steps = vec![Step::Recover(recoveries.collect()), Step::AwaitVotes];
                 steps.extend(self.preferred_roles(on_host));
+                steps.extend(self.await_only_vote(state));
                 plan(Maintenance, &format!("start host {host}"), steps)
             }
             Task::Start => {
@@ -227,18 +229,12 @@ impl Coordinator {
         Ok(steps)
     }
 
-    /// Returns whether this is the catalog, with too few voters for an unforced activation (S8).
-    fn lacks_voters(&self, shard: ShardId) -> bool {
-        shard == CATALOG && matches!(self.catalog.voters().len(), 1 | 2)
+    /// The only vote of a small cluster follows the coordinator, and needs both hosts for that.
+    fn await_only_vote(&self, state: &CatalogState) -> Option<Step> {
+        (self.vote_states(state).len() == 1).then_some(Step::AwaitVotes)
     }
 
     fn switchover_away(&self, state: &CatalogState, shard: ShardId) -> Result<Step, String> {
-        if self.lacks_voters(shard) {
-            return Err("the coordinator needs three voting agents to switch over; see \
-                        `outrigger votes`, or stop the whole cluster"
-                .to_owned());
-        }
-
         let config = self.catalog.config_in(state, shard).ok_or_else(|| no_shard(shard))?;
         let should_run = |instance| {
             state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
@@ -256,7 +252,6 @@ impl Coordinator {
     /// Returns the switchovers to those of these replicas that should be primaries, and are not.
     fn preferred_roles<'a>(&self, rows: impl Iterator<Item = &'a Instance>) -> Vec<Step> {
         rows.filter(|row| row.preferred_role == Role::Primary && !self.is_primary(row))
-            .filter(|row| !self.lacks_voters(row.shard))
             .map(|row| Step::Switchover { to: row.instance, is_optional: true })
             .collect()
     }

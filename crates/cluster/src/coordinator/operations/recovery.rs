@@ -56,8 +56,7 @@ impl Coordinator {
         let is_excluded = config.is_some_and(|config| config.is_excluded(instance));
 
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
-        let runs = self.pid_of(row).is_some() || self.is_reachable(row.shard, instance);
-        let must_stop = rebuilds && is_excluded && runs;
+        let must_stop = rebuilds && is_excluded && self.may_run(dbid, row);
         let has_pending_swap = turn.changes.iter().any(
             |change| matches!(change, Change::SwapConfig { shard, .. } if *shard == row.shard),
         );
@@ -100,7 +99,7 @@ impl Coordinator {
             }
             // Its primary may still be asking to remove it for its earlier absence. A new version
             // of the configuration makes that request fail, and the primary decides again.
-            RecoveryStage::Started if row.shard != CATALOG && self.is_verified(row.shard) => {
+            RecoveryStage::Started if row.shard != CATALOG => {
                 if let Some(config) = config
                     && self.has_joined(row, turn)
                 {
@@ -126,6 +125,16 @@ impl Coordinator {
         Ok(Some(self.replica_wait(state, dbid, row)))
     }
 
+    /// Returns whether a replica has a process, or could get one without a further order. An agent
+    /// restarts a process by itself until it has carried out an order to stop it.
+    fn may_run(&self, dbid: Dbid, row: &Instance) -> bool {
+        let may_be_restarted = self.agents.status(dbid, row).is_some_and(|status| {
+            let is_stopping = row.desired_state == DesiredState::Down && status.run < row.run;
+            row.desired_state.is_started_again() || is_stopping
+        });
+        may_be_restarted || self.pid_of(row).is_some() || self.is_reachable(row.shard, row.instance)
+    }
+
     fn readmit(
         &mut self,
         recovery: &mut Recovery,
@@ -134,16 +143,7 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) {
         let in_sync = self.is_member(turn.state, row);
-        let is_first = recovery.stage != RecoveryStage::Started;
-
-        // S8: an unverified shard cannot readmit a replica. The replica is started all the same,
-        // because its report verifies the shard.
-        let can_readmit = row.shard == CATALOG || self.is_verified(row.shard);
-        recovery.stage = if can_readmit && !in_sync {
-            RecoveryStage::Readmitted
-        } else {
-            RecoveryStage::Started
-        };
+        recovery.stage = if in_sync { RecoveryStage::Started } else { RecoveryStage::Readmitted };
 
         if row.shard == CATALOG {
             // A standby whose directory is empty, as on a replaced machine, is created again.
@@ -151,9 +151,7 @@ impl Coordinator {
             if !self.is_alive(row) {
                 turn.changes.push(self.order(dbid, row, wanted));
             }
-        } else if let Some(config) = self.catalog.config(row.shard)
-            && (is_first || can_readmit)
-        {
+        } else if let Some(config) = self.catalog.config(row.shard) {
             // A replica that has every commit now must not be rebuilt unasked much later. The
             // exception is one that has lost its files, and stays in sync only for `min_in_sync`.
             let may_be_kept_for_minimum =
@@ -164,6 +162,7 @@ impl Coordinator {
 
             // An administrator has intervened, so earlier attempts no longer count.
             self.recovery.forget(dbid);
+            self.recovery.mark_requested(row.instance);
             self.detection.forget_flapping(&config);
 
             let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;
@@ -198,7 +197,7 @@ impl Coordinator {
                 return Err("the replica that it replaces is primary now; switch over, and run \
                             `outrigger recover`");
             }
-        } else if self.is_verified(row.shard) {
+        } else {
             let new = config.with_kind(row.instance, ReplicaKind::Replacement { of: former });
             turn.changes.push(set_replicas(row.shard, config, new.replicas));
         }

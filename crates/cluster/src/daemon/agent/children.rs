@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 
 use outrigger_net::Backoff;
 use outrigger_node::{Error, Removal, remove_owned};
+use outrigger_replica::Identity;
 use outrigger_wal::ClusterId;
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::disk::write_private;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
@@ -27,6 +29,7 @@ use crate::agent::{AgentInput, ExitCause, InstanceSpec};
 use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
+use crate::daemon::own_directory;
 
 /// Pause before an instance that has exited is started again: the first one, and the longest.
 const MIN_START_PAUSE: Duration = Duration::from_secs(1);
@@ -447,11 +450,23 @@ impl ChildProcesses {
         }
     }
 
+    /// S11: a replica that was never admitted may hold the last copy of commits.
+    fn keep_other_generation(&self, dir: &Path, spec: &InstanceSpec) -> Result<(), Error> {
+        let InstanceSpec { shard, instance, log, segment_bytes, .. } = *spec;
+        let assigned = Identity { cluster: self.cluster, shard, instance, log, segment_bytes };
+        let Some(found) = own_directory::other_generation(dir, assigned) else { return Ok(()) };
+
+        let _lock = DirLock::acquire(dir)?;
+        outrigger_node::set_generation_aside(dir, found)
+    }
+
     /// Removes what provably belongs to an instance, and nothing else.
     pub(super) fn remove(&self, dbid: Dbid, spec: &InstanceSpec) -> AgentInput {
         let dir = Path::new(&spec.data_dir);
         let removal = match self.data_dirs.check_permitted(dir) {
-            Ok(()) => remove_owned(dir, spec.instance),
+            Ok(()) => self
+                .keep_other_generation(dir, spec)
+                .and_then(|()| remove_owned(dir, spec.instance)),
             Err(_) => Ok(Removal::OtherFilesRemain),
         };
 
@@ -604,9 +619,22 @@ fn explain_exit(
             *cause = ExitCause::Interrupted;
             *text = obstacle.to_string();
         }
+        if *cause == ExitCause::Failed && is_vacant(data_dir) {
+            *cause = ExitCause::NoData;
+            *text = format!(
+                "{} is missing or empty; mount its disk, or `outrigger recover` if that is lost",
+                data_dir.display()
+            );
+        }
     }
 
     event
+}
+
+/// Returns whether no instance has ever written into a directory.
+fn is_vacant(dir: &Path) -> bool {
+    let entries = outrigger_node::directory_entries(dir);
+    entries.is_ok_and(|entries| entries.iter().all(|entry| entry.file_name() == "lost+found"))
 }
 
 /// Describes the exit of a process by its exit status and its own report.

@@ -71,12 +71,7 @@ impl DataDirs {
         let resolved = resolve(dir)?;
         for (dbid, spec) in specs {
             let other = Path::new(&spec.data_dir);
-            // A new coordinator takes the directory of the lost one, which is forgotten later.
-            let is_replaced = spec.shard.0 < 0 && other == dir;
-            if spec.instance == instance
-                || spec.desired_state == DesiredState::Removed
-                || is_replaced
-            {
+            if spec.instance == instance || spec.desired_state == DesiredState::Removed {
                 continue;
             }
 

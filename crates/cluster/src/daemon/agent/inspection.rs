@@ -1,15 +1,20 @@
-//! Inspection of the control files on a host, whether the instances run or not.
+//! Inspection of the data directories on a host.
 //!
-//! Nothing is locked or written.
+//! Control files are read whether the instances run or not, and nothing is locked or written for
+//! that. Only a seal changes the directories, after all processes have exited.
 
 use std::path::Path;
 
-use outrigger_node::{directory_entries, is_without_data};
+use bytes::Bytes;
+use outrigger_node::{Error, directory_entries, is_without_data, replica_error, seal_replica};
+use outrigger_replica::generation::Standing;
 use outrigger_replica::{ControlFile, Replica};
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use crate::archive::InstanceArchive;
 use crate::catalog::tables::Dbid;
+use crate::daemon::coordinator::open_catalog;
+use crate::placement::CATALOG;
 
 /// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
 /// happen this often in a row.
@@ -19,12 +24,42 @@ pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState
     specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
 }
 
+/// S11: seals the replicas of data, and reads their logs and the checkpoint of a catalog.
+pub(super) fn seal(
+    specs: &[(Dbid, InstanceSpec)],
+    standing: &Standing,
+) -> Vec<(Dbid, DataDirState)> {
+    let mut data = inspect(specs);
+    for ((_, spec), (_, state)) in specs.iter().zip(&mut data) {
+        if let DataDirState::Replica(control) = state
+            && control.identity.instance == spec.instance
+            && let Err(error) = seal_dir(Path::new(&spec.data_dir), standing, control)
+        {
+            *state = DataDirState::Unreadable { reason: error.to_string() };
+        }
+    }
+    data
+}
+
+fn seal_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
+    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+    if control.identity.shard == CATALOG {
+        control.catalog_checkpoint = open_catalog(dir)?.recent_image();
+        return Ok(());
+    }
+
+    let report = seal_replica(dir, &lock, standing)?;
+    control.identity.cluster = report.generation;
+    control.log = report.log;
+    Ok(())
+}
+
 /// S0: returns the highest epoch of a coordinator that the agent or one of its instances has worked
 /// under. The agent's own directory may have been rolled back to a disk snapshot.
 pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
     let data = agent.specs.values().filter(|spec| spec.shard.0 >= 0);
     let epochs = data.map(|spec| match inspect_dir(Path::new(&spec.data_dir)) {
-        DataDirState::Replica(control) if control.identity.cluster == agent.cluster => {
+        DataDirState::Replica(control) if control.identity.cluster == agent.cluster() => {
             control.coordinator_epoch
         }
         _ => 0,
@@ -54,18 +89,14 @@ fn inspect_dir(dir: &Path) -> DataDirState {
 }
 
 fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
-    let ControlFile {
-        identity, epoch, version, coordinator_epoch, durable, commit, config, ..
-    } = control;
-    let last_upload = InstanceArchive::saved(dir).last_upload;
     ControlState {
-        identity,
-        epoch,
-        version,
-        coordinator_epoch,
-        durable,
-        commit,
-        config,
-        last_upload,
+        identity: control.identity,
+        epoch: control.epoch,
+        coordinator_epoch: control.coordinator_epoch,
+        is_lost: control.is_lost,
+        log: None,
+        catalog_checkpoint: Bytes::new(),
+        config: control.config,
+        last_upload: InstanceArchive::saved(dir).last_upload,
     }
 }

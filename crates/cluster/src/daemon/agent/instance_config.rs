@@ -72,6 +72,7 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
         advertise: spec.addresses.clone(),
         coordinators: spec.coordinators.clone(),
         voters: spec.voters.clone(),
+        primary: spec.source.clone(),
         coordinator_takeover: match coordinator_failover {
             CoordinatorFailover::Automatic => Some(coordinator_takeover),
             CoordinatorFailover::Manual => None,

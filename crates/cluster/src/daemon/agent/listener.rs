@@ -81,7 +81,7 @@ impl Wanted {
         let has_cluster = self.cluster != ClusterId::default();
         let has_agent = self.agent != InstanceId::default();
         let (reason, fault) = match (has_cluster, has_agent) {
-            (true, _) if self.cluster != cluster => {
+            (true, _) if !self.cluster.accepts(cluster) => {
                 (RefusalReason::WrongCluster, format!("not to cluster {}", self.cluster))
             }
             (_, true) if self.agent != agent_id(host) => {
@@ -110,7 +110,7 @@ impl AgentListener {
         let pending = Arc::default();
         let shared = Arc::new(Shared {
             services: services(config, certificates.clone(), events, Arc::clone(&pending)),
-            names: Mutex::new((state.cluster, state.host.clone())),
+            names: Mutex::new((state.cluster(), state.host.clone())),
             connections: Mutex::default(),
             pending,
         });
@@ -148,7 +148,7 @@ impl AgentListener {
 
     /// Sets the names to which the agent answers.
     pub(super) fn set_names(&self, state: &AgentState) {
-        *self.shared.names.lock() = (state.cluster, state.host.clone());
+        *self.shared.names.lock() = (state.cluster(), state.host.clone());
     }
 
     /// Answers a request.

@@ -81,7 +81,7 @@ impl Machine {
             incarnation: outrigger_node::random()?,
             recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
             stays_out: None,
-            cluster: state.cluster,
+            cluster: state.cluster(),
             host: state.host.clone(),
             // The backup is empty until a coordinator has sent one.
             rows: CatalogBackup::decode(&backup).unwrap_or_default().rows,
@@ -295,7 +295,7 @@ impl Machine {
 
     /// Follows the agent's state, and records the addresses of a machine that takes part.
     pub(super) fn update(&mut self, state: &AgentState) {
-        self.cluster = state.cluster;
+        self.cluster = state.cluster();
         self.host.clone_from(&state.host);
         let saved = self.follow_backup(state).and_then(|()| self.record());
         if let Err(error) = saved.and_then(|()| self.release_returned_network()) {
@@ -383,7 +383,7 @@ impl Machine {
 
             Replica::set_cluster(dir, cluster).map_err(|error| replica_error(dir, error))?;
             if spec.shard.0 < 0 {
-                save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster.0)?;
+                save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster().0)?;
             } else {
                 InstanceArchive::forget_settings(dir)?;
             }

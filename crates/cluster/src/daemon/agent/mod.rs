@@ -23,7 +23,8 @@ use std::time::{Duration, Instant};
 
 use outrigger_net::rpc::{Encoding, Reply, RpcClient};
 use outrigger_node::{Certificates, Error, ProcessKind, check_exposure, create_dir};
-use outrigger_replica::voters::{Acceptor, VoterRequest};
+use outrigger_replica::generation::Standing;
+use outrigger_replica::voters::VoterRequest;
 use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
@@ -39,6 +40,7 @@ use crate::agent::{
     Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ExitCause,
 };
 use crate::catalog::tables::DesiredState;
+use crate::client::agent_rpc::VoterAnswer;
 use crate::client::machine_rpc::{MachineReport, MachineRequest};
 use crate::config::AgentConfig;
 use crate::daemon::known_addresses::KnownAddresses;
@@ -51,8 +53,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) enum AgentEvent {
     Agent(AgentInput),
-    /// The other voters that answered after the start.
-    OtherVoters(Vec<Acceptor>),
+    /// The other agents that answered after the start.
+    OtherVoters(Vec<VoterAnswer>),
     /// A request about the machine, and where its answer goes.
     Machine(MachineRequest, Reply<MachineRequest>),
     Vote(VoterRequest, Reply<VoterRequest>),
@@ -159,7 +161,7 @@ struct AgentLoop {
 impl AgentLoop {
     fn start(&mut self) -> Result<(), Error> {
         let state = self.agent.state();
-        self.children.set_cluster(state.cluster);
+        self.children.set_cluster(state.cluster());
         let found = self.children.adopt_running(&state.specs);
         for (dbid, _) in &found {
             let dir = state.specs.get(dbid).map(|spec| Path::new(&spec.data_dir));
@@ -172,7 +174,7 @@ impl AgentLoop {
         self.agent.start(&found, &mut out);
         match self.machine.stays_out() {
             Some(_) => self.examine_later(),
-            None => self.voter.ask_others(&self.client, self.events.clone()),
+            None => self.voter.ask_others(self.agent.state(), &self.client, self.events.clone()),
         }
         self.perform(out)
     }
@@ -240,7 +242,13 @@ impl AgentLoop {
                 self.agent.step(input, out);
             }
             AgentEvent::Vote(request, reply) => self.vote(request, reply),
-            AgentEvent::OtherVoters(others) => {
+            AgentEvent::OtherVoters(answers) => {
+                // ORDER: a host that was left out of a generation learns that before it votes.
+                for answer in &answers {
+                    self.agent.step(AgentInput::Founded(answer.founded), out);
+                }
+
+                let others: Vec<_> = answers.into_iter().filter_map(|answer| answer.vote).collect();
                 for (request, reply) in self.voter.catch_up(&others) {
                     self.vote(request, reply);
                 }
@@ -264,6 +272,11 @@ impl AgentLoop {
             AgentRequest::Wipe => {
                 self.wipe().unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
             }
+            AgentRequest::Seal(_) | AgentRequest::Readmit { .. }
+                if self.machine.stays_out().is_some() =>
+            {
+                AgentResponse::Denied(self.machine.stays_out().unwrap_or_default().into())
+            }
             request if AgentVoter::handles(&request) => self.ask_voter(&request),
             request => return self.agent.step(AgentInput::Request { op, request }, out),
         };
@@ -282,7 +295,7 @@ impl AgentLoop {
 
     /// Does what the agent has left undone while its machine stayed out.
     fn take_part(&mut self) -> Result<(), Error> {
-        self.voter.ask_others(&self.client, self.events.clone());
+        self.voter.ask_others(self.agent.state(), &self.client, self.events.clone());
         let mut out = Vec::new();
         for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
             self.agent.step(AgentInput::StartAgain { dbid }, &mut out);
@@ -318,7 +331,7 @@ impl AgentLoop {
         let dir = self.state_file.location();
         self.voter.set_cluster(cluster).map_err(|error| Error::at(dir, error))?;
         // ORDER: the agent's own state is saved last, because it shows that the rest is done.
-        self.save(&AgentState { cluster, ..self.agent.state().clone() })?;
+        self.save(&AgentState { standing: Standing::new(cluster), ..self.agent.state().clone() })?;
         self.agent.set_cluster(cluster);
         Ok(())
     }
@@ -360,7 +373,16 @@ impl AgentLoop {
                     self.agent
                         .step(AgentInput::DataDirsChecked { op, unusable }, &mut next_actions);
                 }
-                AgentAction::InspectDataDirs { op, specs } => {
+                AgentAction::InspectDataDirs { op, specs, sealed: Some(standing) } => {
+                    // Recovering the logs may take long, and the agent must answer meanwhile.
+                    let events = self.events.clone();
+                    tokio::task::spawn_blocking(move || {
+                        let data = inspection::seal(&specs, &standing);
+                        let sealed = AgentInput::DataDirsInspected { op, data };
+                        drop(events.send(AgentEvent::Agent(sealed)));
+                    });
+                }
+                AgentAction::InspectDataDirs { op, specs, sealed: None } => {
                     let data = inspection::inspect(&specs);
                     self.agent.step(AgentInput::DataDirsInspected { op, data }, &mut next_actions);
                 }
@@ -407,7 +429,7 @@ impl AgentLoop {
             failed(outrigger_replica::ConfigError::Malformed { place: place.clone(), cause })
         })?;
 
-        self.children.set_cluster(state.cluster);
+        self.children.set_cluster(state.cluster());
         self.state_file.save(&body).map_err(failed)?;
         self.machine.update(state);
         if let Some(listener) = &self.listener {

@@ -1,7 +1,8 @@
 //! The voter of an agent.
 //!
 //! An agent cannot tell whether it was rolled back to a disk snapshot. So at each start it asks the
-//! other voters, and adopts what they hold. Requests for its vote wait until then.
+//! other voters, and adopts what they hold. Requests for its vote wait until then. The same
+//! answers tell a host that returns whether a generation was founded without it (S11).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -45,13 +46,17 @@ impl AgentVoter {
     }
 
     /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
-    pub(super) fn ask_others(&self, client: &RpcClient, events: UnboundedSender<AgentEvent>) {
+    pub(super) fn ask_others(
+        &self,
+        agent: &AgentState,
+        client: &RpcClient,
+        events: UnboundedSender<AgentEvent>,
+    ) {
         let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
-        let cluster = client.for_cluster(own.cluster());
-        let others = own.other_voters().map(Vec::from).collect();
+        let cluster = client.for_cluster(own.cluster().any_generation());
+        let others = agent.witnesses(own);
         tokio::spawn(async move {
             let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
-            let others = others.into_iter().map(|(voter, _)| voter).collect();
             // If the queue is closed, the process is exiting.
             drop(events.send(AgentEvent::OtherVoters(others)));
         });
@@ -92,7 +97,7 @@ impl AgentVoter {
     pub(super) fn handle(&mut self, request: &AgentRequest, agent: &AgentState) -> AgentResponse {
         let response = match request {
             AgentRequest::CreateVoter { body } => self.create(body, agent),
-            _ => self.read(),
+            _ => self.read(agent),
         };
         response.unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
     }
@@ -117,7 +122,8 @@ impl AgentVoter {
         request: &VoterRequest,
         agent: &AgentState,
     ) -> Result<VoterReply, Box<dyn std::error::Error>> {
-        let voter = self.voter.as_mut().ok_or("this agent has no vote")?;
+        let voter = self.voter.as_mut().filter(|voter| agent.may_vote(voter.acceptor()));
+        let voter = voter.ok_or("this agent has no vote")?;
         let claimed = match &request.request {
             PaxosRequest::Prepare { epoch } => epoch.number,
             PaxosRequest::Accept { value } => value.config.epoch.number,
@@ -137,23 +143,23 @@ impl AgentVoter {
 
     fn create(&mut self, body: &Bytes, agent: &AgentState) -> Response {
         let acceptor = Acceptor::decode(body)?;
-        if acceptor.cluster() != agent.cluster {
+        if !agent.may_vote(&acceptor) {
             return Err("this agent gets no vote of a cluster that has not claimed it".into());
         }
 
-        if self.voter.is_none() {
+        if self.voter.as_ref().is_none_or(|voter| !agent.owns_vote(voter.acceptor())) {
             let slots = vote_slots(&self.dir);
             self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
         }
         Ok(AgentResponse::Accepted { number: 0 })
     }
 
-    fn read(&self) -> Response {
+    fn read(&self, agent: &AgentState) -> Response {
         let body = match &self.voter {
             Some(voter) if !voter.has_failed() => voter.acceptor().encode()?,
             _ => Bytes::new(),
         };
-        Ok(AgentResponse::Voted { body })
+        Ok(AgentResponse::Voted { body, founded: agent.standing.latest_founded() })
     }
 }
 

@@ -49,7 +49,9 @@ impl Drop for AgentConnection {
 }
 
 impl AgentConnections {
-    pub(super) const fn new(cluster: RpcClient, events: UnboundedSender<LoopEvent>) -> Self {
+    pub(super) fn new(client: &RpcClient, events: UnboundedSender<LoopEvent>) -> Self {
+        // An agent learns of a new generation from the orders of its coordinator.
+        let cluster = client.for_cluster(client.id().any_generation());
         Self { cluster, events, connections: BTreeMap::new() }
     }
 
@@ -186,11 +188,11 @@ impl ConnectionTask {
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
 
         let watching = async {
-            let mut known_generation = 0;
+            let mut known_revision = 0;
             loop {
-                let response = call(AgentRequest::Watch { known_generation }).await?;
-                if let AgentResponse::Status { generation, .. } = &response {
-                    known_generation = *generation;
+                let response = call(AgentRequest::Watch { known_revision }).await?;
+                if let AgentResponse::Status { revision, .. } = &response {
+                    known_revision = *revision;
                 }
                 report(response);
             }
@@ -218,7 +220,7 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_is_replaced_for_a_new_address_is_reported_as_lost() {
         let (events, mut queue) = unbounded_channel();
-        let mut connections = AgentConnections::new(RpcClient::new(None), events);
+        let mut connections = AgentConnections::new(&RpcClient::new(None), events);
         for address in ["127.0.0.1:1", "127.0.0.1:1", "127.0.0.2:1"] {
             connections.set_agents(vec![("sdw1".to_owned(), vec![address.to_owned()])]);
         }

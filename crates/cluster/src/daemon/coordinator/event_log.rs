@@ -193,13 +193,13 @@ impl EventLog {
         match addresses {
             Some((primary, own)) => format!(
                 "it is the standby of {primary} (if that host is lost: `outrigger \
-                 activate-standby --standby {own}`)"
+                 standby activate --standby {own}`)"
             ),
             None if self.is_below_floor => {
                 "its catalog lacks changes that the voters have seen under its name, as after its \
                  disk was rolled back or a copy of it ran; activate the standby, or else see \
                  \"Copies of machines\" in docs/operating/runbook.md for \
-                 `outrigger rebuild-catalog`"
+                 `outrigger standby activate --lost`"
                     .to_owned()
             }
             None => "it does not serve before a majority of the agents has answered it".to_owned(),

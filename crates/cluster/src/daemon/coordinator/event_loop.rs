@@ -11,12 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
 use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, History, LocalIdentity, MAX_NAME_BYTES, Message,
-    PeerIdentity, RefusalReason, Role, check_hello, naming,
+    Capabilities, ConnectionId, Envelope, ExpectedPeers, History, LocalIdentity, MAX_NAME_BYTES,
+    Message, PeerIdentity, RefusalReason, Role, check_hello, naming,
 };
 use outrigger_node::{HANG_LIMIT, PrimarySilence, ReplicaHost, VoterClient};
-use outrigger_replica::{LinkId, Replica, Status, StreamState, StreamStatus};
-use outrigger_wal::{ClusterId, Epoch, LogId, Micros};
+use outrigger_replica::{LinkId, Replica, StateStore, Status, StreamState, StreamStatus};
+use outrigger_wal::{Epoch, LogId, Lsn, Micros};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
@@ -38,6 +38,14 @@ use crate::service::routing_table::RoutingTablePublisher;
 
 /// Time between two checks of the replica.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Time between two searches for events that nothing has announced, for each instance. A search
+/// visits all instances, so this keeps its share of the processor the same in every cluster.
+const REPORT_PAUSE: Duration = Duration::from_micros(500);
+/// Time in which events gather before the next batch, for each instance. To wake up for each
+/// heartbeat would cost a large cluster more than to handle it. The limit is well below what the
+/// detector takes for a stall of the coordinator.
+const GATHERING_TIME: Duration = Duration::from_micros(5);
+const MAX_GATHERING_TIME: Duration = Duration::from_millis(10);
 /// Time in which an event gets its cause, and reaches the history and the agents.
 const LAST_EVENTS_TIME: Duration = Duration::from_millis(500);
 
@@ -107,6 +115,10 @@ pub(super) struct EventLoop {
     pub(super) identity: CoordinatorIdentity,
     /// The routing table that the router reads.
     pub(super) routes: RoutingTablePublisher,
+    /// The applied LSN of the catalog and the epoch with which it was published.
+    pub(super) published: (Lsn, Option<Epoch>),
+    /// The listener keeps a connection free for each instance.
+    pub(super) expected_peers: ExpectedPeers,
     pub(super) voter_client: Arc<VoterClient>,
     pub(super) reporter: ReplicaReporter,
     pub(super) primary_silence: PrimarySilence,
@@ -123,6 +135,8 @@ impl EventLoop {
     /// reason.
     pub(super) async fn run(&mut self, queue: &mut EventQueue<LoopEvent>) -> String {
         let mut next_check = self.now;
+        let mut next_report = self.now;
+        let mut gathering = Duration::ZERO;
         loop {
             // This check does not wait for an empty queue, because under load there is none.
             if self.now >= next_check {
@@ -146,7 +160,17 @@ impl EventLoop {
                     let cluster = self.cluster_report(&status);
                     self.reporter.report(&self.host, &status, cluster);
                 }
-                self.report_events();
+
+                let instances = self.catalog.read(|state| state.instances.len());
+                self.expected_peers.set(instances);
+
+                let instances = u32::try_from(instances).unwrap_or(u32::MAX);
+                gathering = GATHERING_TIME.saturating_mul(instances).min(MAX_GATHERING_TIME);
+                if self.event_log.is_stale || self.now >= next_report {
+                    next_report = self.now.plus(REPORT_PAUSE.saturating_mul(instances));
+                    self.report_events();
+                }
+                self.publish();
             } else if self.event_log.is_stale && queue.is_empty() {
                 self.report_events();
             }
@@ -156,7 +180,7 @@ impl EventLoop {
             let Batch { events, now } = queue.next(deadline).await;
             self.now = now;
             if events.is_empty() {
-                self.step_coordinator(Input::Tick);
+                self.tell_coordinator(Input::Tick);
             }
 
             for event in events {
@@ -164,6 +188,11 @@ impl EventLoop {
                     LoopEvent::NotACatalogReplica(reason) => return reason,
                     event => self.handle(event),
                 }
+            }
+            self.settle();
+
+            if gathering >= Duration::from_millis(1) {
+                tokio::time::sleep(gathering).await;
             }
         }
     }
@@ -201,7 +230,7 @@ impl EventLoop {
         let Status { durable, commit, applied, .. } = *status;
         let instance = self.identity.instance;
         self.voter_client.report_primary_silence(self.primary_silence.measure(status, instance));
-        self.step_coordinator(Input::CatalogReplicaProgress {
+        self.tell_coordinator(Input::CatalogReplicaProgress {
             instance,
             connected: true,
             durable,
@@ -213,7 +242,7 @@ impl EventLoop {
             let StreamStatus { replica: instance, state, durable, applied, .. } = stream;
             let connected = matches!(state, StreamState::Catchup | StreamState::InSync);
             let commit = durable.min(commit);
-            self.step_coordinator(Input::CatalogReplicaProgress {
+            self.tell_coordinator(Input::CatalogReplicaProgress {
                 instance,
                 connected,
                 durable,
@@ -262,7 +291,7 @@ impl EventLoop {
             for host in &hosts {
                 self.agents.log_event(host, &text);
             }
-            self.step_coordinator(Input::Note { dbid, text });
+            self.tell_coordinator(Input::Note { dbid, text });
         }
     }
 
@@ -312,12 +341,12 @@ impl EventLoop {
         }
 
         self.connections.entry(link).or_insert(connection);
-        self.step_coordinator(Input::Frame { link, envelope, message });
+        self.tell_coordinator(Input::Frame { link, envelope, message });
     }
 
     fn handle(&mut self, event: LoopEvent) {
         match event {
-            LoopEvent::Coordinator(input) => self.step_coordinator(input),
+            LoopEvent::Coordinator(input) => self.tell_coordinator(input),
             LoopEvent::Message(connection, envelope, message) => {
                 self.handle_message(connection, envelope, message);
             }
@@ -333,7 +362,7 @@ impl EventLoop {
                 self.standby_clients.remove(&link);
                 self.greetings.remove(&link);
                 self.introductions.remove(&link);
-                self.step_coordinator(Input::Closed(link));
+                self.tell_coordinator(Input::Closed(link));
             }
             LoopEvent::Activated(reply, answer) => {
                 if !matches!(answer, Answer::Done { .. }) {
@@ -343,7 +372,7 @@ impl EventLoop {
             }
             LoopEvent::PartitionMap(request) => {
                 let input = self.map_requests.insert(request);
-                self.step_coordinator(input);
+                self.tell_coordinator(input);
             }
             LoopEvent::NotACatalogReplica(_) => {}
         }
@@ -364,7 +393,7 @@ impl EventLoop {
             _ => "an administrator".to_owned(),
         };
         if request.change().is_some() {
-            self.step_coordinator(Input::Administrator { link, name: administrator.clone() });
+            self.tell_coordinator(Input::Administrator { link, name: administrator.clone() });
         }
 
         let answer = match (request, reply.caller().peer_identity()) {
@@ -373,17 +402,13 @@ impl EventLoop {
                 self.introductions.insert(link, name.take(MAX_NAME_BYTES).collect());
                 Answer::Done { text: String::new() }
             }
-            // A coordinator whose majority is lost for good is forced like a standby.
-            (Request::Activate { force }, _) if force || is_standby_client => {
-                // The end of the present epoch must not close this connection.
-                self.connections.remove(&link);
-                self.standby_clients.insert(link);
+            (Request::Activate, _) if is_standby_client => {
                 self.event_log.activated_by = Some(administrator);
 
                 let voters = Arc::clone(&self.voter_client);
                 let events = self.events.clone();
                 tokio::spawn(async move {
-                    let answer = match voters.activate(force).await {
+                    let answer = match voters.activate().await {
                         Ok(text) => Answer::Done { text },
                         Err(denial) => Answer::Denied(denial),
                     };
@@ -395,7 +420,7 @@ impl EventLoop {
                 let Some(work) = self.archive.serve(request.clone()) else { return false };
                 if let Some(change) = request.change() {
                     let text = format!("{administrator} asked to {change}");
-                    self.step_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
+                    self.tell_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
                 }
                 tokio::spawn(async move { answer_with(reply, work.await.map(Answer::Archive)) });
                 return true;
@@ -403,7 +428,7 @@ impl EventLoop {
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
                 let text = format!("{administrator} asked to create the restore point {name}");
-                self.step_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
+                self.tell_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
                 let done =
                     move |time| format!("the restore point {name} has every commit before {time}");
                 tokio::spawn(async move { answer_with(reply, creation.await.map(done)) });
@@ -474,7 +499,7 @@ impl EventLoop {
             capabilities,
         };
 
-        if envelope.cluster == ClusterId::default() {
+        if envelope.cluster.accepts(cluster) {
             envelope.cluster = cluster;
         }
 
@@ -496,17 +521,29 @@ impl EventLoop {
         }
     }
 
-    fn step_coordinator(&mut self, event: Input) {
+    fn tell_coordinator(&mut self, event: Input) {
         if let Input::CatalogConfig { config } = &event {
             self.event_log.set_config(Some(config));
         }
 
         let mut out = Vec::new();
-        self.coordinator.step(self.now, event, &mut out);
-        let serving = self.coordinator.serving().map(|epoch| epoch.number);
-        self.archive.update(&self.catalog, self.identity.cluster, serving);
+        self.coordinator.receive(self.now, event, &mut out);
+        self.perform_all(out);
+    }
 
-        // ORDER: the service finds its new partition map here once it is told of the success.
+    fn settle(&mut self) {
+        let mut out = Vec::new();
+        self.coordinator.settle(&mut out);
+        self.perform_all(out);
+    }
+
+    /// Passes the state of the catalog on to the archive and the router.
+    fn publish(&mut self) {
+        let serving = self.coordinator.serving();
+        self.published = (self.catalog.applied(), serving);
+
+        let epoch = serving.map(|epoch| epoch.number);
+        self.archive.update(&self.catalog, self.identity.cluster, epoch);
         let table = super::routes::from_catalog(
             &self.catalog,
             self.identity,
@@ -514,6 +551,13 @@ impl EventLoop {
             &self.archive,
         );
         self.routes.publish(table);
+    }
+
+    fn perform_all(&mut self, out: Vec<Action>) {
+        // ORDER: the service finds its new partition map here once it is told of the success.
+        if self.published != (self.catalog.applied(), self.coordinator.serving()) {
+            self.publish();
+        }
 
         for action in out {
             self.perform(action);
@@ -565,7 +609,7 @@ impl EventLoop {
                 self.event_log.activated_by = Some(administrator);
                 let voters = Arc::clone(&self.voter_client);
                 tokio::spawn(async move {
-                    if let Err(denial) = voters.activate(false).await {
+                    if let Err(denial) = voters.activate().await {
                         tracing::warn!(%denial, "an operation cannot activate this standby yet");
                     }
                 });

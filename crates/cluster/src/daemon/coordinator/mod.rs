@@ -21,15 +21,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_net::{Tls, TransportConfig};
+use outrigger_net::{ExpectedPeers, Tls, TransportConfig};
 use outrigger_node::{
     Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
     VoterClient, VoterEvent, check_exposure, create_data_dir, create_dir, finish_data_dir, random,
+    set_generation_aside,
 };
 use outrigger_replica::voters::{QuorumOptions, VoterList};
 use outrigger_replica::{ConfigStore, Event, FileSlots, Identity, Replica, Rules};
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, Micros};
+use outrigger_wal::{ClusterId, Lsn, Micros};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use self::agent_connections::AgentConnections;
@@ -62,9 +65,6 @@ const RECEIVE_WINDOW_BYTES: u32 = 64 << 10;
 /// Recent log that the catalog retains beyond what its standby needs: some 500 records.
 const RETAIN_BYTES: u64 = 2 << 20;
 
-/// Connections that clients cannot take, because each instance needs one.
-const RESERVED_CONNECTIONS: usize = 256;
-
 /// Runs a coordinator until it is told to stop.
 ///
 /// # Errors
@@ -94,9 +94,11 @@ pub fn run_coordinator(
         create(config)?;
     }
 
+    raise_file_limit();
+    let expected_peers = ExpectedPeers::default();
     let (events, receiver) = unbounded_channel();
     let OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client } =
-        open(config, ports.bound(), tls, &events, start_router)?;
+        open(config, ports.bound(), tls, &events, &expected_peers, start_router)?;
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
 
@@ -144,12 +146,14 @@ pub fn run_coordinator(
         standby_clients: BTreeSet::new(),
         introductions: BTreeMap::new(),
         greetings: BTreeMap::new(),
-        agents: AgentConnections::new(client.clone(), events.clone()),
+        agents: AgentConnections::new(&client, events.clone()),
         map_requests: MapRequests::default(),
         events,
         catalog,
         identity: coordinator_identity,
         routes,
+        published: (Lsn::ZERO, None),
+        expected_peers,
         voter_client,
         reporter: ReplicaReporter::new(),
         primary_silence: PrimarySilence::default(),
@@ -185,13 +189,34 @@ pub fn run_coordinator(
     Ok(stop)
 }
 
+/// Each instance takes several sockets here, and the usual soft limit is 1,024 files.
+fn raise_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::debug!(%error, "the limit of open files cannot be raised");
+    }
+}
+
 /// Returns the file that names the cluster from which the catalog in `dir` was copied.
 pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
     dir.join(STORE_DIR).join("copied-from.json")
 }
 
-/// Creates the data directory.
+/// Opens the catalog in a data directory at its last checkpoint.
+pub(crate) fn open_catalog(dir: &std::path::Path) -> Result<Catalog, Error> {
+    let advice = "use the other replica of the catalog, or `outrigger standby activate --lost`";
+    let slots = Box::new(FileSlots::new(dir.join(STORE_DIR), "catalog"));
+    Catalog::open(slots, Rules::all()).map_err(|error| Error::slots(dir, error, advice))
+}
+
+/// Creates the data directory. Each generation has a catalog of its own (S11).
 fn create(config: &InstanceConfig) -> Result<(), Error> {
+    let dir = &config.data_dir;
+    if let Some(found) = own_directory::other_generation(dir, config.identity) {
+        let _lock = DirLock::acquire(dir)?;
+        set_generation_aside(dir, found)?;
+    }
+
     create_data_dir(&config.data_dir, config.identity)?;
     create_dir(&config.data_dir.join(STORE_DIR))
 }
@@ -222,6 +247,7 @@ fn open(
     listen: &[String],
     tls: Option<&Tls>,
     events: &UnboundedSender<LoopEvent>,
+    expected_peers: &ExpectedPeers,
     start_router: StartRouter,
 ) -> Result<OpenCoordinator, Error> {
     let dir = &config.data_dir;
@@ -241,10 +267,7 @@ fn open(
     let locked = LockedReplica::lock(dir, settings)?;
     finish_data_dir(dir)?;
 
-    let advice = "use the other replica of the catalog, or `outrigger rebuild-catalog`";
-    let failed = |error| Error::slots(dir, error, advice);
-    let slots = |stem| Box::new(FileSlots::new(dir.join(STORE_DIR), stem));
-    let catalog = Arc::new(Catalog::open(slots("catalog"), Rules::all()).map_err(failed)?);
+    let catalog = Arc::new(open_catalog(dir)?);
 
     let voter_events = events.clone();
     let voter_client = VoterClient::start(
@@ -283,7 +306,7 @@ fn open(
     options.net.send_window_bytes = SEND_WINDOW_BYTES;
     options.core.window_bytes = SEND_WINDOW_BYTES / 2;
     options.net.receive_window_bytes = RECEIVE_WINDOW_BYTES;
-    options.net.reserved_connections = RESERVED_CONNECTIONS;
+    options.net.expected_peers = expected_peers.clone();
 
     // All clients of the cluster connect here, so the limit for an instance does not apply.
     options.net.max_clients = TransportConfig::default().max_clients;

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
 use self::address_probe::AddressProbe;
-use self::reachability::Reachability;
+use self::reachability::{DialTurns, Reachability};
 use crate::coordinator::Input;
 use crate::daemon::heartbeat_auth::HeartbeatKey;
 use crate::failover::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
@@ -81,6 +81,7 @@ impl HeartbeatProber {
             on_event: Arc::new(on_event),
             instances: BTreeMap::new(),
             keys: keys.clone(),
+            dial_turns: DialTurns::default(),
         };
 
         outrigger_node::spawn_thread("probe", move || {
@@ -114,6 +115,7 @@ struct ProberTask {
     on_event: EventSink,
     instances: BTreeMap<InstanceId, ProbedInstance>,
     keys: Option<InstanceKeys>,
+    dial_turns: DialTurns,
 }
 
 impl ProberTask {
@@ -139,13 +141,14 @@ impl ProberTask {
         let source = self.source;
         let on_event = &self.on_event;
         let keys = &self.keys;
+        let dial_turns = &self.dial_turns;
         self.instances.entry(instance).or_insert_with(|| {
             let reachability = Reachability::new(instance, addresses.clone(), Arc::clone(on_event));
             let senders = (0..addresses.len()).map(|index| {
                 let (sender, queue) = channel(MAX_QUEUED_REQUESTS);
                 let probe =
                     AddressProbe::new(Arc::clone(&reachability), index, source, keys.clone());
-                let dials = Arc::clone(&reachability).dial(index);
+                let dials = Arc::clone(&reachability).dial(index, dial_turns.clone());
 
                 // The task ends with its queue, which the `ProbedInstance` owns.
                 tokio::spawn(async {

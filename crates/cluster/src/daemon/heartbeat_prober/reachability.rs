@@ -29,6 +29,21 @@ const DIAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Failed connections in a row after which an address is reported.
 const CLOSED_AFTER: u32 = 2;
 
+/// The least pause between any two connections of a coordinator. In a large cluster, each address
+/// is dialled less often for that.
+const DIAL_SPACING: Duration = Duration::from_millis(20);
+
+/// The queue in which all addresses wait to be dialled.
+#[derive(Clone, Default)]
+pub(super) struct DialTurns(Arc<tokio::sync::Mutex<()>>);
+
+impl DialTurns {
+    async fn wait(&self) {
+        let _turn = self.0.lock().await;
+        sleep(DIAL_SPACING).await;
+    }
+}
+
 /// The known state of one address of an instance.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 struct AddressStatus {
@@ -119,12 +134,13 @@ impl Reachability {
 
     /// Dials an address for as long as an open instance answers datagrams there. The next datagram
     /// reports the result.
-    pub(super) async fn dial(self: Arc<Self>, index: usize) {
+    pub(super) async fn dial(self: Arc<Self>, index: usize, turns: DialTurns) {
         let Some(Target { resolved: Some(to), .. }) = self.addresses.get(index) else {
             return pending().await;
         };
         loop {
             sleep(DIAL_INTERVAL).await;
+            turns.wait().await;
             let is_due =
                 self.status.lock().dials.get_mut(index).is_some_and(|dial| take(&mut dial.is_due));
             let has_failed = is_due
@@ -236,7 +252,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn processes_that_exit_one_after_the_other_are_no_closed_tcp_port() {
         let (shared, _port) = with_closed_port();
-        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialTurns::default()));
         for incarnation in 1..20 {
             shared.record_heartbeat(0, incarnation, InstancePhase::Mirror);
             assert_eq!(shared.status.lock().reported_silent, [""; 0]);
@@ -247,7 +263,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_open_instance_is_reported_for_a_closed_tcp_port() {
         let (shared, _port) = with_closed_port();
-        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0));
+        let mut dials = std::pin::pin!(Arc::clone(&shared).dial(0, DialTurns::default()));
         for (is_open, reports) in [(false, 0), (true, 1), (false, 0)] {
             for _ in 0..20 {
                 shared.status.lock().dials[0].is_due = is_open;

@@ -92,3 +92,20 @@ pub struct Observation {
     /// The highest LSN that its recovery has reached since it was last open.
     pub recovered_to: Option<Lsn>,
 }
+
+impl DetectorInput {
+    /// Returns the instance that this event is about.
+    pub(super) const fn instance(&self) -> Option<InstanceId> {
+        match self {
+            Self::Watch { instance, .. }
+            | Self::Unwatch { instance }
+            | Self::Heartbeat { from: instance, .. }
+            | Self::ConnectionRefused { instance }
+            | Self::Connected { instance }
+            | Self::Disconnected { instance }
+            | Self::Exited { instance, .. }
+            | Self::AgentDisconnected { instance } => Some(*instance),
+            Self::Tick => None,
+        }
+    }
+}

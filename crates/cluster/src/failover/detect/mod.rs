@@ -2,7 +2,8 @@
 //! agents.
 //!
 //! A step function: it receives events, returns actions, and has no clock, socket, thread or random
-//! source. Each instance has a monitor of its own, so a slow instance delays no other.
+//! source. Each instance has a monitor of its own, so a slow instance delays no other. A step
+//! visits only the monitors that its event or the time concerns.
 //!
 //! # Guarantees
 //! - Time raises suspicion, but proves nothing. [`crate::failover`] decides what follows, and
@@ -18,7 +19,7 @@ mod health;
 mod monitor;
 mod options;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use monitor::{HeartbeatOutcome, InstanceMonitor};
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use super::earlier_by;
 use super::heartbeat::Heartbeat;
+use crate::timers::Timers;
 
 pub use event::{DetectorAction, DetectorCounters, DetectorInput, Observation};
 pub use health::{FailureReason, Health};
@@ -39,6 +41,10 @@ pub struct Detector {
     cluster: ClusterId,
     options: DetectOptions,
     monitors: BTreeMap<InstanceId, InstanceMonitor>,
+    /// When each monitor has to ask or to judge again, in the time of [`Detector::awake`].
+    timers: Timers<InstanceId>,
+    /// The monitors that have changed since they last judged.
+    changed: BTreeSet<InstanceId>,
     now: Micros,
     /// When the last step asked to be woken.
     next_due: Option<Micros>,
@@ -57,6 +63,8 @@ impl Detector {
             cluster,
             options,
             monitors: BTreeMap::new(),
+            timers: Timers::new(),
+            changed: BTreeSet::new(),
             now,
             next_due: None,
             suspended: Duration::ZERO,
@@ -69,11 +77,13 @@ impl Detector {
     pub fn step(&mut self, now: Micros, input: DetectorInput, out: &mut Vec<DetectorAction>) {
         self.now = self.now.max(now);
         self.detect_own_stall();
+        self.changed.extend(input.instance());
 
         match input {
             DetectorInput::Watch { instance, shard } => self.watch(instance, shard),
             DetectorInput::Unwatch { instance } => {
                 self.monitors.remove(&instance);
+                self.timers.remove(instance);
             }
             DetectorInput::Heartbeat { from, heartbeat } => {
                 self.record_heartbeat(from, &heartbeat, out)
@@ -102,12 +112,7 @@ impl Detector {
     /// happens.
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
-        let now = self.awake();
-        let deadlines = self.monitors.values().map(|monitor| {
-            let ping = monitor.next_ping(&self.options);
-            monitor.next_change(now, &self.options).map_or(ping, |change| change.min(ping))
-        });
-        deadlines.min().map(|due| due.plus(self.suspended))
+        self.timers.next().map(|due| due.plus(self.suspended))
     }
 
     /// Returns what is known of a watched instance.
@@ -156,8 +161,12 @@ impl Detector {
         &self.options
     }
 
-    pub const fn set_options(&mut self, options: DetectOptions) {
-        self.options = options;
+    /// Replaces the options. The next step judges all instances by them.
+    pub fn set_options(&mut self, options: DetectOptions) {
+        if self.options != options {
+            self.options = options;
+            self.changed.extend(self.monitors.keys());
+        }
     }
 
     /// Returns the current time without the periods in which the coordinator was suspended.
@@ -249,25 +258,29 @@ impl Detector {
     fn run_due(&mut self, out: &mut Vec<DetectorAction>) {
         let now = self.awake();
         let options = self.options;
-        let due = self.monitors.iter().filter(|(_, monitor)| monitor.next_ping(&options) <= now);
-        let due: Vec<InstanceId> = due.map(|(instance, _)| *instance).collect();
-        for instance in due {
-            self.ping(instance, out);
+        let mut due = std::mem::take(&mut self.changed);
+        due.extend(self.timers.due(now));
+
+        for &instance in &due {
+            if self.monitors.get(&instance).is_some_and(|it| it.next_ping(&options) <= now) {
+                self.ping(instance, out);
+            }
         }
 
-        for (instance, monitor) in &mut self.monitors {
+        for instance in due {
+            let Some(monitor) = self.monitors.get_mut(&instance) else { continue };
             let health = monitor.evaluate(now, &options);
             if !health.is_same_state(&monitor.health) {
                 monitor.health_since = now;
                 let shard = monitor.shard;
                 let reported = health.shifted(self.suspended);
-                out.push(DetectorAction::HealthChanged {
-                    instance: *instance,
-                    shard,
-                    health: reported,
-                });
+                out.push(DetectorAction::HealthChanged { instance, shard, health: reported });
             }
             monitor.health = health;
+
+            let ping = monitor.next_ping(&options);
+            let change = monitor.next_change(now, &options);
+            self.timers.set(instance, change.map_or(ping, |change| change.min(ping)));
         }
     }
 }

@@ -6,6 +6,9 @@ use outrigger_node::settings::{ReplicaSettings, millis};
 
 use crate::config::settings::ClusterSettings;
 
+const INTERVAL_PER_INSTANCE: Duration = Duration::from_micros(150);
+const MAX_GROWN_INTERVAL: Duration = Duration::from_millis(300);
+
 /// Options of failure detection. Fractions of a millisecond are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -63,6 +66,20 @@ impl DetectOptions {
         }
     }
 
+    /// Lengthens the interval of a large cluster, so that the coordinator sends at most some 7,000
+    /// requests a second, up to 2,000 instances. The timeout grows by twice as much. It thus stays
+    /// below a second, and still covers two requests after the last answered one.
+    pub(crate) fn for_cluster_of(mut self, instances: usize) -> Self {
+        let wanted = INTERVAL_PER_INSTANCE.saturating_mul(instances.try_into().unwrap_or(u32::MAX));
+        let extra = wanted.min(MAX_GROWN_INTERVAL).saturating_sub(self.fts_probe_interval);
+
+        self.fts_probe_interval += extra;
+        self.fts_probe_timeout += 2 * extra;
+        self.fts_mark_mirror_down_grace_period =
+            self.fts_mark_mirror_down_grace_period.max(self.fts_probe_timeout);
+        self
+    }
+
     pub(crate) fn interval(&self) -> Duration {
         // An interval of zero would send requests in an endless loop.
         whole_millis(self.fts_probe_interval).max(Duration::from_millis(1))
@@ -101,4 +118,21 @@ impl DetectOptions {
 /// detector could wake at a deadline and find that the span has not passed yet.
 fn whole_millis(span: Duration) -> Duration {
     Duration::from_millis(millis(span))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_cluster_is_asked_less_often_and_its_silence_still_counts_within_a_second() {
+        let millis = |instances| {
+            let options = DetectOptions::default().for_cluster_of(instances);
+            (options.interval().as_millis(), options.timeout().as_millis())
+        };
+        assert_eq!(
+            [512, 1000, 2048, 2560].map(millis),
+            [(100, 500), (150, 600), (300, 900), (300, 900)]
+        );
+    }
 }

@@ -124,10 +124,60 @@ fn a_migration_waits_until_its_target_is_in_sync() {
     let mut world = World::new(7, 16);
     world.begin_moves(8);
     world.ready = false;
+
+    // The logs of the three targets are compared with the map first.
+    for _ in 0..3 {
+        world.step_migration();
+    }
+    world.pass(Duration::from_secs(1));
     assert_eq!(world.next_action(), None);
     assert!(world.migration_deadline().is_some(), "it checks again by itself");
 
     world.ready = true;
     world.pass(Duration::from_secs(1));
     assert!(matches!(world.next_action(), Some(MigrationAction::Send(..))));
+}
+
+#[test]
+fn a_migration_ends_in_a_generation_whose_map_is_older_than_the_logs() {
+    for steps in (0..400).step_by(7) {
+        for lost_steps in [1, 2, 5, usize::MAX] {
+            let mut world = World::new(steps, 24);
+            world.begin_moves(12);
+            for _ in 0..steps {
+                world.step_migration();
+                world.settle_shards();
+            }
+
+            world.found_generation(lost_steps);
+            world.run_to_completion(STEPS);
+            world.check();
+        }
+    }
+}
+
+#[test]
+fn a_target_that_has_lost_its_acquisition_serves_its_buckets_again() {
+    let mut world = World::new(1, 24);
+    world.begin_moves(12);
+
+    let mut before_acquisition = None;
+    while !world.is_finished() {
+        world.step_migration();
+        world.settle_shards();
+        if world.moved > 0 {
+            before_acquisition.get_or_insert_with(|| world.states());
+        }
+    }
+
+    for (shard, state) in before_acquisition.unwrap().into_iter().enumerate() {
+        world.accept_loss(shard, state);
+    }
+    assert!(!world.serves_every_row());
+
+    for _ in 0..20 {
+        world.step_migration();
+        world.settle_shards();
+    }
+    assert!(world.serves_every_row());
 }

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_cluster::PartitionMap;
 use outrigger_replica::{KeyRange, StateStore};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, Micros, ShardId};
 
+use super::super::handler::ownership_reply;
 use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};
-use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep, bucket_of};
+use crate::buckets::{Bucket, BucketCount, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::store::{
     ClientId, MemoryStore, MoveToken, Op, Ownership, OwnershipChange, Rows, Write, WriteStatus,
 };
@@ -55,6 +57,7 @@ struct PendingRequest {
 
 struct Shard {
     store: MemoryStore,
+    epoch: u64,
     end: Lsn,
     /// Appended records that are not applied yet.
     log: VecDeque<(Vec<Record>, Waiter)>,
@@ -136,6 +139,10 @@ pub(crate) struct World {
     pub(crate) faults: u64,
 }
 
+fn bucket_of(key: &[u8]) -> Bucket {
+    BucketCount::MIN.bucket_of(key)
+}
+
 fn successor(key: &[u8]) -> Bytes {
     [key, &b"\0"[..]].concat().into()
 }
@@ -164,6 +171,7 @@ impl World {
     pub(crate) fn new(seed: u64, rows: usize) -> Self {
         let shards = (0..3).map(|_| Shard {
             store: MemoryStore::default(),
+            epoch: 1,
             end: Lsn(100),
             log: VecDeque::new(),
         });
@@ -262,7 +270,8 @@ impl World {
 
     pub(crate) fn next_action(&mut self) -> Option<MigrationAction> {
         let ready = self.ready;
-        self.mover.next_action(self.now, &self.map, |_| ready)
+        let epoch_of = |shard: ShardId| self.shards[usize::try_from(shard.0).unwrap()].epoch;
+        self.mover.next_action(self.now, &self.map, |_| ready, epoch_of)
     }
 
     /// The current coordinator takes its next step, and its request arrives.
@@ -305,7 +314,7 @@ impl World {
         }
 
         self.now = self.now.plus(Duration::from_secs(1));
-        match zombie.mover.next_action(self.now, &zombie.map, |_| true) {
+        match zombie.mover.next_action(self.now, &zombie.map, |_| true, |_| 1) {
             None => {}
             Some(MigrationAction::Send(shard, ask)) => {
                 zombie.waits = true;
@@ -407,6 +416,11 @@ impl World {
             }
             MigrationRequest::WriteRows { token, rows } => {
                 self.fill(asked, token, rows, MigrationReply::Done)
+            }
+            MigrationRequest::ReadOwnership => {
+                self.apply_some(at);
+                let reply = ownership_reply(self.shards[at].store.bucket_ownership());
+                self.reply(&asked, reply);
             }
         }
     }
@@ -516,7 +530,48 @@ impl World {
         let mut pairs = shard.store.snapshot(&KeyRange::all()).unwrap();
         replica.restore(shard.store.applied(), &mut pairs).unwrap();
         shard.store = replica;
+        shard.epoch += 1;
         shard.end = Lsn(shard.end.0 + 1_000);
+    }
+
+    /// Founds a new generation whose map lacks up to `lost_steps`, but still has the moves planned.
+    /// Nothing of the old generation reaches a shard any more.
+    pub(crate) fn found_generation(&mut self, lost_steps: usize) {
+        self.settle_shards();
+        self.requests.clear();
+        self.zombies.clear();
+        self.waits = false;
+        self.mover_id += 1;
+        self.mover = BucketMigration::new(self.mover_id, 0);
+
+        let kept = self.maps.len().saturating_sub(lost_steps).max(2);
+        let mut map = self.maps[kept - 1].to_partition_map(0);
+        map.version = PartitionMap::first_version(self.mover_id) - 1;
+        self.map = Buckets::from_partition_map(&map).unwrap();
+        self.maps.push(self.map.clone());
+    }
+
+    /// Returns the pairs of each shard.
+    pub(crate) fn states(&self) -> Vec<Vec<(Bytes, Bytes)>> {
+        let pairs = |shard: &Shard| shard.store.snapshot(&KeyRange::all()).unwrap();
+        self.shards.iter().map(|shard| pairs(shard).map(Result::unwrap).collect()).collect()
+    }
+
+    /// Promotes a replica of a shard that has only this earlier state.
+    pub(crate) fn accept_loss(&mut self, at: usize, state: Vec<(Bytes, Bytes)>) {
+        let shard = &mut self.shards[at];
+        let stale = MemoryStore::default();
+        stale.restore(shard.store.applied(), &mut state.into_iter().map(Ok)).unwrap();
+        shard.store = stale;
+        shard.epoch += 1;
+    }
+
+    /// Returns whether the owner of each row, according to the map, accepts reads of it.
+    pub(crate) fn serves_every_row(&self) -> bool {
+        self.clients.keys().all(|key| {
+            let owner = &self.shards[usize::try_from(self.map.shard_of(key).0).unwrap()];
+            owner.store.bucket_ownership().may_read(key).is_some()
+        })
     }
 
     pub(crate) fn inject(&mut self, trouble: Fault) {

@@ -19,7 +19,9 @@ use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use tempfile::TempDir;
 
-use super::super::super::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveStep, bucket_of};
+use super::super::super::buckets::{
+    Bucket, BucketCount, BucketMove, Buckets, MapVersion, MoveStep,
+};
 use super::super::super::client::{Client, ClientOptions};
 use super::super::super::connector::Route;
 use super::super::super::migration::{MigrationReply, MigrationRequest};
@@ -283,7 +285,7 @@ pub(super) fn put(key: &Bytes, value: &str) -> Change {
 }
 
 pub(super) fn bucket(key: &Bytes) -> Bucket {
-    bucket_of(key)
+    BucketCount::MIN.bucket_of(key)
 }
 
 fn primary_route(replica: &Replica, epoch: u64) -> PrimaryRoute {

@@ -46,7 +46,7 @@ impl ConfigStore for MemoryConfigStore {
         self.notify();
     }
 
-    fn report(&self, _: Epoch, _: Lsn, _: Lsn, _: Lsn, _: Option<Lsn>) {}
+    fn report(&self, _: crate::LogReport) {}
 
     /// There is no other replica.
     fn report_step_down(&self, _: Epoch, _: Lsn) {}

@@ -129,7 +129,9 @@ fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
         (Level::Ok, "ok")
     };
 
-    let lag_bytes = pair.mirrors().map(ReplicaEntry::lag_bytes).max();
+    // The lag of a dead mirror only grows, and would hide that of all others.
+    let lag_bytes =
+        pair.mirrors().filter(|mirror| mirror.is_alive()).map(ReplicaEntry::lag_bytes).max();
     let rate = pair.primary().and_then(|primary| rates.of_instances.get(&primary.id()));
     Content { id: pair.shard.0, level, condition, lag_bytes, commits_per_second: rate.copied() }
 }

@@ -4,6 +4,8 @@ const TIMEOUT_MS = 4000;
 const CATALOG = -1;
 const HOST_COLOURS = 6;
 const RECENT_EVENTS = 8;
+const MAX_LISTED_HOSTS = 16;
+const MAX_LISTED_CONTENTS = 32;
 const SVG = "http://www.w3.org/2000/svg";
 const main = document.querySelector("main");
 
@@ -143,7 +145,8 @@ function hostMap({ hosts, replicas, mirroring }) {
     return element("span", attributes, `${it.content}`, note && small(note));
   };
   const badge = (it) => {
-    const role = it.is_primary ? "coordinator" : "standby";
+    const wasReplaced = !it.is_primary && it.trouble && it.prefers_primary;
+    const role = it.is_primary ? "coordinator" : wasReplaced ? "former coordinator" : "standby";
     return pill(levelOf(it) ?? "plain", it.trouble ? `${role} ${it.trouble}` : role);
   };
   const host = (it) => {
@@ -161,9 +164,22 @@ function hostMap({ hosts, replicas, mirroring }) {
       }),
       disk(it));
   };
+  const map = (items) => element("div", { class: "map" }, items.map(host));
+  const [shown, healthy] = foldHealthy(hosts, MAX_LISTED_HOSTS);
   const legend = "Each content has the colour of its home host.";
   const note = mirroring ? `Mirroring: ${mirroring}. ${legend}` : legend;
-  return card("hosts", "Hosts", note, element("div", { id: "map" }, hosts.map(host)));
+  return card("hosts", "Hosts", note, map(shown),
+    fold(`${healthy.length} healthy hosts`, healthy, map(healthy)));
+}
+
+// Returns the items to show, and those to fold away. In a long list these are the healthy ones.
+function foldHealthy(items, limit) {
+  const isFolded = (it) => items.length > limit && it.level === "ok";
+  return [items.filter((it) => !isFolded(it)), items.filter(isFolded)];
+}
+
+function fold(summary, items, body) {
+  return items.length > 0 && element("details", {}, element("summary", {}, summary), body);
 }
 
 function contents({ contents, replicas }) {
@@ -175,8 +191,11 @@ function contents({ contents, replicas }) {
     return row("td", [id === CATALOG ? "catalog" : `${id}`, hosts(true), hosts(false),
       bytes(lag_bytes), count(commits_per_second), pill(level, condition)]);
   };
-  const head = row("th", ["Content", "Primary", "Mirror", "Lag", "Commits/s", "State"]);
-  return card("contents", "Contents", "", element("table", {}, head, contents.map(content)));
+  const titles = ["Content", "Primary", "Mirror", "Lag", "Commits/s", "State"];
+  const table = (items) => element("table", {}, row("th", titles), items.map(content));
+  const [shown, healthy] = foldHealthy(contents, MAX_LISTED_CONTENTS);
+  return card("contents", "Contents", "", shown.length > 0 && table(shown),
+    fold(`${healthy.length} healthy contents`, healthy, table(healthy)));
 }
 
 // Ages are by the coordinator's clock, because the browser's may differ.
@@ -255,7 +274,7 @@ function showStandby({ name, standby, coordinator, coordinator_page, is_heard })
     why: "the coordinator or its host is down, or this standby is cut off from it",
     effects: ["without a coordinator, no mirror takes over, and no request is routed"],
     next: "`outrigger state` tells which; if the coordinator's host is lost: " +
-      `\`outrigger activate-standby --standby ${standby}\``,
+      `\`outrigger standby activate --standby ${standby}\``,
   };
   setChildren(main, [problems({ level: "critical", findings: [finding] })]);
 }

@@ -35,8 +35,8 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
 
     for (state, row) in [
         (healthy(), "Cluster sales is healthy"),
-        (failed_over(), "0 sdw2 sdw1 (down) 4.00 KiB - single copy"),
-        (rebuilding(), "0 sdw2 sdw1 (84% copied) 4.00 KiB - single copy"),
+        (failed_over(), "0 sdw2 sdw1 (down) - - single copy"),
+        (rebuilding(), "0 sdw2 sdw1 (84% copied) - - single copy"),
         // A replica that runs without being in sync is no mirror to count on.
         (catching_up(), "sdw1 connected 0 1 1 - coordinator"),
     ] {

@@ -20,7 +20,7 @@ pub(in crate::cli) fn warn_of_lost_commits(
         {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
-                 are deleted; copy its data directory first",
+                 are no longer served, and may be deleted; copy its data directory first",
                 caveat.text
             ));
         }

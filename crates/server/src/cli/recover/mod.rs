@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Task};
+use outrigger_cluster::admin::{ClusterState, RecoverMode, Task};
 
 use self::plan::Plan;
 use super::admin_client::{AdminClient, Confirm};
@@ -99,6 +99,12 @@ impl Recover {
         }
 
         let client = &self.client;
+        if plan.is_empty() && state.hosts.iter().any(|host| host.has_returned) {
+            let plan = "let the hosts that have returned take part again".to_owned();
+            self.confirm.dry_run.stop(client, [plan]).await?;
+            let report = self.follow.run(client, Task::Recover(RecoverMode::Auto)).await?;
+            return report.print(client, "the hosts that have returned take part again");
+        }
         if plan.is_empty() {
             client.print_done("No segments to recover")?;
             return Ok(Verdict::Good);

@@ -381,9 +381,9 @@ impl Plan {
 
 /// Returns whether a replica is out of sync or not running. Its recovery may have begun.
 fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
-    !replica.is_being_removed()
-        && replica.status.is_some()
-        && (!replica.is_member() || !replica.is_alive())
+    // The standby of a lost host enters the configuration of a new generation only when it runs.
+    let is_known = replica.status.is_some() || replica.shard == CATALOG;
+    !replica.is_being_removed() && is_known && (!replica.is_member() || !replica.is_alive())
 }
 
 /// Returns the newer of two mirrors if it has failed, and the primary can do without it. A mirror

@@ -10,6 +10,9 @@ use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use super::tables::{port, role};
 use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
+/// Of a larger cluster, the counts are followed only by the contents that need a look.
+const MAX_LISTED_CONTENTS: usize = 32;
+
 const SHARDS: &[Label] = &[
     ("Content", "content"),
     ("Primary", "primary"),
@@ -85,8 +88,25 @@ pub(super) fn brief(state: &ClusterState) -> Page {
     facts.push((("Acting as primary", "acting_as_primary"), count(acting)));
     facts.push((("Acting as mirror", "acting_as_mirror"), count(mirrors.len() - acting)));
     page.facts("mirrors", "Mirror Segment Status", facts).rule();
-    page.rows("summary", "Contents and their acting primary", SHARDS, shards(&pairs));
+    add_contents(&mut page, pairs);
     page
+}
+
+fn add_contents(page: &mut Page, mut pairs: Vec<Pair<'_>>) {
+    let total = pairs.len();
+    if total > MAX_LISTED_CONTENTS {
+        pairs.retain(|pair| !pair.is_complete() || pair.roles_are_switched());
+    }
+
+    if pairs.len() == total || !pairs.is_empty() {
+        page.rows("summary", "Contents and their acting primary", SHARDS, shards(&pairs));
+    }
+    if pairs.len() < total {
+        page.line(format!(
+            "{} contents are in sync and in their preferred roles; `outrigger state -c` lists all",
+            total - pairs.len()
+        ));
+    }
 }
 
 fn count(count: usize) -> Cell {

@@ -21,6 +21,9 @@ use crate::cli::page::{Cell, Fact, Page};
 use crate::cli::time::rough_duration;
 use crate::cli::votes::status_text;
 
+/// A list in a finding is cut off after this many entries, the contents of two large hosts.
+const MAX_LISTED: usize = 32;
+
 const WAIT: &str = "wait, then `outrigger state -e`";
 const STOPPED: &str = "an administrator stopped it";
 const ONE_DISK: &str = "to go on with one disk: `outrigger config --set min_in_sync=1`";
@@ -96,7 +99,10 @@ impl Assessment {
         }));
 
         let data = || pairs.iter().filter(|pair| pair.shard != CATALOG);
-        let unserved = contents(data().filter(|pair| !pair.takes_writes()));
+        let is_stuck = is_catalog_stuck(state, &pairs);
+        let waits_for_removal = |pair: &Pair<'_>| is_stuck && has_dead_member(pair);
+        let unserved =
+            contents(data().filter(|pair| !pair.takes_writes() || waits_for_removal(pair)));
         let worst = single_copies(data()).or_else(|| Some(findings.first()?.what.clone()));
         let (level, verdict) = if state.run_state == ClusterRunState::Stopped {
             (Level::Warning, "is stopped".into())
@@ -123,6 +129,17 @@ impl Assessment {
             page.rule().line("What to do, in this order").blocks("findings", blocks);
         }
     }
+}
+
+/// Returns whether no configuration can change. The catalog's commits wait for a dead standby until
+/// the voters have removed it.
+fn is_catalog_stuck(state: &ClusterState, pairs: &[Pair<'_>]) -> bool {
+    let mut catalog = pairs.iter().filter(|pair| pair.shard == CATALOG);
+    state.is_outdated || (state.vote_count().spare().is_none() && catalog.any(has_dead_member))
+}
+
+fn has_dead_member(pair: &Pair<'_>) -> bool {
+    pair.mirrors().any(|mirror| mirror.is_member() && !mirror.is_alive())
 }
 
 /// Adds the findings to the output of a command, and returns whether something is wrong.
@@ -162,7 +179,9 @@ impl Evidence<'_> {
     fn findings(&self) -> Vec<Finding> {
         let state = self.state;
         // ORDER: caveats come first, because a recovery may discard what they are about.
-        let mut found: Vec<_> = state.caveats.iter().map(|caveat| self.caveat(caveat)).collect();
+        let mut found: Vec<_> =
+            state.caveats.iter().filter_map(|caveat| self.caveat(caveat)).collect();
+        found.extend(self.lost_majority());
         found.extend(self.coordinator_disk());
         found.extend(state.hosts.iter().filter_map(|host| self.host(host)));
         found.extend(state.votes.iter().filter_map(|vote| self.vote(vote)));
@@ -243,15 +262,33 @@ impl Evidence<'_> {
             !host.agent_connected && self.state.votes.iter().any(|vote| vote.host == *name);
         let votes = lacks_vote.then(|| self.state.vote_count().to_string());
 
+        if host.has_returned {
+            let why = "it was named as lost when this generation was founded, so it runs nothing";
+            let found =
+                finding(format!("host {name} has returned"), place, why, "`outrigger recover`");
+            return Some(Finding { effects: self.effects(&here), ..found });
+        }
+
         // A recovery that is given up stops one instance, which must not hide the loss of its host.
         let mut rows =
             here.iter().flat_map(|replica| replica.instance).map(|instance| &instance.row);
         let may_be_off = self.is_stopped(name) && !rows.any(|row| row.desired_state.should_run());
         if (host.agent_connected || may_be_off) && host.refusal.is_none() && self.is_away(name) {
             let next = format!("`outrigger start --host {name}`");
-            let mut found = finding(format!("host {name} is stopped"), place, STOPPED, next);
+            let why = "an administrator stopped it, or named it as lost";
+            let mut found = finding(format!("host {name} is stopped"), place, why, next);
             found.effects.extend(self.effects(&here).into_iter().chain(votes));
-            return Some(self.explain(&Subject::Instance(here.last()?.dbid()?), found));
+            let mut found = self.explain(&Subject::Instance(here.last()?.dbid()?), found);
+
+            // The rows of a host that a new generation has left out look like those of a stopped one.
+            if !host.agent_connected && self.state.cluster != self.state.cluster.first_generation()
+            {
+                why.clone_into(&mut found.why);
+                found.next.push_str(
+                    "; if the host is lost: `outrigger recover -p NEWHOST --cluster FILE.toml`",
+                );
+            }
+            return Some(found);
         }
 
         if host.agent_connected {
@@ -266,7 +303,7 @@ impl Evidence<'_> {
         let mut found = if self.is_away(name) {
             let replace = match here.iter().map(|replica| replica.shard).max() {
                 None => format!("remove-host {name}"),
-                Some(CATALOG) => "remove-standby".to_owned(),
+                Some(CATALOG) => "standby remove".to_owned(),
                 Some(_) => "recover -p NEWHOST --cluster FILE.toml".to_owned(),
             };
 
@@ -291,6 +328,27 @@ impl Evidence<'_> {
         Some(self.explain(&Subject::Host(name.clone()), found))
     }
 
+    fn lost_majority(&self) -> Option<Finding> {
+        let votes = self.state.vote_count();
+        if votes.voters == 0 || votes.spare().is_some() {
+            return None;
+        }
+
+        let silent = self.state.hosts.iter().filter(|host| !host.agent_connected);
+        let silent: Vec<_> = silent.map(|host| host.host.name.as_str()).collect();
+        let next = format!(
+            "start the missing agents; if their hosts are off for good: `outrigger standby \
+             activate --lost {}`",
+            silent.join(",")
+        );
+        Some(finding(
+            "no majority of the votes is left",
+            list(silent.iter()),
+            votes.to_string(),
+            next,
+        ))
+    }
+
     fn vote(&self, vote: &VoteState) -> Option<Finding> {
         let host = &vote.host;
         let next = match vote.status {
@@ -313,7 +371,7 @@ impl Evidence<'_> {
         let standby =
             catalog.mirrors().find(|mirror| mirror.is_member()).and_then(|mirror| mirror.instance);
         let way_out = standby.and_then(|instance| instance.row.addresses.first()).map(|address| {
-            format!("; if that takes long: `outrigger activate-standby --standby {address}`")
+            format!("; if that takes long: `outrigger standby activate --standby {address}`")
         });
         let what = "the coordinator's disk accepts no writes, so failovers wait";
         let next = format!("check the disk and its free space{}", way_out.unwrap_or_default());
@@ -323,6 +381,12 @@ impl Evidence<'_> {
 
     fn cluster(&self) -> Option<Finding> {
         let (why, next) = match &self.state.run_state {
+            ClusterRunState::Creating
+                if self.state.cluster != self.state.cluster.first_generation() =>
+            {
+                let why = "the founding of its generation was interrupted".to_owned();
+                (why, "`outrigger standby activate --lost` once more, with the same hosts")
+            }
             ClusterRunState::Creating if !self.state.instances.is_empty() => {
                 ("its creation is not complete".to_owned(), "`outrigger init FILE.toml`")
             }
@@ -402,7 +466,7 @@ impl Evidence<'_> {
                 _ => String::new(),
             };
 
-            let replace = "`outrigger remove-standby`, then `outrigger init-standby --host HOST`";
+            let replace = "`outrigger standby remove`, then `outrigger standby init --host HOST`";
             let next = match (is_standby, replica.process()) {
                 (true, Some(ProcessState::Running { .. })) => {
                     format!("`outrigger recover`; if it stays out: {replace}")
@@ -461,13 +525,10 @@ impl Evidence<'_> {
         Some(self.explain(&Subject::Roles(switched().next()?.shard), found))
     }
 
-    fn caveat(&self, caveat: &Caveat) -> Finding {
+    fn caveat(&self, caveat: &Caveat) -> Option<Finding> {
         let (what, next) = match caveat.kind {
-            CaveatKind::NotCompared => (
-                "two logs were not compared",
-                "`outrigger recover`; if its partner was restored from a disk snapshot, copy this \
-                 data first",
-            ),
+            // It follows every activation with a lost host, and needs nothing. The history has it.
+            CaveatKind::NotCompared => return None,
             CaveatKind::BelowFloor => {
                 ("a replica lacks commits", "bring the host of the other replica back")
             }
@@ -481,15 +542,15 @@ impl Evidence<'_> {
             ),
             CaveatKind::AheadOfCatalog => (
                 "this coordinator is out of date",
-                "start the host of the newer coordinator; if it is lost, stop this one, then \
-                 `outrigger rebuild-catalog --force`",
+                "start the host of the newer coordinator; if there is none, `outrigger standby \
+                 activate --lost` with the hosts that are off for good",
             ),
         };
 
         let replica = self.replicas().find(|replica| replica.dbid() == Some(caveat.dbid));
         let place = replica.map(ReplicaEntry::place).unwrap_or_default();
         let since = Some(moment(UNIX_EPOCH + Duration::from_micros(caveat.since_micros), self.now));
-        Finding { since, ..finding(what, place, &caveat.text, next) }
+        Some(Finding { since, ..finding(what, place, &caveat.text, next) })
     }
 }
 
@@ -527,7 +588,13 @@ fn contents<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
 }
 
 fn list(items: impl Iterator<Item = impl ToString>) -> String {
-    items.map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+    let items: Vec<_> = items.map(|item| item.to_string()).collect();
+    match items.split_at_checked(MAX_LISTED) {
+        Some((shown, rest)) if rest.len() > 1 => {
+            format!("{} and {} more", shown.join(", "), rest.len())
+        }
+        _ => items.join(", "),
+    }
 }
 
 /// Formats a time in the past as the logs do, with its age.

@@ -1,6 +1,8 @@
 //! Shards and their replicas, combined from the coordinator's reports. All tables are made from
 //! them.
 
+use std::collections::BTreeMap;
+
 use outrigger_cluster::admin::{
     ClusterState, InstanceCondition, InstanceState, ReplicaState, ShardCondition, ShardState,
 };
@@ -31,12 +33,15 @@ pub(in crate::cli) struct Pair<'a> {
 
 /// Returns all shards, ordered by id; the catalog's own (-1) comes first.
 pub(in crate::cli) fn pairs(state: &ClusterState) -> Vec<Pair<'_>> {
-    let recorded = state.shards.iter().map(|shard| shard.shard);
-    let rows = state.instances.iter().map(|instance| instance.row.shard);
-    let mut shards: Vec<_> = recorded.chain(rows).collect();
-    shards.sort_unstable();
-    shards.dedup();
-    shards.into_iter().map(|shard| pair(state, shard)).collect()
+    let mut shards: BTreeMap<ShardId, (Option<&ShardState>, Vec<&InstanceState>)> = BTreeMap::new();
+    for recorded in &state.shards {
+        shards.entry(recorded.shard).or_default().0 = Some(recorded);
+    }
+    for instance in &state.instances {
+        shards.entry(instance.row.shard).or_default().1.push(instance);
+    }
+
+    shards.into_iter().map(|(shard, (recorded, rows))| pair(shard, recorded, rows)).collect()
 }
 
 /// Returns all shards but the catalog.
@@ -44,11 +49,14 @@ pub(in crate::cli) fn data_pairs(state: &ClusterState) -> Vec<Pair<'_>> {
     pairs(state).into_iter().filter(|pair| pair.shard != CATALOG).collect()
 }
 
-fn pair(state: &ClusterState, shard: ShardId) -> Pair<'_> {
-    let recorded = state.shards.iter().find(|recorded| recorded.shard == shard);
+fn pair<'a>(
+    shard: ShardId,
+    recorded: Option<&'a ShardState>,
+    rows: Vec<&'a InstanceState>,
+) -> Pair<'a> {
     let statuses = recorded.map_or(&[][..], |recorded| &recorded.replicas[..]);
-    let rows = state.instances.iter().filter(|instance| instance.row.shard == shard);
     let mut replicas: Vec<_> = rows
+        .into_iter()
         .map(|instance| ReplicaEntry {
             shard,
             instance: Some(instance),

@@ -37,6 +37,17 @@ fn problems_of(state: &ClusterState) -> Value {
 }
 
 #[test]
+fn the_summary_of_a_large_cluster_lists_only_the_contents_that_need_a_look() {
+    let mut state = sample_clusters::with_contents(1024);
+    assert!(details::brief(&state).text().lines().count() < 40);
+
+    sample_clusters::with_replica(&mut state, 5, |replica| replica.in_sync = false);
+    let page = details::brief(&state);
+    assert_eq!(json(&page)["summary"].as_array().unwrap().len(), 1);
+    assert!(page.text().contains("1023 contents are in sync"));
+}
+
+#[test]
 fn a_healthy_cluster_has_no_problems() {
     let found = problems_of(&sample_clusters::healthy());
     assert_eq!(found["notes"][0], "All segments are running normally");

@@ -7,8 +7,6 @@ use crate::cli::admin_client::AdminClient;
 use crate::cli::page::{Cell, Label, Page, Row};
 use crate::launcher::host_survey::HostSurvey;
 
-/// The port at which agents are looked for if none is named.
-const USUAL_AGENT_PORT: u16 = 7070;
 const PROCESSES: &[Label] =
     &[("Host", "host"), ("Dbid", "dbid"), ("Content", "content"), ("Process", "process")];
 
@@ -17,7 +15,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     let survey = if !named.is_empty() {
         HostSurvey::ask(&client.cluster, named).await
     } else if !client.json
-        && let Some(survey) = find_agents(client, &client.address.coordinator).await
+        && let Some(survey) = HostSurvey::beside(&client.cluster, &client.address.coordinator).await
     {
         survey
     } else {
@@ -43,24 +41,6 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
         page.rule().remark("next", diagnosis);
     }
     page.print(client.json)
-}
-
-async fn find_agents(client: &AdminClient, coordinators: &str) -> Option<HostSurvey> {
-    let places: Vec<_> =
-        coordinators.split(',').filter_map(|address| address.trim().rsplit_once(':')).collect();
-    let hosts = places.iter().map(|(host, _)| Host {
-        name: (*host).to_owned(),
-        agent_addresses: vec![format!("{host}:{USUAL_AGENT_PORT}")],
-        ..Host::default()
-    });
-
-    let survey = HostSurvey::ask(&client.cluster, hosts.collect()).await;
-    // The agents of another cluster on the same hosts have their coordinator at another port.
-    let is_ours = survey
-        .coordinators()
-        .filter_map(|(_, instance)| instance.spec.addresses.first()?.rsplit_once(':'))
-        .any(|(_, port)| places.iter().any(|place| place.1 == port));
-    is_ours.then_some(survey)
 }
 
 fn row(host: &Host, instance: &InstanceInventory) -> Row {

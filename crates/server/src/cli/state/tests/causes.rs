@@ -36,7 +36,12 @@ fn with_archive(report: &ArchiveReport) -> Assessment {
 fn a_lost_host_is_one_finding_with_its_effects() {
     let mut state = after_reboot();
     state.hosts[1].agent_connected = false;
-    state.votes = vec![VoteState { host: "sdw2".to_owned(), status: VoteStatus::Unreachable }];
+    let vote = |host: &str, status| VoteState { host: host.to_owned(), status };
+    state.votes = vec![
+        vote("sdw1", VoteStatus::Voting),
+        vote("sdw2", VoteStatus::Unreachable),
+        vote("sdw3", VoteStatus::Voting),
+    ];
     for dbid in [3, 4, 6] {
         with_replica(&mut state, dbid, |replica| replica.is_reachable = false);
     }

@@ -75,7 +75,12 @@ fn replica(instance: &InstanceState) -> ReplicaState {
 /// Returns a cluster without problems. Dbid 1 and 6 are coordinator and standby, 2 and 4 serve
 /// shard 0, 3 and 5 serve shard 1.
 pub(in crate::cli) fn healthy() -> ClusterState {
-    let instances = vec![
+    with_contents(2)
+}
+
+/// As [`healthy`], with further contents on the same hosts.
+pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
+    let mut instances = vec![
         row(-1, 1, "sdw1", Role::Primary),
         row(0, 2, "sdw1", Role::Primary),
         row(1, 3, "sdw2", Role::Primary),
@@ -83,6 +88,10 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         row(1, 5, "sdw1", Role::Mirror),
         row(-1, 6, "sdw2", Role::Mirror),
     ];
+    for content in 2..contents {
+        instances.push(row(content.into(), 3 + 2 * content, "sdw1", Role::Primary));
+        instances.push(row(content.into(), 4 + 2 * content, "sdw2", Role::Mirror));
+    }
 
     let shard = |shard: i32| {
         let rows: Vec<_> =
@@ -108,6 +117,7 @@ pub(in crate::cli) fn healthy() -> ClusterState {
             ..Host::default()
         },
         agent_connected: true,
+        has_returned: false,
         refusal: None,
     };
 
@@ -115,8 +125,9 @@ pub(in crate::cli) fn healthy() -> ClusterState {
         name: "sales".to_owned(),
         cluster: ClusterId(5),
         coordinator_epoch: 2,
+        is_outdated: false,
         run_state: ClusterRunState::Running,
-        shards: [-1, 0, 1].map(shard).into(),
+        shards: (-1..contents.into()).map(shard).collect(),
         hosts: vec![host("sdw1", 1), host("sdw2", 2)],
         votes: Vec::new(),
         caveats: Vec::new(),

@@ -1,0 +1,80 @@
+//! The archive of a cluster whose lost hosts keep running after a new generation was founded.
+
+use outrigger_wal::ClusterId;
+
+use super::site::{Site, time};
+use super::{CLUSTER, OPEN};
+use crate::*;
+
+fn second_generation() -> ClusterId {
+    CLUSTER.next_generation(1_000, 0)
+}
+
+/// Returns the primary of a new generation, which begins with the log that `old` has now.
+fn survivor(old: &Site) -> Site {
+    let mut new = old.copy();
+    new.replica.cluster = second_generation();
+    new.replica.commit(2, 1011);
+    new
+}
+
+#[test]
+fn a_generation_that_has_every_commit_continues_the_timeline() {
+    let old = Site::new();
+    let mut new = survivor(&old);
+    new.round(1012).unwrap();
+
+    assert_eq!(new.latest(), new.replica.end());
+    assert_eq!(new.restorable(), [time(1000)..=time(1012)]);
+}
+
+#[test]
+fn a_new_generation_takes_the_archive_from_one_that_is_ahead_in_log_and_epoch() {
+    let mut old = Site::new();
+    let mut new = survivor(&old);
+    old.write([1010]);
+    old.replica.commit(9, 1020);
+    old.round(1020).unwrap();
+
+    new.round(1030).unwrap();
+    assert_eq!(new.latest(), new.replica.end());
+
+    let lost = new.inventory().plan(&Target::Time(time(1020))).unwrap();
+    assert_eq!(lost.shards[0].end, old.replica.end(), "the lost commits can still be restored");
+
+    let before = old.bucket.objects.lock().clone();
+    old.replica.commit(9, 1040);
+    assert!(matches!(old.round(1040), Err(ArchiveError::Superseded)));
+    assert!(*old.bucket.objects.lock() == before, "the old generation has written");
+}
+
+#[test]
+fn a_round_that_a_takeover_interrupts_changes_nothing() {
+    let mut old = Site::new();
+    let mut new = survivor(&old);
+    let end = new.replica.end();
+
+    let mut take_over = Some(move || new.round(1012).unwrap());
+    old.bucket.set_hook(move |_| {
+        if let Some(mut take_over) = take_over.take() {
+            take_over();
+        }
+        Ok(())
+    });
+    assert!(matches!(old.round(1050), Err(ArchiveError::Superseded)));
+
+    assert_eq!(old.latest(), end);
+    assert_eq!(old.restorable(), [time(1000)..=time(1012)]);
+}
+
+#[test]
+fn the_coordinator_of_an_earlier_generation_is_refused_whatever_its_epoch() {
+    let site = Site::new();
+    let RestorePoint { layout, cut, .. } = site.point("");
+    let record =
+        |cluster, epoch| site.archive.record_layout(cluster, epoch, &layout, OPEN, Some(&cut));
+
+    record(CLUSTER, 9).unwrap();
+    record(second_generation(), 2).unwrap();
+    assert!(matches!(record(CLUSTER, 10), Err(ArchiveError::Superseded)));
+}

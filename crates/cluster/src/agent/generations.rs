@@ -1,0 +1,191 @@
+//! How an agent leaves one generation of its cluster and enters the next (S11).
+//!
+//! A survivor is sealed by the founding, and enters with the first orders of the new generation. Any
+//! other agent stands down as soon as it hears of that generation, until it is readmitted.
+
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::generation::{Meeting, Seal};
+use outrigger_replica::voters::Acceptor;
+use outrigger_replica::{Denial, DenialReason};
+use outrigger_wal::ClusterId;
+
+use super::{Agent, AgentAction, AgentResponse, AgentState, StopReason, deny};
+use crate::catalog::CatalogBackup;
+use crate::catalog::tables::DesiredState;
+use crate::placement::CATALOG;
+
+/// The run number of an instance that has had no order in this generation.
+pub(super) const NO_ORDER: u64 = 0;
+/// An agent that starts asks no further hosts than this, because all of a large cluster start at
+/// once.
+const MAX_WITNESSES: usize = 16;
+
+impl AgentState {
+    /// Returns whether this vote is of the agent's generation. Any other one is never used again.
+    #[must_use]
+    pub fn owns_vote(&self, vote: &Acceptor) -> bool {
+        vote.cluster() == self.cluster()
+    }
+
+    /// Returns whether the agent may answer a candidate with this vote.
+    #[must_use]
+    pub fn may_vote(&self, vote: &Acceptor) -> bool {
+        self.owns_vote(vote) && self.standing.is_active()
+    }
+
+    /// Returns the addresses of the agents that this one asks before its first vote: the other
+    /// voters, and further hosts, because all survivors may be among those.
+    #[must_use]
+    pub fn witnesses(&self, vote: &Acceptor) -> Vec<Vec<String>> {
+        let mut witnesses: Vec<_> = vote.other_voters().map(Vec::from).collect();
+        let backup = CatalogBackup::decode(&self.catalog_backup.body).unwrap_or_default();
+        for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
+            if witnesses.len() < MAX_WITNESSES && !witnesses.contains(&host.agent_addresses) {
+                witnesses.push(host.agent_addresses);
+            }
+        }
+        witnesses
+    }
+}
+
+impl Agent {
+    /// Records a seal. The answer follows when all processes have exited and the logs are read.
+    pub(super) fn seal(&mut self, op: u64, seal: Seal, out: &mut Vec<AgentAction>) {
+        if let Err(error) = self.state.standing.seal(seal, self.rules) {
+            return deny(op, error.to_string(), out);
+        }
+
+        self.seal_requests.push_back(op);
+        self.on_standing_changed(out);
+    }
+
+    pub(super) fn finish_seal(&mut self, op: u64) {
+        if self.seal_requests.front() == Some(&op) {
+            self.seal_requests.pop_front();
+            self.is_sealing = false;
+        }
+    }
+
+    /// Stops all processes, and then serves the next request for a seal.
+    pub(super) fn stand_down(&mut self, out: &mut Vec<AgentAction>) {
+        for (dbid, local) in &mut self.processes {
+            if local.process.is_running() && local.stop.is_none() {
+                local.stop = Some(StopReason::Specification);
+                out.push(AgentAction::Stop { dbid: *dbid });
+            }
+        }
+
+        // ORDER: a log is read only after its process has exited, so that it acknowledges no more.
+        if self.is_at_rest()
+            && let Some(&op) = self.seal_requests.front()
+        {
+            self.is_sealing = true;
+            let sealed = Some(self.state.standing.clone());
+            out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), sealed });
+        }
+    }
+
+    /// Handles orders of a generation that may be another one than the agent's. If it enters that
+    /// generation, the caller saves the state together with the orders.
+    pub(super) fn meet(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
+        let mut standing = self.state.standing.clone();
+        if standing.meet(founded) == Meeting::Entered && self.is_at_rest() {
+            self.state.standing = standing;
+            self.forget_old_generation(out);
+        } else {
+            self.hear_of(founded, out);
+        }
+    }
+
+    /// Stands down for good if a generation was founded without this host.
+    pub(super) fn hear_of(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
+        let mut standing = self.state.standing.clone();
+        if standing.meet(founded) == Meeting::Superseded && standing != self.state.standing {
+            self.state.standing = standing;
+            self.on_standing_changed(out);
+        }
+    }
+
+    pub(super) fn readmit(&mut self, op: u64, cluster: ClusterId, out: &mut Vec<AgentAction>) {
+        if self.is_at_rest() && self.state.standing.readmit(cluster) {
+            self.forget_old_generation(out);
+        }
+
+        match self.check_generation(cluster) {
+            Ok(()) => self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out),
+            Err(denial) => deny(op, denial, out),
+        }
+    }
+
+    /// Checks that the agent works in the generation `cluster`.
+    pub(super) fn check_generation(&self, cluster: ClusterId) -> Result<(), Denial> {
+        let own = self.state.cluster();
+        let founded = self.state.standing.latest_founded();
+        if founded.is_later_than(cluster) {
+            let text = format!("generation {cluster} was replaced by {founded}");
+            return Err(Denial { reason: DenialReason::StaleEpoch, text });
+        }
+
+        self.check_active()?;
+        if cluster != own {
+            return Err(format!("this agent is of generation {own}, not {cluster}").into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_active(&self) -> Result<(), Denial> {
+        let standing = &self.state.standing;
+        let founded = standing.latest_founded();
+        let seal = standing.last_seal().filter(|seal| seal.generation.is_later_than(founded));
+
+        if let Some(seal) = seal {
+            let text = format!(
+                "this host is sealed for generation {}, whose founding has not finished; repeat \
+                 `outrigger standby activate --lost`",
+                seal.generation
+            );
+            Err(text.into())
+        } else if standing.is_active() {
+            Ok(())
+        } else {
+            let text = format!(
+                "this host was lost when generation {founded} was founded, and runs nothing until \
+                 `outrigger recover`"
+            );
+            Err(Denial { reason: DenialReason::Superseded, text })
+        }
+    }
+
+    /// Returns whether nothing runs, starts, or reads the data directories.
+    fn is_at_rest(&self) -> bool {
+        !self.is_sealing
+            && self.processes.values().all(|local| !local.busy && !local.process.is_running())
+    }
+
+    fn on_standing_changed(&mut self, out: &mut Vec<AgentAction>) {
+        self.revision = self.revision.saturating_add(1);
+        self.save(out);
+    }
+
+    /// Drops the orders of the old generation, whose numbers mean nothing in the new one. The
+    /// places of the replicas stay known, in case another founding follows before the next orders.
+    fn forget_old_generation(&mut self, out: &mut Vec<AgentAction>) {
+        let state = &mut self.state;
+        state.specs.retain(|_, spec| spec.shard != CATALOG);
+        for spec in state.specs.values_mut() {
+            spec.desired_state = DesiredState::Down;
+            spec.run = NO_ORDER;
+        }
+
+        state.done = state.specs.keys().map(|dbid| (*dbid, NO_ORDER)).collect();
+        state.coordinator_epoch = 0;
+        state.catalog_backup.coordinator_epoch = 0;
+        state.catalog_backup.number = 0;
+
+        self.processes.clear();
+        self.revision = self.revision.saturating_add(1);
+        for op in std::mem::take(&mut self.seal_requests) {
+            deny(op, "the generation was founded meanwhile", out);
+        }
+    }
+}

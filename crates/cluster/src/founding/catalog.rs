@@ -1,0 +1,239 @@
+//! The first catalog of a new generation: the old layout, with configurations that the logs have
+//! decided. No configuration of the old generation is read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, join_address};
+use outrigger_replica::generation::{Choice, Founding};
+use outrigger_replica::{Register, first_config};
+use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
+
+use super::inventory::Inventory;
+use super::{ClusterFoundingError, FoundingOptions};
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance, truncate_text};
+use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry};
+use crate::config::settings::{self, ClusterSettings};
+use crate::placement::{CATALOG, Role};
+
+/// The time of a history row that gets that of the record which restores the catalog.
+const WHEN_RESTORED: u64 = 0;
+
+/// The instance that becomes the coordinator.
+#[derive(Clone, Debug)]
+pub(super) struct Seat {
+    pub(super) dbid: Dbid,
+    pub(super) row: Instance,
+}
+
+/// Chooses the coordinator of the new generation. `new_instance` is its id if its host has no
+/// replica of the catalog.
+pub(super) fn choose_seat(
+    layout: &CatalogBackup,
+    survivors: &BTreeSet<String>,
+    options: &FoundingOptions,
+    new_instance: InstanceId,
+) -> Result<Seat, ClusterFoundingError> {
+    let rows = &layout.rows;
+    let mut old: Vec<_> = rows.instances.iter().filter(|(_, row)| row.shard == CATALOG).collect();
+    old.sort_by_key(|(_, row)| {
+        (row.desired_state == DesiredState::Removed, row.instance != layout.coordinator)
+    });
+
+    let with_catalog = old.iter().map(|(_, row)| &row.host).find(|host| survivors.contains(*host));
+    let host = options.host.as_ref().or(with_catalog).or(survivors.first());
+    let host = host.cloned().unwrap_or_default();
+    let unusable = |reason: &str| ClusterFoundingError::UnusableHost {
+        host: host.clone(),
+        reason: reason.to_owned(),
+    };
+    let host_row = rows.hosts.get(&host).filter(|_| survivors.contains(&host));
+    let host_row = host_row.ok_or_else(|| unusable("it is no survivor"))?;
+
+    let is_wanted = |row: &Instance| {
+        row.host == host && options.data_dir.as_ref().is_none_or(|dir| *dir == row.data_dir)
+    };
+    if let Some(&(&dbid, row)) = old.iter().find(|(_, row)| is_wanted(row)) {
+        return Ok(Seat { dbid, row: reissued(row, DesiredState::New) });
+    }
+
+    let (_, model) = old.first().ok_or_else(|| unusable("the old coordinator is unknown"))?;
+    let data_dir = options.data_dir.clone().unwrap_or_else(|| {
+        let parts = model.data_dir.split('/');
+        let parts = parts.map(|part| if part == model.host { host.as_str() } else { part });
+        parts.collect::<Vec<_>>().join("/")
+    });
+
+    let port = model.port();
+    let is_in_the_way = |row: &Instance| {
+        row.shard != CATALOG && row.host == host && (row.port() == port || row.data_dir == data_dir)
+    };
+    if let Some((dbid, _)) = rows.instances.iter().find(|(_, row)| is_in_the_way(row)) {
+        return Err(unusable(&format!("dbid {dbid} has port {port} or directory {data_dir}")));
+    }
+
+    let last_dbid = rows.instances.keys().next_back().map_or(0, |dbid| dbid.0);
+    let row = Instance {
+        instance: new_instance,
+        preferred_role: Role::Primary,
+        addresses: host_row.addresses.iter().map(|name| join_address(name, port)).collect(),
+        host,
+        data_dir,
+        ..reissued(model, DesiredState::New)
+    };
+    Ok(Seat { dbid: Dbid(last_dbid.saturating_add(1)), row })
+}
+
+fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
+    Instance { desired_state, run: row.run.saturating_add(1), max_rate_bytes: 0, ..row.clone() }
+}
+
+/// Returns the first catalog of the generation. Its coordinator begins after `coordinator_epoch`.
+pub(super) fn founded_catalog(
+    mut state: CatalogState,
+    inventory: &Inventory,
+    founding: &Founding,
+    seat: &Seat,
+    choices: &BTreeMap<ShardId, Choice>,
+    coordinator_epoch: u64,
+    random: &mut fastrand::Rng,
+) -> Result<CatalogState, ClusterFoundingError> {
+    let survivors = founding.survivors();
+    let cluster_settings: ClusterSettings = settings::of(&state);
+    let min_in_sync =
+        if cluster_settings.min_in_sync > 1 { MinInSync::Two } else { MinInSync::One };
+
+    let mut shards: BTreeMap<ShardId, Vec<&mut Instance>> = BTreeMap::new();
+    for row in state.instances.values_mut().filter(|row| row.shard != CATALOG) {
+        shards.entry(row.shard).or_default().push(row);
+    }
+
+    let mut specs = shards.values().flatten().filter_map(|row| inventory.spec(row));
+    let any_size = specs.next().map_or(DEFAULT_SEGMENT_BYTES, |spec| spec.segment_bytes);
+
+    for (shard, mut rows) in shards {
+        let choice = choices.get(&shard);
+        let primary = match choice {
+            Some(choice) => Some(choice.primary),
+            None => first_primary(&rows, survivors),
+        };
+        let primary = primary.ok_or(ClusterFoundingError::NoPlace { shard })?;
+
+        let is_follower =
+            |row: &Instance| choice.is_some_and(|it| it.followers.contains(&row.instance));
+        rows.sort_by_key(|row| (row.instance != primary, !is_follower(row)));
+        let (log, segment_bytes) = match rows.iter().find_map(|row| inventory.spec(row)) {
+            Some(spec) => (spec.log, spec.segment_bytes),
+            None => (LogId(random.u128(..)), any_size),
+        };
+
+        let mut replicas = Vec::new();
+        for row in rows {
+            let is_unborn = row.desired_state == DesiredState::New
+                && survivors.contains(&row.host)
+                && inventory.is_blank(row);
+            let wanted = match row.desired_state {
+                _ if is_unborn && replicas.len() < 2 => DesiredState::New,
+                _ if row.instance == primary => DesiredState::Up,
+                DesiredState::Removed => continue,
+                DesiredState::Down => DesiredState::Down,
+                _ if is_follower(row) && replicas.len() < 2 => DesiredState::Up,
+                _ => DesiredState::Down,
+            };
+
+            *row = reissued(row, wanted);
+            replicas.push(replica_of(row, &replicas));
+        }
+
+        let config = match choice {
+            Some(choice) => choice.config(replicas, min_in_sync, random.u128(..)),
+            None => ShardConfig { replicas, min_in_sync, ..first_config(primary, Vec::new()) },
+        };
+        let register = Register::from_parts(Some(config), BTreeMap::new());
+        state.shards.insert(shard, ShardEntry { log, segment_bytes, register });
+    }
+
+    seat_coordinator(&mut state, seat, survivors);
+    raise_map_version(&mut state, coordinator_epoch);
+    add_history(&mut state, founding);
+    state.cluster = Some(founding.seal().generation);
+    state.run_state = ClusterRunState::Running;
+    state.revision = state.revision.saturating_add(1);
+    Ok(state)
+}
+
+/// Returns the primary of a shard that was never created.
+fn first_primary(rows: &[&mut Instance], survivors: &BTreeSet<String>) -> Option<InstanceId> {
+    let surviving = rows.iter().filter(|row| survivors.contains(&row.host));
+    surviving.min_by_key(|row| row.preferred_role != Role::Primary).map(|row| row.instance)
+}
+
+/// Returns the entry of a replica that follows the `earlier` ones, of which the first is the primary.
+///
+/// A shard has three while a mirror is being moved. The third one then replaces the second, once an
+/// administrator recovers it.
+fn replica_of(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
+    let kind = match earlier {
+        [_, mirror, ..] => ReplicaKind::Replacement { of: mirror.instance },
+        _ => ReplicaKind::Full,
+    };
+
+    ReplicaInfo {
+        instance: row.instance,
+        addresses: row.addresses.clone(),
+        is_member: earlier.is_empty(),
+        excluded: !row.desired_state.should_run(),
+        kind,
+        durable: DurableMark::NONE,
+    }
+}
+
+/// Leaves the catalog with its new coordinator and at most one standby, which starts empty.
+fn seat_coordinator(state: &mut CatalogState, seat: &Seat, survivors: &BTreeSet<String>) {
+    let standbys = state.instances.iter().filter(|(_, row)| {
+        row.shard == CATALOG
+            && row.host != seat.row.host
+            && row.desired_state != DesiredState::Removed
+    });
+    let standby =
+        standbys.min_by_key(|(_, row)| !survivors.contains(&row.host)).map(|(dbid, row)| {
+            let is_alive = survivors.contains(&row.host);
+            let mut row =
+                reissued(row, if is_alive { DesiredState::New } else { DesiredState::Down });
+            if seat.row.preferred_role == Role::Primary {
+                row.preferred_role = Role::Mirror;
+            }
+            (*dbid, row)
+        });
+
+    state.instances.retain(|_, row| row.shard != CATALOG);
+    state.instances.extend(standby);
+    state.instances.insert(seat.dbid, seat.row.clone());
+}
+
+/// Lets the next version of the map exceed every one that a surviving shard may have seen.
+fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
+    let earlier_epochs = settings::mark(state, settings::RESTORED_EPOCH);
+    let next_epoch = coordinator_epoch.saturating_add(earlier_epochs).saturating_add(1);
+    if let Some(map) = &mut state.partition_map {
+        let map = Arc::make_mut(map);
+        map.version = map.version.max(PartitionMap::first_version(next_epoch).saturating_sub(1));
+    }
+}
+
+fn add_history(state: &mut CatalogState, founding: &Founding) {
+    let lost = state.hosts.keys().filter(|host| !founding.survivors().contains(*host));
+    let lost: Vec<_> = lost.map(String::as_str).collect();
+    let without =
+        if lost.is_empty() { String::new() } else { format!(" without {}", lost.join(", ")) };
+    let text = format!("generation {} was founded{without}", founding.seal().generation);
+    state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
+
+    let at_risk: BTreeSet<_> = founding.absent().iter().map(|(place, _)| place.shard).collect();
+    if !at_risk.is_empty() {
+        let contents: Vec<_> = at_risk.iter().map(ShardId::to_string).collect();
+        let text = format!("these contents may have lost commits: {}", contents.join(", "));
+        state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
+    }
+}

@@ -1,0 +1,37 @@
+//! The reasons why the founding of a cluster's generation ends early.
+
+use outrigger_net::CodecError;
+use outrigger_replica::generation::FoundingError;
+use outrigger_wal::{ClusterId, ShardId};
+
+use crate::catalog::tables::Dbid;
+
+/// The reason why a [`ClusterFounding`](super::ClusterFounding) has ended without a generation.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClusterFoundingError {
+    #[error(transparent)]
+    Founding(#[from] FoundingError),
+    /// No surviving agent has told the layout. `silent` has those that did not answer, and why.
+    #[error("no surviving agent has a backup of the catalog{}", list(silent))]
+    NoBackup { silent: Vec<(String, String)> },
+    #[error("the agents belong to several clusters: {one}, and {other} at {agent}")]
+    MixedClusters { one: ClusterId, other: ClusterId, agent: String },
+    #[error("the cluster was never completed; wipe it, and run `outrigger init` again")]
+    Incomplete,
+    #[error("dbid {dbid} is no replica of a content")]
+    NotAReplica { dbid: Dbid },
+    #[error("host {host} cannot have the coordinator: {reason}")]
+    UnusableHost { host: String, reason: String },
+    #[error("content {shard} was about to be created, but only on hosts that are lost")]
+    NoPlace { shard: ShardId },
+    /// A survivor has failed or refused after the plan was confirmed.
+    #[error("host {host}: {reason}")]
+    Interrupted { host: String, reason: String },
+    #[error("the new catalog cannot be encoded: {0}")]
+    Encoding(#[from] CodecError),
+}
+
+fn list(silent: &[(String, String)]) -> String {
+    silent.iter().map(|(host, reason)| format!("; {host}: {reason}")).collect::<Vec<_>>().concat()
+}

@@ -1,0 +1,393 @@
+//! Tests of the founding of a cluster's generation: its plan, its refusals, and its first catalog.
+//!
+//! The coordinator is on h1 and its standby on h2. Content 0 is on h1 and h2, content 1 on h2 and h3.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use outrigger_cluster::admin::Request;
+use outrigger_cluster::placement::{MAX_INSTANCES, Role};
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, CATALOG, CatalogBackup, CatalogError, CatalogState, Change,
+    ClusterFounding, ClusterFoundingError, ClusterRunState, ControlState, DataDirState, Dbid,
+    DesiredState, FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan,
+    Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState,
+    StoredCatalogBackup,
+};
+use outrigger_net::rpc::Encoding;
+use outrigger_net::{History, ShardConfig};
+use outrigger_replica::generation::{FoundingError, SealedLog, Standing};
+use outrigger_replica::{Identity, Rules};
+use outrigger_wal::format::EpochEntry;
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+
+const CLUSTER: ClusterId = ClusterId(7);
+/// The dbid, the content and the host of each instance.
+const INSTANCES: [(u16, i32, u8); 6] =
+    [(1, -1, 1), (2, 0, 1), (3, 1, 2), (4, 0, 2), (5, 1, 3), (6, -1, 2)];
+
+struct Replica {
+    label: ClusterId,
+    history: History,
+}
+
+/// The agents that answer, as far as a founding sees them.
+struct Agents {
+    rows: CatalogState,
+    /// The encoded rows, once an agent was asked.
+    backup: Option<Bytes>,
+    standings: BTreeMap<String, Standing>,
+    /// An instance without an entry has an empty directory.
+    replicas: BTreeMap<u16, Replica>,
+}
+
+struct Founded {
+    plan: FoundingPlan,
+    outcome: FoundingOutcome,
+    body: Bytes,
+}
+
+/// Returns a log whose epochs have these numbers and starts.
+fn log(epochs: &[(u64, u64)], end: u64, commit: u64) -> History {
+    let entry = |&(number, start): &(u64, u64)| EpochEntry {
+        epoch: Epoch { number, nonce: 1 },
+        start: Lsn(start),
+        instance: InstanceId(2),
+    };
+    let epochs = epochs.iter().map(entry).collect();
+    History { epochs, end: Lsn(end), commit: Lsn(commit), ..History::default() }
+}
+
+fn rows() -> CatalogState {
+    let mut state = CatalogState {
+        cluster: Some(CLUSTER),
+        run_state: ClusterRunState::Running,
+        ..CatalogState::default()
+    };
+
+    for (dbid, shard, host) in INSTANCES {
+        let name = format!("h{host}");
+        let addresses = vec![format!("10.0.0.{host}")];
+        let agent_addresses = vec![format!("10.0.0.{host}:6900")];
+        let port = if shard < 0 { 5432 } else { 6000 + dbid };
+        let row = Instance {
+            shard: ShardId(shard),
+            instance: InstanceId(dbid.into()),
+            preferred_role: if dbid <= 3 { Role::Primary } else { Role::Mirror },
+            host: name.clone(),
+            addresses: vec![format!("10.0.0.{host}:{port}")],
+            data_dir: format!("/data/{name}/{dbid}"),
+            desired_state: DesiredState::Up,
+            run: 3,
+            max_rate_bytes: 0,
+        };
+        state.instances.insert(Dbid(dbid), row);
+        state
+            .hosts
+            .insert(name.clone(), Host { name, addresses, agent_addresses, ..Host::default() });
+    }
+
+    let shards = [ShardId(0), ShardId(1)].into_iter().collect();
+    let map = PartitionMap { version: 1, shards, moves: None, value: Bytes::from_static(b"map") };
+    state.partition_map = Some(Arc::new(map));
+    state.settings.insert("switchover_timeout".to_owned(), 777);
+    state
+}
+
+impl Agents {
+    /// Returns a cluster whose logs are all equal.
+    fn answering(hosts: &[&str]) -> Self {
+        let replica = || Replica { label: CLUSTER, history: log(&[(1, 0)], 100, 100) };
+        Self {
+            rows: rows(),
+            backup: None,
+            standings: hosts.iter().map(|it| ((*it).to_owned(), Standing::new(CLUSTER))).collect(),
+            replicas: (2..=5).map(|dbid| (dbid, replica())).collect(),
+        }
+    }
+
+    fn set_log(&mut self, dbid: u16, history: History) {
+        self.replicas.get_mut(&dbid).unwrap().history = history;
+    }
+
+    fn found(&mut self, lost: &[&str]) -> Result<Founded, ClusterFoundingError> {
+        let lost = lost.iter().map(|host| (*host).to_owned()).collect();
+        self.found_with(FoundingOptions { lost, ..FoundingOptions::default() })
+    }
+
+    fn found_with(
+        &mut self,
+        mut options: FoundingOptions,
+    ) -> Result<Founded, ClusterFoundingError> {
+        options.agents = self.rows.hosts.values().cloned().collect();
+        let (mut founding, mut action) = ClusterFounding::begin(options, 1_000, 1, Rules::all());
+
+        let mut confirmed = None;
+        loop {
+            let input = match action {
+                FoundingAction::AskAgents { hosts, request } => {
+                    assert!(request == AgentRequest::Inspect || confirmed.is_some(), "{request:?}");
+                    let answers = hosts.iter().map(|host| self.answer(&host.name, &request));
+                    FoundingInput::Answers(answers.collect())
+                }
+                FoundingAction::Confirm(plan) => {
+                    assert_eq!(confirmed.replace(*plan), None, "the plan asks once");
+                    FoundingInput::Confirmed
+                }
+                FoundingAction::Restore { request: Request::Restore { body }, outcome } => {
+                    return Ok(Founded { plan: confirmed.unwrap(), outcome: *outcome, body });
+                }
+                other => panic!("{other:?}"),
+            };
+            action = founding.step(input)?;
+        }
+    }
+
+    fn answer(&mut self, host: &str, request: &AgentRequest) -> Result<AgentResponse, String> {
+        let standing = self.standings.get_mut(host).ok_or("it is off")?;
+        match request {
+            AgentRequest::Inspect => {}
+            AgentRequest::Seal(seal) => standing.seal(seal.clone(), Rules::all()).unwrap(),
+            _ => return Ok(AgentResponse::Accepted { number: 1 }),
+        }
+
+        let standing = standing.clone();
+        let own = self.rows.instances.clone().into_iter().filter(|(_, row)| row.host == host);
+        let instances = own.map(|(dbid, row)| self.inventory(dbid, &row, &standing)).collect();
+        let backup = || CatalogBackup::from_state(&self.rows, InstanceId(1)).encode().unwrap();
+        let body = self.backup.get_or_insert_with(backup).clone();
+        Ok(AgentResponse::Inventory {
+            standing,
+            host: host.to_owned(),
+            coordinator_epoch: 5,
+            catalog_backup: StoredCatalogBackup { coordinator_epoch: 5, number: 1, body },
+            instances,
+        })
+    }
+
+    fn inventory(&mut self, dbid: Dbid, row: &Instance, standing: &Standing) -> InstanceInventory {
+        let spec = InstanceSpec {
+            shard: row.shard,
+            instance: row.instance,
+            log: LogId(fastrand::Rng::with_seed(row.shard.0.unsigned_abs().into()).u128(..)),
+            segment_bytes: 1 << 20,
+            addresses: row.addresses.clone(),
+            data_dir: row.data_dir.clone(),
+            desired_state: row.desired_state,
+            run: row.run,
+            coordinators: Vec::new(),
+            voters: Vec::new(),
+            source: Vec::new(),
+            max_rate_bytes: 0,
+            settings: Vec::new(),
+            program: Vec::new(),
+        };
+
+        let data = self.replicas.get_mut(&dbid.0).map_or(DataDirState::Empty, |replica| {
+            replica.label = standing.sealed_label(row.instance, replica.label);
+            let is_sealed = standing.last_seal().is_some_and(|it| it.generation == replica.label);
+            let history = replica.history.clone();
+            let log = SealedLog { epoch: history.rank().epoch, history, ..SealedLog::default() };
+            let InstanceSpec { shard, instance, log: log_id, segment_bytes, .. } = spec;
+
+            DataDirState::Replica(Box::new(ControlState {
+                identity: Identity {
+                    cluster: replica.label,
+                    shard,
+                    instance,
+                    log: log_id,
+                    segment_bytes,
+                },
+                epoch: Epoch::NONE,
+                coordinator_epoch: 5,
+                is_lost: replica.history.is_lost,
+                log: is_sealed.then_some(log),
+                catalog_checkpoint: Bytes::new(),
+                config: None,
+                last_upload: None,
+            }))
+        });
+        InstanceInventory { dbid, spec, process: ProcessState::Stopped, data }
+    }
+}
+
+impl Founded {
+    fn config(&self, shard: i32) -> &ShardConfig {
+        self.outcome.catalog.shards[&ShardId(shard)].register.config().unwrap()
+    }
+
+    fn row(&self, dbid: u16) -> &Instance {
+        &self.outcome.catalog.instances[&Dbid(dbid)]
+    }
+
+    fn at_risk(&self) -> Vec<i32> {
+        self.plan.at_risk.keys().map(|shard| shard.0).collect()
+    }
+}
+
+#[test]
+fn the_plan_lists_exactly_the_contents_with_a_replica_that_cannot_vouch_for_its_commits() {
+    assert_eq!(Agents::answering(&["h1", "h2", "h3"]).found(&[]).unwrap().at_risk(), [0; 0]);
+    assert_eq!(Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap().at_risk(), [0]);
+
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.replicas.remove(&5);
+    assert_eq!(agents.found(&[]).unwrap().at_risk(), [1]);
+}
+
+#[test]
+fn a_later_epoch_wins_against_a_longer_log_and_against_the_preferred_role() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.set_log(3, log(&[(1, 0)], 300, 100));
+    agents.set_log(5, log(&[(1, 0), (4, 100)], 200, 200));
+
+    let founded = agents.found(&["h1"]).unwrap();
+    let config = founded.config(1);
+    assert_eq!(config.members().collect::<Vec<_>>(), [InstanceId(5)]);
+    assert!(config.primary == InstanceId(5) && config.epoch.number > 4);
+    assert_eq!(founded.row(3).desired_state, DesiredState::Up);
+}
+
+#[test]
+fn the_replicas_of_a_lost_host_stay_out_and_the_standby_gives_its_place_to_the_coordinator() {
+    let founded = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
+
+    assert_eq!(founded.plan.coordinator.data_dir, "/data/h2/6");
+    assert!(founded.config(0).is_excluded(InstanceId(2)));
+    for lost in [1, 2] {
+        assert_eq!(founded.row(lost).desired_state, DesiredState::Down);
+    }
+    assert_eq!(founded.outcome.catalog.settings["switchover_timeout"], 777);
+}
+
+#[test]
+fn a_host_without_a_replica_of_the_catalog_can_have_the_coordinator() {
+    let options = FoundingOptions { host: Some("h3".to_owned()), ..FoundingOptions::default() };
+    let founded = Agents::answering(&["h1", "h2", "h3"]).found_with(options).unwrap();
+
+    let coordinator = founded.row(7);
+    assert_eq!((coordinator.shard, coordinator.data_dir.as_str()), (CATALOG, "/data/h3/1"));
+    assert_eq!(coordinator.addresses, ["10.0.0.3:5432"]);
+}
+
+#[test]
+fn nothing_is_sealed_unless_every_host_answers_or_is_named_and_every_content_has_a_replica() {
+    let refusal = |hosts: &[&str], lost: &[&str]| {
+        let mut agents = Agents::answering(hosts);
+        let Err(ClusterFoundingError::Founding(error)) = agents.found(lost) else { panic!() };
+        assert!(agents.standings.values().all(Standing::is_active));
+        error
+    };
+
+    assert!(matches!(refusal(&["h2", "h3"], &[]), FoundingError::Silent { .. }));
+    assert!(matches!(refusal(&["h1", "h2", "h3"], &["h1"]), FoundingError::Answers { .. }));
+    assert!(matches!(refusal(&["h2", "h3"], &["h1", "h9"]), FoundingError::UnknownHost { .. }));
+    assert!(matches!(refusal(&["h3"], &["h1", "h2"]), FoundingError::NoReplica { .. }));
+}
+
+#[test]
+fn an_excluded_replica_does_not_count_however_good_its_log_is() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.set_log(5, log(&[(1, 0), (9, 100)], 900, 900));
+
+    let options = FoundingOptions { excluded: [Dbid(5)].into(), ..FoundingOptions::default() };
+    let founded = agents.found_with(options).unwrap();
+    assert_eq!(founded.config(1).primary, InstanceId(3));
+    assert_eq!(founded.at_risk(), [1]);
+    assert_eq!(agents.replicas[&5].label, CLUSTER);
+}
+
+#[test]
+fn a_survivor_with_commits_that_the_best_log_lacks_stays_in_its_generation() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.set_log(3, log(&[(1, 0)], 300, 300));
+    agents.set_log(5, log(&[(1, 0), (2, 100)], 200, 200));
+
+    let founded = agents.found(&[]).unwrap();
+    assert_eq!(founded.outcome.dissenters, [Dbid(3)]);
+    assert_eq!(founded.row(3).desired_state, DesiredState::Down);
+    assert_eq!(agents.replicas[&3].label, CLUSTER);
+}
+
+#[test]
+fn a_second_founding_goes_on_from_the_seals_of_an_interrupted_one() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.set_log(5, log(&[(1, 0)], 200, 100));
+
+    // No agent here enters a generation.
+    let first = agents.found(&["h1"]).unwrap();
+    let second = agents.found(&["h1"]).unwrap();
+    assert!(second.plan.generation.is_later_than(first.plan.generation));
+    assert_eq!(second.at_risk(), [0]);
+    assert_eq!(second.config(1).primary, InstanceId(5));
+}
+
+#[test]
+fn the_partition_map_gets_a_version_above_those_of_all_earlier_coordinators() {
+    let founded = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
+    let map = founded.outcome.catalog.partition_map.as_ref().unwrap();
+    assert_eq!(map.version + 1, PartitionMap::first_version(6));
+}
+
+#[test]
+fn the_first_catalog_is_restored_once_and_only_into_its_own_generation() {
+    let Founded { plan, outcome, body } = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
+    let empty = |cluster| CatalogState { cluster: Some(cluster), ..CatalogState::default() };
+    let restore = Change::Restore { body: body.clone() };
+
+    let mut state = empty(plan.generation);
+    state.apply(9, &restore, Rules::all()).unwrap();
+    assert_eq!(state.shards, outcome.catalog.shards);
+    assert!(state.history.iter().all(|row| row.at == 9));
+    assert_eq!(state.apply(10, &restore, Rules::all()), Err(CatalogError::NotEmpty));
+
+    let foreign = empty(CLUSTER).apply(9, &restore, Rules::all());
+    assert!(matches!(foreign, Err(CatalogError::WrongCluster { .. })));
+
+    for len in (0..body.len()).step_by(311) {
+        let truncated = Change::Restore { body: body.slice(..len) };
+        let mut empty = CatalogState::default();
+        assert_eq!(empty.apply(9, &truncated, Rules::all()), Err(CatalogError::NotACatalog));
+        assert_eq!(empty, CatalogState::default());
+    }
+}
+
+#[test]
+fn the_catalog_of_the_largest_cluster_fits_into_its_backup_and_its_first_record() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    let mut random = fastrand::Rng::with_seed(1);
+    let model = agents.rows.instances[&Dbid(2)].clone();
+    let hosts = u16::try_from(MAX_INSTANCES / 16).unwrap();
+
+    for dbid in 7..=u16::try_from(MAX_INSTANCES).unwrap() {
+        let content = (dbid - 3) / 2;
+        let is_mirror = dbid % 2 == 0;
+        let host = format!("warehouse-segment-{}", (content / 8 + u16::from(is_mirror)) % hosts);
+        let (role, port) = if is_mirror { (Role::Mirror, 8000) } else { (Role::Primary, 6000) };
+        let addresses = |port| [1, 2].map(|network| format!("{host}-{network}.example.com:{port}"));
+
+        let row = Instance {
+            shard: ShardId(content.into()),
+            instance: InstanceId(random.u128(..)),
+            preferred_role: role,
+            host: host.clone(),
+            addresses: addresses(port + content % 8).into(),
+            data_dir: format!("/data{}/{role:?}/gpseg{content}", content % 4),
+            ..model.clone()
+        };
+        agents.rows.instances.insert(Dbid(dbid), row);
+
+        let history = log(&[(1, 0)], random.u64(1 << 30..1 << 40), 100);
+        agents.replicas.insert(dbid, Replica { label: CLUSTER, history });
+        agents.standings.insert(host.clone(), Standing::new(CLUSTER));
+        let agent_addresses = addresses(7070).into();
+        agents
+            .rows
+            .hosts
+            .insert(host.clone(), Host { name: host, agent_addresses, ..Host::default() });
+    }
+
+    let founded = agents.found(&[]).unwrap();
+    assert_eq!(founded.outcome.catalog.instances.len(), MAX_INSTANCES);
+}

@@ -1,0 +1,98 @@
+//! The comparison of the bucket map with the logs of the shards that receive buckets.
+//!
+//! Usually the map records each step before a shard takes it. Two things break that order:
+//! - A new generation takes its map from a backup, which may be older than the logs. A target may
+//!   then own a bucket that the map has not given to it. Its log is right, and the map adopts that.
+//! - A target that has lost commits may no longer know that it owns a bucket. The source may have
+//!   deleted the rows by then, so the map is right, and the target acquires the bucket again.
+//!
+//! Each receiver is compared once in each of its epochs. No row's safety depends on it, because a
+//! shard refuses whatever contradicts its log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outrigger_wal::ShardId;
+
+use super::{MigrationAction, MigrationRequest};
+use crate::buckets::{Bucket, BucketMove, Buckets, MoveStep};
+use crate::store::{Ownership, OwnershipChange};
+
+/// The progress of the comparisons under one coordinator.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OwnershipCheck {
+    /// The epoch in which each shard's log has agreed with the map.
+    agreed: BTreeMap<ShardId, u64>,
+    /// The shard that was asked last, with its epoch.
+    asked: Option<(ShardId, u64)>,
+    /// What its log says, until that is compared.
+    answer: Option<Vec<(Bucket, Ownership)>>,
+}
+
+impl OwnershipCheck {
+    /// Returns the next question or correction, or `None` if all receivers agree with the map.
+    pub(super) fn next_action(
+        &mut self,
+        map: &Buckets,
+        epoch_of: impl Fn(ShardId) -> u64,
+    ) -> Option<MigrationAction> {
+        if let Some((answer, (shard, epoch))) = self.answer.take().zip(self.asked) {
+            match correction(map, shard, &answer) {
+                Some(action) => return Some(action),
+                None => self.agreed.insert(shard, epoch),
+            };
+        }
+
+        let mut due = receivers(map);
+        due.retain(|shard| self.agreed.get(shard) != Some(&epoch_of(*shard)));
+
+        // The shards take turns, so one that is down does not hold up the others.
+        let last = self.asked.map(|(shard, _)| shard);
+        let shard = *due.iter().find(|shard| Some(**shard) > last).or(due.first())?;
+        self.asked = Some((shard, epoch_of(shard)));
+        Some(MigrationAction::Send(shard, MigrationRequest::ReadOwnership))
+    }
+
+    pub(super) fn answered(&mut self, buckets: Vec<(Bucket, Ownership)>) {
+        self.answer = Some(buckets);
+    }
+}
+
+/// Returns the shards that have received a bucket from another one, or are to receive one.
+fn receivers(map: &Buckets) -> BTreeSet<ShardId> {
+    let moved = map.iter().filter(|(_, assignment)| !assignment.past_owners.is_empty());
+    let owners = moved.map(|(_, assignment)| assignment.owner);
+    owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
+}
+
+/// Returns a step that brings the map and the log of a shard closer, unless they agree.
+fn correction(
+    map: &Buckets,
+    shard: ShardId,
+    log: &[(Bucket, Ownership)],
+) -> Option<MigrationAction> {
+    let mut adopted = Vec::new();
+    let mut forgotten: BTreeMap<u64, Vec<Bucket>> = BTreeMap::new();
+
+    for &(bucket, ownership) in log.iter().filter(|(bucket, _)| bucket.count() == map.count()) {
+        let assignment = map.assignment(bucket);
+        let is_owner = assignment.owner == shard;
+        let since = assignment.since.0;
+        match ownership {
+            Ownership::OwnedSince(acquired) if !is_owner && acquired > since => {
+                adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
+            }
+            Ownership::NotOwned { map_version: released, .. } if is_owner && released < since => {
+                forgotten.entry(since).or_default().push(bucket);
+            }
+            _ => {}
+        }
+    }
+
+    if !adopted.is_empty() {
+        return Some(MigrationAction::Record(MoveStep::Adopt, adopted));
+    }
+
+    let (map_version, buckets) = forgotten.pop_first()?;
+    let change = OwnershipChange::Acquire { map_version };
+    Some(MigrationAction::Send(shard, MigrationRequest::SetOwnership { buckets, change }))
+}

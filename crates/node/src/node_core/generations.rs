@@ -1,0 +1,211 @@
+//! How a node leaves one generation of its group and enters the next (S11).
+//!
+//! A survivor is sealed by the founding, and enters as soon as it finds a node of the new
+//! generation. Any other node stands down when it hears of that generation, and enters only when it
+//! is added again. Meanwhile its replica is closed, and its vote answers nobody.
+//!
+//! Entering replaces the vote, in one step. A saved standing counts only as long as the vote is
+//! that of its generation.
+
+use std::time::Duration;
+
+use outrigger_replica::generation::{Meeting, ReplicaReport, Seal, Standing};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
+use outrigger_wal::ClusterId;
+
+use super::conditions::{Waiting, WaitingFor};
+use super::description::Description;
+use super::event::{Action, FileJob};
+use super::failure::Failure;
+use super::founding::first_voter;
+use super::moves::Moves;
+use super::tasks::{Answers, Task};
+use super::{Attempt, NodeCore, Phase};
+use crate::error::{Error, ErrorKind};
+
+/// The pause between two looks at a voter that does not answer.
+const ABSENTEE_PAUSE: Duration = Duration::from_secs(2);
+
+/// How far a node that has left its generation has come.
+#[derive(Debug)]
+pub(super) enum Interim {
+    /// Its standing is being saved, its replica closed, and its log read.
+    StandingDown(Option<Result<ReplicaReport, String>>),
+    Waiting(Result<ReplicaReport, String>),
+    /// Its new vote is being created.
+    Entering,
+}
+
+/// Returns the standing of a node that has found these files. `group` is that of its vote, or else
+/// that of its replica.
+#[must_use]
+pub fn standing_at_start(
+    group: Option<ClusterId>,
+    has_vote: bool,
+    saved: Option<Standing>,
+) -> Standing {
+    let group = group.unwrap_or_default();
+    let is_current = |saved: &Standing| !has_vote || saved.generation() == group;
+    saved.filter(is_current).unwrap_or_else(|| Standing::new(group))
+}
+
+impl NodeCore {
+    /// Records a seal. The description of the node has its log once that has been read.
+    pub(super) fn seal(&mut self, seal: Seal) -> Result<(), String> {
+        if self.group().is_none() || !self.may_stand_down() {
+            return Err("it is empty, has failed, or is entering another generation".to_owned());
+        }
+
+        let mut standing = self.standing.clone();
+        standing.seal(seal, self.options.rules).map_err(|error| error.to_string())?;
+        if standing != self.standing {
+            self.stand_down(standing);
+        }
+        Ok(())
+    }
+
+    /// Takes note of the generations that another node knows, whichever task has asked it.
+    pub(super) fn hear_of(&mut self, node: &Description) {
+        if self.group().is_none() || !self.may_stand_down() {
+            return;
+        }
+
+        let founded = node.standing.latest_founded();
+        let mut standing = self.standing.clone();
+        let meeting = standing.meet(founded);
+        if meeting == Meeting::Superseded && standing != self.standing {
+            return self.stand_down(standing);
+        }
+
+        let Phase::BetweenGenerations(Interim::Waiting(_)) = self.phase else { return };
+        let Some(value) = node.accepted().filter(|_| node.group() == Some(founded)) else { return };
+        if meeting == Meeting::Entered {
+            self.enter_generation(founded, first_voter(self.options.instance), value);
+        } else if node.invited.contains(&self.options.address) && standing.readmit(founded) {
+            self.enter_generation(founded, self.options.draws.voter, value);
+        }
+    }
+
+    /// Looks at a voter that does not answer. It may have left for a new generation, which the
+    /// nodes that were named as lost learn in no other way if they still run.
+    pub(super) fn look_for_absentee(&mut self, voter: VoterId) {
+        let Some(session) = &mut self.session else { return };
+        let due = session.absentee_looks.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
+        if *due <= self.now && !self.tasks.is_waiting(Task::Absentee) {
+            *due = self.now.plus(ABSENTEE_PAUSE);
+            let addresses = session.quorum.addresses(voter).to_vec();
+            self.describe_all(Task::Absentee, addresses);
+        }
+    }
+
+    pub(super) fn stand_down(&mut self, standing: Standing) {
+        self.end_session();
+        self.enter(Phase::BetweenGenerations(Interim::StandingDown(None)));
+        self.standing = standing.clone();
+        self.waiting = Some(self.interim_reason());
+        self.actions.push(Action::Files(FileJob::StandDown(standing)));
+    }
+
+    pub(super) fn on_log_read(&mut self, report: Result<ReplicaReport, String>) {
+        if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase {
+            *last = Some(report);
+        }
+    }
+
+    pub(super) fn on_stood_down(&mut self, saved: &Standing) {
+        if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase
+            && let Some(report) = last.take()
+            && *saved == self.standing
+        {
+            self.enter(Phase::BetweenGenerations(Interim::Waiting(report)));
+            self.survey(Task::Phase);
+        }
+    }
+
+    /// Asks the others again and again, because [`Self::hear_of`] acts on their answers.
+    pub(super) fn continue_interim(&mut self, answers: Option<Answers>) {
+        if answers.is_none() {
+            return self.survey(Task::Phase);
+        }
+
+        let Waiting { on, reason } = self.interim_reason();
+        self.wait(on, reason);
+    }
+
+    pub(super) fn enter_generation(
+        &mut self,
+        generation: ClusterId,
+        voter: VoterId,
+        value: RegisterValue,
+    ) {
+        match Acceptor::join(generation, voter, value) {
+            Ok(vote) => {
+                self.enter(Phase::BetweenGenerations(Interim::Entering));
+                self.actions.push(Action::Files(FileJob::CreateVote(Box::new(vote))));
+            }
+            Err(cause) => {
+                let message = format!("a peer has described a vote that is invalid: {cause}");
+                self.fail(Failure::Unusable(Error::new(ErrorKind::InvalidData, message)));
+            }
+        }
+    }
+
+    /// Forgets what the node knew of its old generation, if a new vote is of another one.
+    pub(super) fn follow_generation_of(&mut self, vote: &Acceptor) {
+        if vote.cluster() != self.standing.generation() {
+            self.standing = Standing::new(vote.cluster());
+            self.recorded = None;
+            self.moves = Moves::default();
+        }
+    }
+
+    pub(super) fn on_entered(&mut self) {
+        self.waiting = None;
+        self.open(Attempt::Later);
+    }
+
+    /// Returns what a founding has to know of the replica; `None` while that is being found out.
+    pub(super) fn replica_report(&self) -> Option<Result<ReplicaReport, String>> {
+        let generation = self.group()?;
+        let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
+
+        match &self.phase {
+            Phase::BetweenGenerations(Interim::Waiting(report)) => Some(report.clone()),
+            Phase::BetweenGenerations(_) => None,
+            Phase::Rebuilding(rebuild) if rebuild.is_unusable() => {
+                Some(Err("its state is corrupt".to_owned()))
+            }
+            _ => Some(Ok(ReplicaReport { generation, is_lost, log: None })),
+        }
+    }
+
+    const fn may_stand_down(&self) -> bool {
+        !matches!(
+            self.phase,
+            Phase::BetweenGenerations(Interim::Entering)
+                | Phase::Withdrawing(_)
+                | Phase::Failed(_)
+                | Phase::Closed
+        )
+    }
+
+    fn interim_reason(&self) -> Waiting {
+        let founded = self.standing.latest_founded();
+        match self.standing.last_seal().filter(|seal| seal.generation.is_later_than(founded)) {
+            Some(Seal { generation, .. }) => Waiting {
+                on: WaitingFor::Generation,
+                reason: format!(
+                    "this node is sealed for generation {generation}; if its founding was \
+                     interrupted, force a primary again"
+                ),
+            },
+            None => Waiting {
+                on: WaitingFor::Readmission,
+                reason: format!(
+                    "generation {founded} was founded without this node, which takes part only if \
+                     it is added again"
+                ),
+            },
+        }
+    }
+}

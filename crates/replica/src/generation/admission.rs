@@ -1,0 +1,139 @@
+//! The return of a replica that was not sealed into the present generation.
+//!
+//! Its old generation may have gone on, with higher epochs than the new one has. If it took the new
+//! id first, a later founding would rank that log above the true ones. So it is truncated first.
+
+use outrigger_net::{History, RebuildRisk, Verdict, compare_histories};
+use outrigger_wal::disk::{Disk, DiskExt};
+use outrigger_wal::format::EpochEntry;
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
+use serde::{Deserialize, Serialize};
+
+use super::sealed_log::{LogFilesError, read_history};
+use crate::control::{ControlError, ControlFile, Identity, Truncation};
+use crate::core::BackupGrant;
+use crate::rules::{Rule, Rules};
+
+/// The epochs of a primary's log, as far as it is durable.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PrimaryHistory {
+    pub instance: InstanceId,
+    /// Oldest first.
+    pub epochs: Vec<EpochEntry>,
+    pub end: Lsn,
+}
+
+impl From<BackupGrant> for PrimaryHistory {
+    fn from(grant: BackupGrant) -> Self {
+        Self { instance: grant.primary, epochs: grant.epochs, end: grant.log_end }
+    }
+}
+
+/// The reason why a replica is not admitted. It keeps its id and its commits.
+#[derive(Debug, thiserror::Error)]
+pub enum AdmissionError {
+    /// It may be the last copy of commits that the new generation has given up.
+    #[error("it may have commits up to {commit}, and the present generation lacks some of them")]
+    HasOtherCommits { commit: Lsn },
+    /// It has no such commits, but cannot continue from its log.
+    #[error("it has to be rebuilt: {reason}")]
+    NeedsRebuild { reason: String },
+    #[error(transparent)]
+    Files(#[from] LogFilesError),
+}
+
+impl From<ControlError> for AdmissionError {
+    fn from(error: ControlError) -> Self {
+        Self::Files(error.into())
+    }
+}
+
+/// Returns where the log of a returning replica has to end before it may take the generation.
+///
+/// # Errors
+/// It has commits after that point, or the logs have nothing in common.
+pub fn admitted_end(
+    primary: &PrimaryHistory,
+    own: &History,
+    rules: Rules,
+) -> Result<Lsn, AdmissionError> {
+    // Whether the primary still has the log from there on is for the ordinary handshake to find.
+    let primary =
+        History { epochs: primary.epochs.clone(), end: primary.end, ..History::default() };
+    let commit = if rules.enforces(Rule::S11KeepCommits) { own.commit } else { Lsn::ZERO };
+    let own = History { commit, ..own.clone() };
+
+    match compare_histories(&primary, &own) {
+        Verdict::NeedsBaseBackup { reason } if reason.risk(&primary, &own) == RebuildRisk::None => {
+            Err(AdmissionError::NeedsRebuild { reason: reason.to_string() })
+        }
+        Verdict::Continue { at } | Verdict::ReplicaAhead { at } | Verdict::Truncate { to: at } => {
+            Ok(if rules.enforces(Rule::S11TruncateFirst) { at } else { own.end })
+        }
+        _ => Err(AdmissionError::HasOtherCommits { commit }),
+    }
+}
+
+/// Truncates a stopped replica of another generation to its primary's log, and gives it the id
+/// `generation`. Returns where its log ends then. `checkpointed` is the LSN up to which its store
+/// is durable. The caller must hold the lock of the directory.
+///
+/// # Errors
+/// As [`admitted_end`], or the files cannot be read or written. The call can be repeated.
+///
+/// # Durability
+/// The truncation and the id are durable when this returns.
+pub fn admit_log(
+    disk: &mut dyn Disk,
+    generation: ClusterId,
+    primary: &PrimaryHistory,
+    checkpointed: Lsn,
+    rules: Rules,
+) -> Result<Lsn, AdmissionError> {
+    let (slot_generation, mut control) = ControlFile::open(&mut disk.blocking())?;
+    let mut history = read_history(disk, &mut control, Some(checkpointed), rules)?;
+    if !did_commits_need(&control, primary.instance) {
+        history.commit = history.end;
+    }
+
+    let end = admitted_end(primary, &history, rules)?;
+    if end < history.end {
+        // ORDER: the truncation is marked before it begins, so that a crash cannot leave a log that
+        // seems to have lost durable blocks.
+        control.truncation = Some(Truncation { to: end, hash: None });
+        control.replace(&mut disk.blocking(), slot_generation)?;
+        history = read_history(disk, &mut control, Some(checkpointed), rules)?;
+    }
+    if history.end != end {
+        return Err(AdmissionError::HasOtherCommits { commit: history.commit });
+    }
+
+    let identity = Identity { cluster: generation, ..control.identity };
+    let admitted = admitted_control(identity, control.retain_from, history);
+    admitted.replace(&mut disk.blocking(), slot_generation + 1)?;
+    Ok(end)
+}
+
+/// Returns whether every commit of the replica's configuration needed `primary`, so that whatever
+/// that lacks was never committed. Otherwise the last blocks may be commits, although no later one
+/// says so.
+fn did_commits_need(control: &ControlFile, primary: InstanceId) -> bool {
+    let config = control.config.as_ref();
+    config.is_some_and(|config| config.commits_on_all_members() && config.is_member(primary))
+}
+
+/// Returns the control file of a replica that has promised nothing beyond its own log. It counts in
+/// no election until it has caught up, because it may stand in for a disk that was rolled back.
+fn admitted_control(identity: Identity, retain_from: Lsn, history: History) -> ControlFile {
+    let epoch = history.epochs.last().map_or(Epoch::NONE, |last| last.epoch);
+    ControlFile {
+        identity,
+        epoch,
+        durable: DurableMark { epoch: epoch.number, lsn: history.end },
+        commit: DurableMark { epoch: epoch.number, lsn: history.commit },
+        is_lost: true,
+        retain_from: retain_from.min(history.end),
+        epochs: history.epochs,
+        ..ControlFile::default()
+    }
+}

@@ -1,0 +1,429 @@
+//! The decisions of a founding: who survives, what may be lost, and which logs go on.
+//!
+//! Clusters and groups differ only in how they ask their hosts and create their voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use outrigger_net::{
+    AcceptedDataLoss, History, MinInSync, RebuildRisk, ReplicaInfo, ShardConfig, Verdict,
+    compare_histories,
+};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, ShardId};
+use serde::{Deserialize, Serialize};
+
+use super::error::FoundingError;
+use super::sealed_log::{ReplicaReport, SealedLog};
+use super::standing::{Seal, Standing};
+use crate::rules::{Rule, Rules};
+
+/// What an administrator asks for.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct FoundingRequest {
+    /// The hosts that are off, and stay off.
+    pub lost: BTreeSet<String>,
+    /// Replicas of survivors whose logs must not count.
+    pub excluded: BTreeSet<InstanceId>,
+}
+
+/// What a host has answered.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct HostReport {
+    pub standing: Standing,
+    /// Each of its replicas, or why that cannot be read.
+    pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, String>>,
+}
+
+/// The place of a replica.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Placement {
+    pub shard: ShardId,
+    pub instance: InstanceId,
+    pub host: String,
+}
+
+/// What is known of all hosts at one time.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Survey {
+    /// Each host with its answer, or why there is none.
+    pub hosts: BTreeMap<String, Result<HostReport, String>>,
+    /// All replicas. Of two with equal logs, the earlier one becomes primary.
+    pub replicas: Vec<Placement>,
+}
+
+/// Why a replica cannot vouch for what it has acknowledged.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Absence {
+    HostLost,
+    Excluded,
+    Unreadable {
+        reason: String,
+    },
+    /// It was not admitted to the last generation. Its log counts only if no other one is left.
+    OtherGeneration,
+    /// It was rebuilt or rolled back, and has not caught up since. Its log counts as far as it goes.
+    Incomplete,
+}
+
+impl fmt::Display for Absence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::HostLost => f.write_str("the host is lost"),
+            Self::Excluded => f.write_str("it is excluded"),
+            Self::Unreadable { reason } => write!(f, "it cannot be read: {reason}"),
+            Self::OtherGeneration => f.write_str("it is of an earlier generation"),
+            Self::Incomplete => f.write_str("it has lost data, and has not caught up since"),
+        }
+    }
+}
+
+/// The replicas with which a shard begins the new generation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Choice {
+    /// The replica with the best log.
+    pub primary: InstanceId,
+    /// The other replicas of the new generation. They join like any replica that has lagged.
+    pub followers: BTreeSet<InstanceId>,
+    /// The log of the primary, with the highest numbers that any of these replicas knows.
+    pub log: SealedLog,
+}
+
+/// The result of [`Founding::choose`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Progress {
+    /// Some replicas have commits that the chosen logs lack. [`Founding::seal`] excludes them now,
+    /// so that they keep their files, and has to be sent again.
+    SealAgain,
+    Chosen(BTreeMap<ShardId, Choice>),
+}
+
+/// One attempt to found a generation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Founding {
+    request: FoundingRequest,
+    seal: Seal,
+    survivors: BTreeSet<String>,
+    absent: Vec<(Placement, Absence)>,
+    /// The replicas that have commits which the chosen logs lack.
+    dissenters: BTreeSet<InstanceId>,
+    rules: Rules,
+}
+
+/// A replica whose log may be chosen.
+struct Candidate<'a> {
+    place: &'a Placement,
+    origin: ClusterId,
+    report: &'a ReplicaReport,
+}
+
+/// The replicas of a survey, by whether they count.
+#[derive(Default)]
+struct Roll<'a> {
+    candidates: BTreeMap<ShardId, Vec<Candidate<'a>>>,
+    absent: Vec<(Placement, Absence)>,
+}
+
+impl Founding {
+    /// Plans a founding, which changes nothing yet. `nonce` must be random.
+    ///
+    /// # Errors
+    /// A host is neither a survivor nor named as lost, or no replica of some shard is left.
+    pub fn plan(
+        request: FoundingRequest,
+        survey: &Survey,
+        unix_seconds: u64,
+        nonce: u32,
+        rules: Rules,
+    ) -> Result<Self, FoundingError> {
+        let (parent, survivors) = find_survivors(&request.lost, survey, rules)?;
+
+        let standings = survey.hosts.values().flatten().map(|report| &report.standing);
+        let known = standings.flat_map(|it| [it.last_promised(), it.latest_founded()]);
+        let latest = known.filter(|id| id.is_same_cluster(parent)).fold(parent, ClusterId::max);
+
+        let seal = Seal {
+            parent,
+            generation: latest.next_generation(unix_seconds, nonce),
+            excluded: request.excluded.clone(),
+            adopted: BTreeMap::new(),
+        };
+        let mut founding = Self {
+            request,
+            seal,
+            survivors,
+            absent: Vec::new(),
+            dissenters: BTreeSet::new(),
+            rules,
+        };
+
+        let Roll { candidates, absent } = founding.call_roll(survey)?;
+        let outsiders = candidates.values().flatten().filter(|it| it.origin != parent);
+        founding.seal.adopted = outsiders.map(|it| (it.place.instance, it.origin)).collect();
+
+        // Whatever keeps a replica from being read may also keep it from serving.
+        let unreadable = absent.iter().filter(|(_, it)| matches!(it, Absence::Unreadable { .. }));
+        founding.seal.excluded.extend(unreadable.map(|(place, _)| place.instance));
+        founding.absent = absent;
+        Ok(founding)
+    }
+
+    /// Returns the seal that every survivor has to record.
+    #[must_use]
+    pub const fn seal(&self) -> &Seal {
+        &self.seal
+    }
+
+    #[must_use]
+    pub const fn survivors(&self) -> &BTreeSet<String> {
+        &self.survivors
+    }
+
+    /// Returns the replicas that cannot vouch for what they have acknowledged. A shard without any
+    /// of them loses no commit.
+    #[must_use]
+    pub fn absent(&self) -> &[(Placement, Absence)] {
+        &self.absent
+    }
+
+    /// Returns the replicas that stay out because they have commits which the chosen logs lack.
+    #[must_use]
+    pub const fn dissenters(&self) -> &BTreeSet<InstanceId> {
+        &self.dissenters
+    }
+
+    /// Chooses the primary of each shard, from what the survivors have answered to the seal.
+    ///
+    /// # Errors
+    /// A survivor is not sealed, or more may be lost than the plan has said.
+    pub fn choose(&mut self, sealed: &Survey) -> Result<Progress, FoundingError> {
+        for host in &self.survivors {
+            let report = sealed.hosts.get(host).and_then(|answer| answer.as_ref().ok());
+            if report.and_then(|report| report.standing.last_seal()) != Some(&self.seal) {
+                return Err(FoundingError::NotSealed { host: host.clone() });
+            }
+        }
+
+        let Roll { candidates, absent } = self.call_roll(sealed)?;
+        let is_only_shard = candidates.len() == 1;
+        if let Some((place, absence)) = absent.into_iter().find(|it| !self.was_planned(it)) {
+            let Placement { shard, host, .. } = place;
+            return Err(FoundingError::PlanChanged { shard, is_only_shard, host, absence });
+        }
+
+        let mut choices = BTreeMap::new();
+        let mut dissenters = Vec::new();
+        for (shard, mut candidates) in candidates {
+            let host = candidates[0].place.host.clone();
+            candidates.retain(|it| !self.seal.excluded.contains(&it.place.instance));
+
+            let logs: Option<Vec<_>> = candidates.iter().map(Candidate::sealed_log).collect();
+            let choice = logs.and_then(|logs| choose_log(&logs, self.rules, &mut dissenters));
+            choices.insert(shard, choice.ok_or(FoundingError::NotSealed { host })?);
+        }
+
+        if dissenters.is_empty() {
+            return Ok(Progress::Chosen(choices));
+        }
+        self.seal.excluded.extend(&dissenters);
+        self.dissenters.extend(dissenters);
+        Ok(Progress::SealAgain)
+    }
+
+    /// Returns whether the plan has announced this absence.
+    fn was_planned(&self, (place, absence): &(Placement, Absence)) -> bool {
+        let is_same_kind = |planned: &Absence| {
+            // A log that the plan has counted on as far as it goes must still be there.
+            *planned != Absence::Incomplete || *absence == Absence::Incomplete
+        };
+        self.absent.iter().any(|(planned, kind)| planned == place && is_same_kind(kind))
+    }
+
+    fn call_roll<'a>(&self, survey: &'a Survey) -> Result<Roll<'a>, FoundingError> {
+        let mut roll = Roll::default();
+        for place in &survey.replicas {
+            let candidates = roll.candidates.entry(place.shard).or_default();
+            match self.examine(survey, place) {
+                Ok(candidate) => candidates.push(candidate),
+                Err(absence) => roll.absent.push((place.clone(), absence)),
+            }
+        }
+
+        let parent = self.seal.parent;
+        let is_only_shard = roll.candidates.len() == 1;
+        for (&shard, candidates) in &mut roll.candidates {
+            let origins = candidates.iter().map(|candidate| candidate.origin);
+            let Some(best) = origins.max_by_key(|origin| (*origin == parent, *origin)) else {
+                let of_shard = roll.absent.into_iter().filter(|(place, _)| place.shard == shard);
+                let absent = of_shard.map(|(place, absence)| (place.host, absence)).collect();
+                return Err(FoundingError::NoReplica { shard, is_only_shard, absent });
+            };
+
+            for Candidate { place, origin, report } in candidates.iter() {
+                if *origin != parent {
+                    roll.absent.push(((*place).clone(), Absence::OtherGeneration));
+                } else if report.is_lost {
+                    roll.absent.push(((*place).clone(), Absence::Incomplete));
+                }
+            }
+
+            // Epochs of two generations say nothing about each other.
+            if self.rules.enforces(Rule::S11OneParent) {
+                candidates.retain(|candidate| candidate.origin == best);
+            }
+        }
+        Ok(roll)
+    }
+
+    fn examine<'a>(
+        &self,
+        survey: &'a Survey,
+        place: &'a Placement,
+    ) -> Result<Candidate<'a>, Absence> {
+        let host = match survey.hosts.get(&place.host) {
+            Some(Ok(host)) if self.survivors.contains(&place.host) => host,
+            _ => return Err(Absence::HostLost),
+        };
+        if self.request.excluded.contains(&place.instance) {
+            return Err(Absence::Excluded);
+        }
+
+        let unreadable = |reason: &str| Absence::Unreadable { reason: reason.to_owned() };
+        let report = match host.replicas.get(&place.instance) {
+            Some(Ok(report)) => report,
+            Some(Err(reason)) => return Err(unreadable(reason)),
+            None => return Err(unreadable("its host does not know it")),
+        };
+
+        let parent = self.seal.parent;
+        if !report.generation.is_same_cluster(parent) {
+            return Err(unreadable("it belongs to another cluster"));
+        }
+        let origin = host.standing.origin(parent, place.instance, report.generation);
+        Ok(Candidate { place, origin, report })
+    }
+}
+
+impl<'a> Candidate<'a> {
+    fn sealed_log(&self) -> Option<(InstanceId, &'a SealedLog)> {
+        Some((self.place.instance, self.report.log.as_ref()?))
+    }
+}
+
+/// Returns the generation that is continued, and the hosts that continue it.
+fn find_survivors(
+    lost: &BTreeSet<String>,
+    survey: &Survey,
+    rules: Rules,
+) -> Result<(ClusterId, BTreeSet<String>), FoundingError> {
+    if let Some(host) = lost.iter().find(|host| !survey.hosts.contains_key(*host)) {
+        return Err(FoundingError::UnknownHost { host: host.clone() });
+    }
+
+    let mut survivors = BTreeMap::new();
+    for (host, answer) in survey.hosts.iter().filter(|(host, _)| !lost.contains(*host)) {
+        match answer {
+            Ok(report) => drop(survivors.insert(host.clone(), &report.standing)),
+            Err(reason) if rules.enforces(Rule::S11Name) => {
+                return Err(FoundingError::Silent { host: host.clone(), reason: reason.clone() });
+            }
+            Err(_) => {}
+        }
+    }
+
+    let generations = survivors.values().map(|standing| standing.generation());
+    let parent = generations.max().ok_or(FoundingError::NoHost)?;
+    for (host, standing) in &survivors {
+        if !standing.is_of(parent) && rules.enforces(Rule::S11OneParent) {
+            let found = standing.generation();
+            return Err(FoundingError::OtherGeneration { host: host.clone(), found, parent });
+        }
+    }
+
+    // A host of an earlier generation has nothing to add, so it may be named although it answers.
+    for host in lost {
+        if let Some(Ok(HostReport { standing, .. })) = survey.hosts.get(host)
+            && (standing.is_of(parent) || standing.generation().is_later_than(parent))
+        {
+            return Err(FoundingError::Answers { host: host.clone() });
+        }
+    }
+
+    Ok((parent, survivors.into_keys().collect()))
+}
+
+/// Chooses among the logs of one shard, as an election does (S5). Adds the replicas to `dissenters`
+/// that have commits which the chosen log lacks.
+fn choose_log(
+    logs: &[(InstanceId, &SealedLog)],
+    rules: Rules,
+    dissenters: &mut Vec<InstanceId>,
+) -> Option<Choice> {
+    let rank = |history: &History| {
+        if !rules.enforces(Rule::S11ByLog) {
+            DurableMark::NONE
+        } else if !rules.enforces(Rule::S11ByEpoch) {
+            DurableMark { epoch: 0, lsn: history.end }
+        } else {
+            history.rank()
+        }
+    };
+
+    // Of several equal elements, `max_by_key` returns the last one.
+    let &(primary, best) =
+        logs.iter().rev().max_by_key(|(_, log)| (rank(&log.history), !log.history.is_lost))?;
+
+    let mut choice = Choice { primary, followers: BTreeSet::new(), log: best.clone() };
+    for &(instance, log) in logs.iter().filter(|(instance, _)| *instance != primary) {
+        if has_other_commits(&best.history, &log.history) && rules.enforces(Rule::S11KeepCommits) {
+            dissenters.push(instance);
+        }
+
+        choice.followers.insert(instance);
+        choice.log.epoch = choice.log.epoch.max(log.epoch);
+        choice.log.version = choice.log.version.max(log.version);
+        choice.log.coordinator_epoch = choice.log.coordinator_epoch.max(log.coordinator_epoch);
+    }
+    Some(choice)
+}
+
+/// Within one history this happens only after an accepted loss, or a rollback of a disk.
+fn has_other_commits(chosen: &History, other: &History) -> bool {
+    match compare_histories(chosen, other) {
+        Verdict::NeedsBaseBackup { reason } => reason.risk(chosen, other) != RebuildRisk::None,
+        _ => false,
+    }
+}
+
+impl Choice {
+    /// Returns the first configuration of the shard in the new generation. The primary is its only
+    /// member, in an epoch above all that its replicas know. `nonce` must be random.
+    #[must_use]
+    pub fn config(
+        &self,
+        mut replicas: Vec<ReplicaInfo>,
+        min_in_sync: MinInSync,
+        nonce: u128,
+    ) -> ShardConfig {
+        let history = &self.log.history;
+        for replica in &mut replicas {
+            replica.is_member = replica.instance == self.primary;
+            replica.durable = if replica.is_member { history.rank() } else { DurableMark::NONE };
+        }
+
+        // A replica that has lost data begins an epoch only after that loss is accepted (S10).
+        let epoch = Epoch { number: self.log.epoch.saturating_add(1), nonce };
+        let loss =
+            AcceptedDataLoss { instance: self.primary, epoch: epoch.number, end: history.end };
+
+        ShardConfig {
+            version: self.log.version.next(),
+            epoch,
+            primary: self.primary,
+            replicas,
+            min_in_sync,
+            accepted_loss: history.is_lost.then_some(loss),
+            commit: DurableMark::NONE,
+        }
+    }
+}

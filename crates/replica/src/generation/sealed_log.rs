@@ -1,0 +1,107 @@
+//! What a founding learns from the files of a replica, and the step that seals them.
+
+use outrigger_net::{ConfigVersion, History};
+use outrigger_wal::disk::{Disk, DiskExt};
+use outrigger_wal::{ClusterId, Lsn, Micros};
+use serde::{Deserialize, Serialize};
+
+use super::standing::Standing;
+use crate::control::{ControlError, ControlFile};
+use crate::core::{CoreOptions, ReplicaCore};
+use crate::log_recovery::recover_log;
+use crate::rules::Rules;
+
+/// Stands for the checkpoint of a store that is not open, so that only the control file decides
+/// which segments are leftovers.
+const UNKNOWN_CHECKPOINT: Lsn = Lsn(u64::MAX);
+
+/// What a host reports about one of its replicas.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// The id in its control file.
+    pub generation: ClusterId,
+    /// Whether it may lack records that it has acknowledged (S6).
+    pub is_lost: bool,
+    /// Its log, once it is sealed into the new generation.
+    pub log: Option<SealedLog>,
+}
+
+/// A log that grows no more in its old generation, and the highest numbers that its replica knows.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct SealedLog {
+    pub history: History,
+    pub epoch: u64,
+    pub version: ConfigVersion,
+    pub coordinator_epoch: u64,
+}
+
+/// The reason why the files of a stopped replica cannot be read or changed.
+#[derive(Debug, thiserror::Error)]
+pub enum LogFilesError {
+    #[error(transparent)]
+    Control(#[from] ControlError),
+    #[error(transparent)]
+    Log(#[from] outrigger_wal::Error),
+    #[error("the directory has a control file, but no log")]
+    NoLog,
+}
+
+impl From<&ControlFile> for ReplicaReport {
+    fn from(control: &ControlFile) -> Self {
+        Self { generation: control.identity.cluster, is_lost: control.is_lost, log: None }
+    }
+}
+
+/// Gives a stopped replica the id that the last seal of its host has for it, and reads its log if
+/// that is the new generation's. The caller must hold the lock of the directory.
+///
+/// # Errors
+/// The control file or the log cannot be read, or the control file cannot be written. A replica
+/// whose log cannot be read keeps its id.
+///
+/// # Durability
+/// The id is durable when this returns.
+pub fn seal_log(
+    disk: &mut dyn Disk,
+    standing: &Standing,
+    rules: Rules,
+) -> Result<ReplicaReport, LogFilesError> {
+    let (slot_generation, mut control) = ControlFile::open(&mut disk.blocking())?;
+    let identity = control.identity;
+    let label = standing.sealed_label(identity.instance, identity.cluster);
+
+    let mut log = None;
+    if standing.last_seal().is_some_and(|seal| seal.generation == label) {
+        let history = read_history(disk, &mut control, None, rules)?;
+        let known_version = control.config.as_ref().map(|config| config.version);
+        log = Some(SealedLog {
+            epoch: control.accepted_epoch().number.max(history.followed_epoch),
+            version: control.version.max(known_version.unwrap_or_default()),
+            coordinator_epoch: control.coordinator_epoch,
+            history,
+        });
+    }
+
+    if label != identity.cluster {
+        control.identity.cluster = label;
+        control.replace(&mut disk.blocking(), slot_generation)?;
+    }
+    Ok(ReplicaReport { log, ..ReplicaReport::from(&control) })
+}
+
+/// Recovers a log, and returns what its replica would tell a candidate about it. `checkpointed` is
+/// the LSN up to which its store is durable, if that is known.
+pub(super) fn read_history(
+    disk: &mut dyn Disk,
+    control: &mut ControlFile,
+    checkpointed: Option<Lsn>,
+    rules: Rules,
+) -> Result<History, LogFilesError> {
+    let retained = checkpointed.unwrap_or(UNKNOWN_CHECKPOINT);
+    let log = recover_log(disk, control, retained, rules, None)?.ok_or(LogFilesError::NoLog)?;
+
+    let applied = checkpointed.unwrap_or(log.start).min(log.end);
+    let options = CoreOptions::default();
+    let core = ReplicaCore::new(log, (0, control.clone()), applied, 0, rules, options, Micros(0));
+    Ok(core.history())
+}

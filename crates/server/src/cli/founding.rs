@@ -1,0 +1,274 @@
+//! `outrigger standby activate --lost`: the survivors of a cluster found a new generation.
+//!
+//! [`ClusterFounding`] decides everything. This module carries its requests, shows its plan, and
+//! waits until the new generation serves.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use outrigger_cluster::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, ClusterFounding, ClusterFoundingError, FoundingAction,
+    FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Host, Instance, MachineRequest,
+    PROBE_TIMEOUT, ProcessState, ask_agent, ask_coordinator, ask_machine,
+};
+use outrigger_net::rpc::RpcClient;
+use outrigger_replica::Rules;
+use outrigger_wal::ClusterId;
+use tokio::time::{Instant, sleep};
+
+use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::hosts::agent_of;
+use super::page::{Cell, Label, Page, Row};
+use super::state::replicas::{data_pairs, pairs};
+use crate::wait_progress::WaitProgress;
+use crate::{Error, Verdict};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// An agent that runs answers a survey at once, but reading its control files may take a while.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A seal waits until the instances have exited, which an agent enforces after its `stop_timeout`,
+/// and then reads their logs.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+const AT_RISK: &[Label] = &[("Content", "content"), ("Because", "reasons")];
+
+pub(super) async fn run(
+    client: &AdminClient,
+    confirm: Confirm,
+    options: FoundingOptions,
+) -> Result<Verdict, Error> {
+    if options.agents.is_empty() {
+        let cause = "name at least one agent, or give the cluster file with --cluster".to_owned();
+        return Err(Error::Option { option: "--agent", cause });
+    }
+    check_not_copies(client, &options.agents).await?;
+
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let seed = u64::try_from(outrigger_node::random()? >> 64).unwrap_or_default();
+    let (mut founding, mut action) = ClusterFounding::begin(options, now, seed, Rules::all());
+
+    let mut confirmed: Option<Box<FoundingPlan>> = None;
+    loop {
+        let input = match (action, &confirmed) {
+            (FoundingAction::AskAgents { hosts, request }, _) => {
+                let cluster = confirmed.as_ref().map(|plan| plan.generation.any_generation());
+                FoundingInput::Answers(ask_agents(client, cluster, hosts, &request).await)
+            }
+            (FoundingAction::Confirm(plan), _) => {
+                let question = "Are the lost hosts off, and shall the others restart without them?";
+                confirm.plan_for(&plan.name, &plan_page(&plan), client.json, question)?;
+                confirmed = Some(plan);
+                FoundingInput::Confirmed
+            }
+            (FoundingAction::Restore { request, outcome }, Some(plan)) => {
+                let coordinator = NewCoordinator::of(client, plan);
+                coordinator.restore(&request, &outcome).await?;
+                return coordinator.report(plan, &outcome).await;
+            }
+            (FoundingAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
+        };
+
+        action = founding.step(input).map_err(|error| failure(&error, confirmed.is_some()))?;
+    }
+}
+
+/// Refuses the agents of a copied machine, whose backup lists the hosts of its original.
+async fn check_not_copies(client: &AdminClient, hosts: &[Host]) -> Result<(), Error> {
+    let describe = |host: &Host| {
+        let agent = agent_of(&client.cluster.for_cluster(ClusterId::default()), host);
+        let name = host.name.clone();
+        async move {
+            let request = MachineRequest::Describe { resolve: None };
+            let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
+            Some(format!("the agent of {name}: {}", report.stays_out?))
+        }
+    };
+
+    let asked: tokio::task::JoinSet<_> = hosts.iter().map(describe).collect();
+    match asked.join_all().await.into_iter().flatten().next() {
+        Some(reason) => Err(Error::refused(reason)),
+        None => Ok(()),
+    }
+}
+
+/// Asks all agents at once. Before the cluster is known, each one answers for whichever it has.
+async fn ask_agents(
+    client: &AdminClient,
+    cluster: Option<ClusterId>,
+    hosts: Vec<Host>,
+    request: &AgentRequest,
+) -> Vec<Result<AgentResponse, String>> {
+    let is_seal = matches!(request, AgentRequest::Seal(_));
+    let max_wait = match request {
+        AgentRequest::Inspect => SURVEY_TIMEOUT,
+        _ if is_seal => SEAL_TIMEOUT,
+        _ => client.timeouts.stall(),
+    };
+    let _progress = WaitProgress::new("stopping the survivors", is_seal && !client.json);
+
+    let ask = |host: &Host| {
+        let agent = agent_of(&client.cluster.for_cluster(cluster.unwrap_or_default()), host);
+        let request = request.clone();
+        tokio::spawn(async move { ask_agent(&agent, &request, max_wait).await })
+    };
+
+    let mut answers = Vec::new();
+    for asked in hosts.iter().map(ask).collect::<Vec<_>>() {
+        answers.push(match asked.await {
+            Ok(answer) => answer.map_err(|error| error.cause().to_owned()),
+            Err(error) => Err(error.to_string()),
+        });
+    }
+    answers
+}
+
+fn failure(error: &ClusterFoundingError, has_begun: bool) -> Error {
+    if has_begun {
+        unfinished(error)
+    } else {
+        Error::refused(format!("{error}; nothing was changed"))
+    }
+}
+
+fn unfinished(cause: impl std::fmt::Display) -> Error {
+    Error::Partial(format!("{cause}; the cluster may be down until this command has succeeded"))
+}
+
+fn plan_page(plan: &FoundingPlan) -> Page {
+    let Instance { host, data_dir, .. } = &plan.coordinator;
+    let mut page = Page::default();
+    page.line(format!(
+        "plan: restart {} of its hosts as generation {}, with the coordinator on {host} in \
+         {data_dir}",
+        plan.survivors.len(),
+        plan.generation
+    ));
+    page.line("the replica with the best log becomes the primary of each content");
+    add_risks(&mut page, plan, "Contents that may lose commits");
+    page
+}
+
+fn add_risks(page: &mut Page, plan: &FoundingPlan, title: &str) {
+    if plan.at_risk.is_empty() {
+        page.line("no commit is lost");
+        return;
+    }
+
+    let row = |(shard, absent): (&outrigger_wal::ShardId, &Vec<_>)| {
+        let reasons = absent.iter().map(|(replica, absence)| format!("{replica}: {absence}"));
+        Row::new([Cell::Signed(shard.0.into()), reasons.collect::<Vec<_>>().join("; ").into()])
+    };
+    page.rule().rows("at_risk", title, AT_RISK, plan.at_risk.iter().map(row).collect());
+    page.line("a commit is lost only if these replicas alone have acknowledged it");
+}
+
+/// The coordinator of the new generation.
+struct NewCoordinator<'a> {
+    client: &'a AdminClient,
+    generation: RpcClient,
+    row: &'a Instance,
+}
+
+impl<'a> NewCoordinator<'a> {
+    fn of(client: &'a AdminClient, plan: &'a FoundingPlan) -> Self {
+        let generation = client.cluster.for_cluster(plan.generation);
+        Self { client, generation, row: &plan.coordinator }
+    }
+
+    async fn ask(&self, request: &Request) -> Result<Answer, outrigger_node::Error> {
+        let addresses = self.row.addresses.join(",");
+        ask_coordinator(&self.generation, &addresses, request, self.client.timeouts.response())
+            .await
+    }
+
+    /// Gives it its catalog as soon as it serves.
+    async fn restore(&self, request: &Request, outcome: &FoundingOutcome) -> Result<(), Error> {
+        let _progress = WaitProgress::new("waiting for the coordinator", !self.client.json);
+        let until = Instant::now() + self.client.timeouts.stall();
+        loop {
+            // The answer to an earlier attempt may have been lost.
+            let answer = match self.ask(&Request::State).await {
+                Ok(Answer::State(state)) if state.run_state.is_running() => return Ok(()),
+                Ok(_) => self.ask(request).await,
+                Err(error) => Err(error),
+            };
+
+            match answer {
+                Ok(Answer::Done { .. }) => return Ok(()),
+                Ok(answer) => return Err(unfinished(answer_error(answer))),
+                Err(error) if Instant::now() >= until => {
+                    let reason = self.exit_reason(outcome).await;
+                    return Err(unfinished(reason.unwrap_or_else(|| error.to_string())));
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn exit_reason(&self, outcome: &FoundingOutcome) -> Option<String> {
+        let agent = agent_of(&self.generation, outcome.catalog.hosts.get(&self.row.host)?);
+        let request = AgentRequest::Watch { known_revision: 0 };
+        let Ok(AgentResponse::Status { instances, .. }) =
+            ask_agent(&agent, &request, SURVEY_TIMEOUT).await
+        else {
+            return None;
+        };
+
+        let own = instances.into_iter().find(|status| status.instance == self.row.instance)?;
+        let ProcessState::Exited { text, .. } = own.process else { return None };
+        Some(format!("the coordinator on {} cannot start: {text}", self.row.host))
+    }
+
+    /// Waits until all contents serve, and prints the result.
+    async fn report(
+        &self,
+        plan: &FoundingPlan,
+        outcome: &FoundingOutcome,
+    ) -> Result<Verdict, Error> {
+        let progress = WaitProgress::new("waiting for the instances", !self.client.json);
+        let state = self.await_service().await?;
+        drop(progress);
+        self.client.address.refresh(&state);
+
+        let mut page = Page::default();
+        let address = self.row.addresses.join(",");
+        page.remark("done", format!("generation {} serves at {address}", plan.generation));
+        for dbid in &outcome.dissenters {
+            let text = format!(
+                "warning: dbid {dbid} has commits that the chosen log lacks; it stays out, and \
+                 keeps its files"
+            );
+            page.remark("warnings", text);
+        }
+
+        if self.client.json {
+            add_risks(&mut page, plan, "Contents that may have lost commits");
+        }
+        if pairs(&state).iter().any(|pair| !pair.is_complete()) {
+            page.remark(
+                "next",
+                "next: `outrigger state -e`, and `outrigger recover` for what is left",
+            );
+        }
+        page.print(self.client.json)?;
+        Ok(Verdict::good_if(outcome.dissenters.is_empty()))
+    }
+
+    async fn await_service(&self) -> Result<ClusterState, Error> {
+        let until = Instant::now() + self.client.timeouts.stall();
+        loop {
+            if let Ok(Answer::State(state)) = self.ask(&Request::State).await
+                && data_pairs(&state).iter().all(|pair| pair.takes_writes())
+            {
+                return Ok(state);
+            }
+
+            if Instant::now() >= until {
+                let text = "the generation is founded, but not all contents serve yet; see \
+                            `outrigger state -e`";
+                return Err(Error::Partial(text.to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,423 @@
+//! The administrator who founds a new generation, as the runbook says: name the hosts that do not
+//! answer, and repeat the command until it succeeds.
+//!
+//! The production [`ClusterFounding`] decides. The command may die at any step, and a second one
+//! may run at the same time. The named hosts may be off, or cut off and still serving.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use outrigger_cluster::admin::Request;
+use outrigger_cluster::{
+    AgentRequest, AgentResponse, AgentState, ClusterFounding, ClusterFoundingError,
+    ClusterRunState, ControlState, DataDirState, Dbid, FoundingAction, FoundingInput,
+    FoundingOptions, FoundingOutcome, FoundingPlan, Host, InstanceSpec,
+};
+use outrigger_net::rpc::Encoding;
+use outrigger_replica::generation::{FoundingError, Standing};
+use outrigger_wal::{ClusterId, Micros};
+
+use super::agents::{Client, host_name};
+use super::instances::dbid;
+use super::operator::RequestKind;
+use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS};
+use crate::world::{CLUSTER, Exit, instance};
+
+/// How long the command waits for agents, and for the new coordinator.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which a founding has to succeed once the faults have ended.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Without faults the first attempt may still meet an earlier one, or a host that is starting.
+const MAX_HEALTHY_ATTEMPTS: u32 = 3;
+
+#[derive(Default)]
+pub(super) struct Founder {
+    /// Whether it has decided on a founding that has not succeeded yet.
+    pub(super) is_wanted: bool,
+    /// Whether the last attempt was refused because a shard has no replica left.
+    is_impossible: bool,
+    /// The running commands, by their numbers.
+    commands: BTreeMap<u64, Command>,
+    next_attempt: Micros,
+    healthy_attempts: u32,
+}
+
+struct Command {
+    founding: ClusterFounding,
+    /// The host on which it was typed.
+    host: usize,
+    lost: BTreeSet<usize>,
+    plan: Option<Box<FoundingPlan>>,
+    /// Counts its steps, so that a late answer belongs to none.
+    step: u64,
+    answers: Vec<Option<Result<AgentResponse, String>>>,
+}
+
+/// Names the request of a command to one agent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Question {
+    command: u64,
+    step: u64,
+    index: usize,
+}
+
+impl ClusterSim {
+    /// Begins or repeats a founding if one is due. Returns whether one is wanted.
+    pub(super) fn continue_generation(&mut self) -> bool {
+        let is_unfinished = self.is_founding_unfinished();
+        let founder = &mut self.control.founder;
+        let is_under_way = !founder.commands.is_empty();
+        founder.is_wanted |= is_unfinished && !is_under_way;
+        if !founder.is_wanted || self.now < founder.next_attempt {
+            return founder.is_wanted;
+        }
+
+        if !is_under_way || self.happens(200) {
+            self.stats.double_foundings += u64::from(is_under_way);
+            self.begin_founding();
+        }
+        true
+    }
+
+    /// Returns whether a host is sealed, or a coordinator waits for the catalog of its generation.
+    fn is_founding_unfinished(&self) -> bool {
+        let latest = self.latest_generation();
+        let is_sealed = |host: usize| {
+            let standing = self.standing_of(host);
+            standing.last_seal().is_some_and(|seal| seal.generation.is_later_than(latest))
+        };
+
+        let has_catalog = DATA_SHARDS.into_iter().any(|it| self.shards[it].generation == latest);
+        let catalog = self.serving_coordinator().and_then(|node| self.nodes[node].store.catalog());
+        let is_empty =
+            catalog.is_some_and(|it| it.read(|state| state.run_state == ClusterRunState::Creating));
+        let mut living = (0..self.host_count).filter(|host| self.control.hosts[*host].is_up);
+        living.any(is_sealed) || (latest != CLUSTER && (is_empty || !has_catalog))
+    }
+
+    pub(super) fn latest_generation(&self) -> ClusterId {
+        let entered = (0..self.host_count).map(|host| self.standing_of(host).generation());
+        entered.max().unwrap_or(CLUSTER)
+    }
+
+    pub(super) fn standing_of(&self, host: usize) -> Standing {
+        let host = &self.control.hosts[host];
+        match &host.agent {
+            Some(agent) => agent.state().standing.clone(),
+            None => AgentState::decode(&host.agent_state).unwrap_or_default().standing,
+        }
+    }
+
+    /// Types the command on a host with a replica of the catalog, because only those two can have
+    /// the coordinator here.
+    fn begin_founding(&mut self) {
+        let answers = |from: usize, host: usize| {
+            self.control.hosts[host].agent.is_some()
+                && self.can_reach_agent(from, host)
+                && self.can_reach(host, from)
+        };
+        let seats = CATALOG_NODES.map(|node| self.nodes[node].host);
+        let seats: Vec<_> = seats.filter(|host| answers(*host, *host)).collect();
+
+        let survivors_of = |seat: usize| {
+            let reached: Vec<_> = (0..self.host_count).filter(|it| answers(seat, *it)).collect();
+            let parent = reached.iter().map(|host| self.standing_of(*host).generation()).max();
+            let is_heir = |host: &usize| parent.is_some_and(|it| self.standing_of(*host).is_of(it));
+            let survivors: BTreeSet<_> = reached.into_iter().filter(is_heir).collect();
+            survivors.contains(&seat).then_some((seat, survivors))
+        };
+        let choices: Vec<_> = seats.into_iter().filter_map(survivors_of).collect();
+        let Some((host, survivors)) = self.faults.pick(&choices).cloned() else {
+            self.control.founder.is_impossible = true;
+            return;
+        };
+
+        let lost: BTreeSet<_> = (0..self.host_count).filter(|it| !survivors.contains(it)).collect();
+        let options = FoundingOptions {
+            agents: self.cluster_spec().hosts.drain(host..=host).collect(),
+            lost: lost.iter().copied().map(host_name).collect(),
+            host: Some(host_name(host)),
+            ..FoundingOptions::default()
+        };
+        self.trace(|| format!("the operator founds a generation on h{host}, without {lost:?}"));
+
+        // The clock of an administrator may be wrong.
+        let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
+        let (founding, action) =
+            ClusterFounding::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules);
+
+        let id = self.control.new_id();
+        let command = Command { founding, host, lost, plan: None, step: 0, answers: Vec::new() };
+        let founder = &mut self.control.founder;
+        founder.commands.insert(id, command);
+        founder.healthy_attempts += u32::from(self.healed);
+        self.perform_founding_action(id, action);
+    }
+
+    fn step_founding(&mut self, id: u64, input: FoundingInput) {
+        let dies = self.happens(self.control.plan.faults.kill_founding);
+        let Some(command) = self.control.founder.commands.get_mut(&id) else { return };
+        if dies {
+            return self.end_founding(id, "it is killed");
+        }
+
+        match command.founding.step(input) {
+            Ok(action) => self.perform_founding_action(id, action),
+            Err(error) => {
+                self.control.founder.is_impossible = self.is_hopeless(id, &error);
+                self.end_founding(id, &error.to_string());
+            }
+        }
+    }
+
+    /// Returns whether a refusal is right, because no survivor has the files of some shard.
+    fn is_hopeless(&self, id: u64, error: &ClusterFoundingError) -> bool {
+        let lost = &self.control.founder.commands[&id].lost;
+        let shard = match error {
+            ClusterFoundingError::Founding(FoundingError::NoReplica { shard, .. })
+            | ClusterFoundingError::NoPlace { shard } => *shard,
+            _ => return false,
+        };
+
+        let mut nodes = (0..self.nodes.len()).filter(|node| self.shard_of(*node).id == shard);
+        nodes.all(|node| lost.contains(&self.nodes[node].host) || !self.has_files(node))
+    }
+
+    fn end_founding(&mut self, id: u64, reason: &str) {
+        self.trace(|| format!("the founding ends: {reason}"));
+        let founder = &mut self.control.founder;
+        let has_sealed = founder.commands.remove(&id).is_some_and(|it| it.plan.is_some());
+        founder.next_attempt = self.now.plus(Duration::from_millis(300));
+        self.stats.interrupted_foundings += u64::from(has_sealed);
+
+        // Nothing has changed, so the cluster may have come back by itself.
+        if !has_sealed && !self.healed {
+            self.control.founder.is_wanted = false;
+        }
+    }
+
+    fn perform_founding_action(&mut self, id: u64, action: FoundingAction) {
+        match action {
+            FoundingAction::AskAgents { hosts, request } => self.ask_agents(id, &hosts, &request),
+            FoundingAction::Confirm(plan) => {
+                self.trace(|| format!("the operator confirms {plan:?}"));
+                if let Some(command) = self.control.founder.commands.get_mut(&id) {
+                    command.plan = Some(plan);
+                }
+
+                let delay = self.faults.micros(1_000..800_000);
+                self.after(delay, move |world| world.step_founding(id, FoundingInput::Confirmed));
+            }
+            FoundingAction::Restore { request, outcome } => {
+                self.on_generation_founded(id, &outcome);
+                self.restore_catalog(id, request, self.now.plus(STEP_TIMEOUT));
+            }
+        }
+    }
+
+    fn ask_agents(&mut self, id: u64, hosts: &[Host], request: &AgentRequest) {
+        let Some(command) = self.control.founder.commands.get_mut(&id) else { return };
+        command.step += 1;
+        command.answers = vec![None; hosts.len()];
+        let Command { host: from, step, .. } = *command;
+
+        for (index, host) in hosts.iter().enumerate() {
+            let question = Question { command: id, step, index };
+            let Some(host) = self.host_at(&host.agent_addresses) else { continue };
+            let request = request.clone();
+            let delay = self.network.delay();
+            self.after(delay, move |world| {
+                if world.can_reach_agent(from, host) && world.control.hosts[host].agent.is_some() {
+                    world.handle_agent_request(host, Some(Client::Founding(question)), request);
+                } else {
+                    world.answer_founding(question, Err("it cannot be reached".to_owned()));
+                }
+            });
+
+            self.after(STEP_TIMEOUT, move |world| {
+                world.answer_founding(question, Err("it does not answer".to_owned()));
+            });
+        }
+    }
+
+    pub(super) fn answer_founding(
+        &mut self,
+        question: Question,
+        answer: Result<AgentResponse, String>,
+    ) {
+        let command = self.control.founder.commands.get_mut(&question.command);
+        let Some(command) = command.filter(|command| command.step == question.step) else { return };
+        let Some(slot @ None) = command.answers.get_mut(question.index) else { return };
+
+        *slot = Some(answer);
+        if command.answers.iter().all(Option::is_some) {
+            let answers = std::mem::take(&mut command.answers).into_iter().flatten().collect();
+            self.step_founding(question.command, FoundingInput::Answers(answers));
+        }
+    }
+
+    /// Tells the checkers of the shards, and checks that the plan has named every possible loss.
+    fn on_generation_founded(&mut self, id: u64, outcome: &FoundingOutcome) {
+        let Some(Command { lost, plan: Some(plan), .. }) = self.control.founder.commands.get(&id)
+        else {
+            return;
+        };
+        let (lost, plan) = (lost.clone(), plan.clone());
+
+        let is_running = |host: &&usize| self.nodes_on(**host).iter().any(|it| self.is_up(*it));
+        self.stats.running_lost_hosts += lost.iter().filter(is_running).count() as u64;
+        self.stats.generations += 1;
+        self.stats.two_host_generations += u64::from(self.host_count == 2);
+
+        for number in DATA_SHARDS {
+            let shard = &self.shards[number];
+            let shard_id = shard.id;
+            let entry = outcome.catalog.shards.get(&shard_id);
+            let Some(config) = entry.and_then(|entry| entry.register.config()).cloned() else {
+                continue;
+            };
+
+            let survives = |node: &usize| {
+                !lost.contains(&self.nodes[*node].host)
+                    && self.has_files(*node)
+                    && config.replica(instance(*node)).is_some()
+            };
+            let survivors: Vec<_> = shard.nodes.clone().filter(survives).collect();
+
+            let lossy_before = self.stats.lossy_generations;
+            self.found_generation(number, plan.generation, config, &survivors);
+            if self.stats.lossy_generations > lossy_before
+                && !plan.at_risk.contains_key(&shard_id)
+                && self.stats.restored_replicas + self.stats.losses == 0
+            {
+                self.record_violation(format!("shard {shard_id} loses commits without a warning"));
+            }
+        }
+    }
+
+    /// Gives the new coordinator its catalog as soon as it serves.
+    fn restore_catalog(&mut self, id: u64, request: Request, until: Micros) {
+        let Some(Command { plan: Some(plan), .. }) = self.control.founder.commands.get(&id) else {
+            return;
+        };
+
+        let serving = self.serving_coordinator();
+        let serving = serving.filter(|node| self.nodes[*node].identity.cluster == plan.generation);
+        let catalog = serving.and_then(|node| self.nodes[node].store.catalog());
+        match catalog.map(|catalog| catalog.read(|state| state.run_state.is_running())) {
+            Some(true) => {
+                self.control.founder.commands.remove(&id);
+                self.control.founder.is_wanted = false;
+                return;
+            }
+            _ if self.now >= until => return self.end_founding(id, "no coordinator serves"),
+            Some(false) => self.send_admin_request(&request, RequestKind::Other),
+            None => {}
+        }
+
+        let delay = Duration::from_millis(100);
+        self.after(delay, move |world| world.restore_catalog(id, request, until));
+    }
+
+    /// Waits until no founding is left to do. Returns `false` if none is possible.
+    pub(super) fn finish_generations(&mut self) -> bool {
+        let is_settled = |world: &Self| {
+            let founder = &world.control.founder;
+            !founder.is_wanted && founder.commands.is_empty() && !world.is_founding_unfinished()
+        };
+        if is_settled(self) {
+            return true;
+        }
+
+        // Hosts and their agents start within this time.
+        self.control.founder.next_attempt = self.now.plus(Duration::from_secs(2));
+        self.run_for(Duration::from_secs(2));
+
+        let deadline = self.now.plus(FOUNDING_TIMEOUT);
+        self.control.founder.healthy_attempts = 0;
+        self.control.founder.is_impossible = false;
+        while !is_settled(self) && self.violation.is_none() {
+            let Founder { is_impossible, healthy_attempts, .. } = self.control.founder;
+            if is_impossible {
+                return false;
+            }
+            if healthy_attempts > MAX_HEALTHY_ATTEMPTS || self.now > deadline {
+                self.record_violation("no generation is founded, although the faults have ended");
+            }
+            self.run_for(Duration::from_millis(100));
+        }
+        true
+    }
+
+    /// Reads the directories of a host as its agent does, and seals them if a standing says so.
+    pub(super) fn inspect_data_dirs(
+        &mut self,
+        host: usize,
+        specs: &[(Dbid, InstanceSpec)],
+        sealed: Option<&Standing>,
+    ) -> Vec<(Dbid, DataDirState)> {
+        let mut nodes = self.nodes_on(host);
+        nodes.retain(|node| specs.iter().any(|(wanted, _)| *wanted == dbid(*node)));
+        nodes.into_iter().map(|node| (dbid(node), self.inspect_data_dir(node, sealed))).collect()
+    }
+
+    fn inspect_data_dir(&mut self, node: usize, sealed: Option<&Standing>) -> DataDirState {
+        if self.control.instances[node].is_partly_rebuilt {
+            return DataDirState::Unreadable { reason: "it is only partly rebuilt".to_owned() };
+        }
+        let control = self.nodes[node].read_control().filter(|_| self.has_files(node));
+        let Some(control) = control else { return DataDirState::Empty };
+
+        let mut state = ControlState {
+            identity: control.identity,
+            epoch: control.epoch,
+            coordinator_epoch: control.coordinator_epoch,
+            is_lost: control.is_lost,
+            log: None,
+            catalog_checkpoint: bytes::Bytes::new(),
+            config: control.config,
+            last_upload: None,
+        };
+
+        match (sealed, self.nodes[node].store.catalog()) {
+            (None, _) => {}
+            (Some(_), _) if self.is_up(node) => {
+                return DataDirState::Unreadable { reason: "it is locked".to_owned() };
+            }
+            (Some(_), Some(catalog)) => state.catalog_checkpoint = catalog.recent_image(),
+            (Some(standing), None) => match self.seal_files(node, standing) {
+                Ok(report) => {
+                    state.identity.cluster = report.generation;
+                    state.log = report.log;
+                }
+                Err(reason) => return DataDirState::Unreadable { reason },
+            },
+        }
+        DataDirState::Replica(Box::new(state))
+    }
+
+    /// Lets a replica of another generation ask its primary for admission, as its process does.
+    /// Returns why the process exits otherwise.
+    pub(super) fn admit_instance(
+        &mut self,
+        node: usize,
+        generation: ClusterId,
+    ) -> Result<(), Exit> {
+        let label = self.label_of(node).unwrap_or(generation);
+        if label == generation {
+            self.move_to_generation(node, generation);
+            return Ok(());
+        }
+        if CATALOG_NODES.contains(&node) || label.is_later_than(generation) {
+            return Err(Exit::Killed);
+        }
+
+        let grant = self.grant_in(generation, node).ok_or(Exit::SourceUnavailable)?;
+        self.admit_files(node, generation, &grant.into()).map_err(|error| match error {
+            outrigger_replica::generation::AdmissionError::HasOtherCommits { .. } => {
+                Exit::HasOtherCommits
+            }
+            _ => Exit::Failed("it cannot be admitted"),
+        })
+    }
+}

@@ -1,0 +1,234 @@
+//! The administrator of a group that has lost its majority, who does what the guide says: name the
+//! nodes that do not answer, force a primary until that succeeds, and add the nodes that return.
+//!
+//! The named nodes may be dead, or cut off and still serving, or merely restarting.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use outrigger_node::WaitingFor;
+use outrigger_node::node_core::{ForceRequest, Request, Response};
+use outrigger_replica::voters::{Acceptor, MemberKind, RegisterValue};
+use outrigger_wal::Micros;
+
+use super::members::MemberChange;
+use super::questions::Caller;
+use super::{Group, GroupSim};
+use crate::world::{CLUSTER, ControlPlane, NodeState, instance};
+
+/// How long the administrator waits for an answer, or lets a node stay sealed.
+const PATIENCE: Duration = Duration::from_secs(15);
+/// The time in which a founding has to succeed once the faults have ended.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// Without faults the first attempt may still meet an earlier one, or a node that is starting.
+const MAX_HEALTHY_ATTEMPTS: u32 = 3;
+
+#[derive(Default)]
+pub(super) struct Founder {
+    /// Whether it has decided on a founding that has not succeeded yet.
+    pub(super) is_wanted: bool,
+    /// The nonce of the request that it waits for, and until when.
+    asked: Option<(u128, Micros)>,
+    next_attempt: Micros,
+    healthy_attempts: u32,
+    /// The nodes whose logs were read for the last seal that they got.
+    pub(super) sealed: BTreeSet<usize>,
+    sealed_since: Option<Micros>,
+}
+
+impl GroupSim {
+    /// Takes some nodes from the others, who then have to go on without them.
+    pub(super) fn lose_nodes(&mut self) {
+        let present: Vec<_> = self.present_nodes().collect();
+        let (lost, survivors): (Vec<_>, Vec<_>) =
+            present.into_iter().partition(|_| self.faults.chance_per_mille(550));
+        let duration = self.faults.micros(1_500_000..12_000_000);
+
+        for &node in &lost {
+            for &other in &survivors {
+                self.block_for(node, other, duration);
+                self.block_for(other, node, duration);
+            }
+            if self.faults.chance_per_mille(400) {
+                self.cut_power(node);
+            }
+        }
+
+        let delay = self.faults.micros(0..1_500_000);
+        self.after(delay, |world| world.control.founder.is_wanted |= !world.healed);
+    }
+
+    /// Begins or repeats a founding if one is due. Returns whether one is wanted.
+    pub(super) fn continue_generation(&mut self) -> bool {
+        let is_sealed =
+            self.present_nodes().any(|node| self.waits_for(node, WaitingFor::Generation));
+        let now = self.now;
+        let founder = &mut self.control.founder;
+        founder.sealed_since = is_sealed.then(|| founder.sealed_since.unwrap_or(now));
+        founder.is_wanted |= founder.sealed_since.is_some_and(|since| now.since(since) > PATIENCE);
+        founder.asked.take_if(|(_, until)| *until < now);
+
+        let is_under_way = founder.asked.is_some();
+        if !founder.is_wanted || now < founder.next_attempt {
+            return founder.is_wanted;
+        }
+        if is_under_way && !self.happens(100) {
+            return true;
+        }
+
+        // The administrator sits beside some node, and names whatever that does not reach.
+        let is_member = |world: &Self, node: usize| {
+            world.running(node).is_some() && world.control.nodes[node].acceptor().is_some()
+        };
+        let latest = self.shards[0].generation;
+        let has_latest = self.present_nodes().any(|node| self.generation_of(node) == Some(latest));
+        let node = self.pick_node(|world, node| {
+            node < world.control.nodes.len()
+                && is_member(world, node)
+                && !world.is_paused(node)
+                && (world.generation_of(node) == Some(latest) || !has_latest)
+        });
+        if let Some(node) = node {
+            self.stats.double_foundings += u64::from(is_under_way);
+            self.force_primary(node);
+        }
+        true
+    }
+
+    fn force_primary(&mut self, node: usize) {
+        let own = self.generation_of(node);
+        let survives = |address: &String| {
+            self.node_at(std::slice::from_ref(address)).is_some_and(|other| {
+                let is_heir = |it: &outrigger_replica::generation::Standing| {
+                    own.is_some_and(|own| it.is_of(own))
+                };
+                self.running(other).is_some()
+                    && self.reaches(node, other)
+                    && (self.generation_of(other) >= own
+                        || self.control.nodes[other].standing.as_ref().is_some_and(is_heir))
+            })
+        };
+
+        let values = self.present_nodes().filter_map(|it| self.control.nodes[it].acceptor());
+        let mut lost: BTreeSet<_> = values.flat_map(|vote| vote.accepted().members()).collect();
+        lost.extend(self.control.nodes.iter().map(|it| it.address.clone()));
+        lost.retain(|address| !survives(address));
+
+        let nonce = self.rng.u128();
+        let founder = &mut self.control.founder;
+        founder.asked = Some((nonce, self.now.plus(PATIENCE)));
+        founder.healthy_attempts += u32::from(self.healed);
+        self.control.change = None;
+
+        // The clock of an administrator may be wrong.
+        let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
+        let request = ForceRequest { lost, unix_seconds, nonce };
+        self.request(node, Request::ForcePrimary(request), Caller::Founder(nonce));
+    }
+
+    pub(super) fn on_force_answered(&mut self, nonce: u128, response: Option<Response>) {
+        self.trace(|| format!("a node answers the founding: {response:?}"));
+        let founder = &mut self.control.founder;
+        if founder.asked.take_if(|(asked, _)| *asked == nonce).is_none() {
+            return;
+        }
+
+        founder.next_attempt = self.now.plus(Duration::from_millis(300));
+        match response {
+            Some(Response::Forced(_)) => founder.is_wanted = false,
+            Some(Response::Refused(_)) => {}
+            _ => self.stats.interrupted_foundings += 1,
+        }
+    }
+
+    /// Notes a new vote, which founds its generation if it is the first one.
+    pub(super) fn on_vote_created(&mut self, founder: usize, vote: &Acceptor) {
+        let generation = vote.cluster();
+        if self.shard_in(0, generation).generation == generation {
+            return;
+        }
+
+        let was_sealed = |node: &usize| {
+            let standing = self.control.nodes[*node].standing.as_ref();
+            standing.is_some_and(|standing| standing.is_of(generation))
+        };
+        let survivors = self.present_nodes().filter(was_sealed);
+        let survivors: Vec<_> =
+            survivors.filter(|node| self.control.founder.sealed.contains(node)).collect();
+
+        let is_running_lost = |node: &usize| {
+            self.core(*node).is_some() && self.generation_of(*node) == self.generation_of(founder)
+        };
+        self.stats.running_lost_hosts +=
+            self.present_nodes().filter(is_running_lost).count() as u64;
+        self.stats.generations += 1;
+        self.control.change = None;
+        self.found_generation(0, generation, vote.accepted().config.clone(), &survivors);
+    }
+
+    /// Returns the addition of a node that the latest generation lacks.
+    pub(super) fn next_return(&self) -> Option<MemberChange> {
+        let members = self.newest_value(self.present_nodes()).map(RegisterValue::members)?;
+        let is_missing = |node: &usize| {
+            let own = &self.control.nodes[*node];
+            let has_moved = own.previous_address.as_ref().is_some_and(|it| members.contains(it));
+            !members.contains(&own.address) && !has_moved
+        };
+
+        let node = self.present_nodes().find(is_missing);
+        let node = node.filter(|_| self.shards[0].generation != CLUSTER)?;
+        Some(MemberChange::Add { node, kind: MemberKind::Replica })
+    }
+
+    /// Gives up a node that holds the only copy of commits, after saving its directory.
+    pub(super) fn on_only_copy(&mut self, node: usize) {
+        self.kill(node);
+        self.nodes[node].state = NodeState::Absent;
+        self.control.change = Some(MemberChange::Remove { node });
+    }
+
+    /// Ends the faults, and founds generations until the group has enough members to go on.
+    pub(super) fn finish_generations(&mut self) {
+        let is_settled = |world: &Self| {
+            let founder = &world.control.founder;
+            !founder.is_wanted && founder.asked.is_none() && founder.sealed_since.is_none()
+        };
+        if is_settled(self) && self.stats.seals == 0 {
+            return;
+        }
+
+        // Nodes start, and failed ones are restarted, within this time.
+        self.heal();
+        self.control.founder.next_attempt = self.now.plus(Duration::from_secs(1));
+        self.run_for(Duration::from_secs(1));
+
+        self.control.founder.healthy_attempts = 0;
+        self.control.founder.is_wanted |=
+            !self.has_live_majority() || !Group::must_progress(self, 0);
+        self.run_while(FOUNDING_TIMEOUT, |world| {
+            !is_settled(world) && world.has_readable_replica()
+        });
+
+        let attempts = self.control.founder.healthy_attempts;
+        if self.has_readable_replica() && (!is_settled(self) || attempts > MAX_HEALTHY_ATTEMPTS) {
+            self.record_violation(format!(
+                "{attempts} attempts found no generation, without faults"
+            ));
+        }
+    }
+
+    /// Returns whether a member of the latest generation has files that a founding can go on with.
+    pub(super) fn has_readable_replica(&self) -> bool {
+        let config = self.newest_config();
+        self.present_nodes().any(|node| {
+            config.is_member(instance(node))
+                && !self.is_unreadable(node)
+                && self.generation_of(node).is_some()
+        })
+    }
+
+    fn waits_for(&self, node: usize, what: WaitingFor) -> bool {
+        let waiting = self.node_core(node).and_then(|core| core.status().waiting.as_ref());
+        waiting.is_some_and(|waiting| waiting.on == what)
+    }
+}

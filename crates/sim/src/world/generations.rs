@@ -1,0 +1,221 @@
+//! Generations of a shard (S11).
+//!
+//! Hosts that were named as lost may keep running, so several generations can commit at once. Each
+//! has a checker of its own, which begins as a copy of its parent's. Between them one promise holds:
+//! whatever a survivor has acknowledged, and the old generation commits at any time, is in the log
+//! with which the new one began.
+
+use outrigger_net::ShardConfig;
+use outrigger_replica::generation::{
+    AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
+};
+use outrigger_wal::{ClusterId, Lsn};
+
+use super::shard::Shard;
+use super::{CLUSTER, ControlPlane, World};
+use crate::checker::Shadow;
+use crate::disk::SimDisk;
+
+/// What a later generation has taken over, and what one of its survivors held at that time.
+#[derive(Clone)]
+pub(super) struct Inheritance {
+    heir: ClusterId,
+    chosen: Shadow,
+    survivor: usize,
+    held: Shadow,
+}
+
+impl<C: ControlPlane> World<C> {
+    pub(crate) fn shard_in(&self, shard: usize, generation: ClusterId) -> &Shard {
+        self.earlier_generations.get(&(shard, generation)).unwrap_or(&self.shards[shard])
+    }
+
+    pub(crate) fn shard_in_mut(&mut self, shard: usize, generation: ClusterId) -> &mut Shard {
+        self.earlier_generations.get_mut(&(shard, generation)).unwrap_or(&mut self.shards[shard])
+    }
+
+    /// Returns whether a node has last run in the latest generation of its shard.
+    pub(crate) fn is_of_latest_generation(&self, node: usize) -> bool {
+        let node = &self.nodes[node];
+        node.identity.cluster == self.shards[node.shard].generation
+    }
+
+    /// Returns the id in the control file of a node, if that can be read.
+    pub(crate) fn label_of(&self, node: usize) -> Option<ClusterId> {
+        if self.stats.seals == 0 {
+            return Some(CLUSTER);
+        }
+        self.nodes[node].read_control().map(|control| control.identity.cluster)
+    }
+
+    /// Seals the files of a stopped replica, as its host does.
+    pub(crate) fn seal_files(
+        &mut self,
+        node: usize,
+        standing: &Standing,
+    ) -> Result<ReplicaReport, String> {
+        self.stats.seals += 1;
+        let rules = self.plan.rules;
+        let report = self.with_files(node, |disk| seal_log(disk, standing, rules));
+        self.trace(|| format!("n{node} is sealed: {report:?}"));
+        report.map_err(|error| error.to_string())
+    }
+
+    /// Brings a stopped replica into the generation of the primary that has told its history.
+    pub(crate) fn admit_files(
+        &mut self,
+        node: usize,
+        generation: ClusterId,
+        primary: &PrimaryHistory,
+    ) -> Result<(), AdmissionError> {
+        let rules = self.plan.rules;
+        let checkpointed = self.nodes[node].store.checkpoint();
+        let admitted =
+            self.with_files(node, |disk| admit_log(disk, generation, primary, checkpointed, rules));
+        self.trace(|| format!("n{node} asks for its admission: {admitted:?}"));
+
+        let end = match admitted {
+            Ok(end) => end,
+            Err(error) => {
+                // The truncation may have happened, although a later write has failed.
+                let shadow = &mut self.nodes[node].shadow;
+                if matches!(error, AdmissionError::Files(_)) {
+                    shadow.durable = Lsn::ZERO;
+                    shadow.answered_epoch = 0;
+                    shadow.stepped_down_epoch = 0;
+                }
+                let is_kept = matches!(error, AdmissionError::HasOtherCommits { .. });
+                self.stats.kept_replicas += u64::from(is_kept);
+                return Err(error);
+            }
+        };
+
+        let shadow = &self.nodes[node].shadow;
+        let committed = self.shard_of(node).checker.committed_prefix(shadow, shadow.durable);
+        if end < committed && !shadow.holds_lost_commits {
+            self.record_violation(format!(
+                "n{node} is truncated at {end} for its return, although it has commits up to \
+                 {committed}"
+            ));
+        }
+
+        self.stats.admissions += 1;
+        self.move_to_generation(node, generation);
+        let old = std::mem::take(&mut self.nodes[node].shadow);
+        let shadow = &mut self.nodes[node].shadow;
+        shadow.boundaries = old.boundaries;
+        shadow.durable = old.durable;
+        shadow.had_disk_errors = old.had_disk_errors;
+        shadow.is_damaged = true;
+        shadow.truncate(end);
+        Ok(())
+    }
+
+    fn with_files<T>(&mut self, node: usize, work: impl FnOnce(&mut SimDisk) -> T) -> T {
+        let disk = &mut self.nodes[node].disk;
+        *disk = disk.reopen();
+        disk.set_immediate(true);
+        let result = work(disk);
+        disk.set_immediate(false);
+        disk.kill();
+        result
+    }
+
+    /// Notes that a generation begins with this configuration. `survivors` are the replicas whose
+    /// commits it has to keep.
+    pub(crate) fn found_generation(
+        &mut self,
+        shard: usize,
+        generation: ClusterId,
+        config: ShardConfig,
+        survivors: &[usize],
+    ) {
+        let Some(primary) = self.node_of(config.primary) else { return };
+        let parent = self.nodes[primary].identity.cluster;
+        let mut chosen = self.nodes[primary].shadow.clone();
+        let end = config.replica(config.primary).map_or(Lsn::ZERO, |it| it.durable.lsn);
+        chosen.truncate(end);
+
+        // The seal syncs what a killed process has only written.
+        chosen.durable = end;
+        self.trace(|| format!("generation {generation} goes on with the log of n{primary}"));
+
+        for &survivor in survivors {
+            let held = self.nodes[survivor].shadow.clone();
+            let own = self.nodes[survivor].identity.cluster;
+
+            // What a replica has from an earlier generation, or from before an accepted loss, was
+            // given up then.
+            if own >= parent && !held.holds_lost_commits {
+                let chosen = chosen.clone();
+                let inheritance = Inheritance { heir: generation, chosen, survivor, held };
+                self.shard_in_mut(shard, own).inheritances.push(inheritance);
+                self.check_inheritances(survivor);
+            }
+        }
+
+        let parent = self.shard_in(shard, parent);
+        let checker = parent.checker.inherited(&chosen);
+        let has_lost = checker.committed_end() < parent.checker.committed_end();
+        self.stats.lossy_generations += u64::from(has_lost);
+
+        self.add_generation(shard, generation).checker = checker;
+        self.record_config_in(shard, generation, 0, config);
+    }
+
+    /// Returns the shard in a generation, which is empty if it is new.
+    pub(crate) fn add_generation(&mut self, shard: usize, generation: ClusterId) -> &mut Shard {
+        let latest = &mut self.shards[shard];
+        if self.earlier_generations.contains_key(&(shard, generation))
+            || latest.generation == generation
+        {
+            return self.shard_in_mut(shard, generation);
+        }
+
+        let mut added = Shard::new(latest.id, latest.nodes.clone(), generation);
+        added.commits = latest.commits;
+        if generation > latest.generation {
+            std::mem::swap(latest, &mut added);
+        }
+        self.earlier_generations.insert((shard, added.generation), added);
+        self.shard_in_mut(shard, generation)
+    }
+
+    /// Lets another generation judge a stopped replica from now on.
+    pub(crate) fn move_to_generation(&mut self, node: usize, generation: ClusterId) {
+        if self.nodes[node].identity.cluster == generation {
+            return;
+        }
+
+        // The old primary may still count what this replica has acknowledged.
+        let shadow = self.nodes[node].shadow.clone();
+        self.shard_of_mut(node).departed.insert(node, shadow);
+
+        let moved = &mut self.nodes[node];
+        moved.identity.cluster = generation;
+        moved.shadow.rolled_back_from = Lsn::ZERO;
+        moved.shadow.forgotten = None;
+        let shard = moved.shard;
+        self.add_generation(shard, generation);
+    }
+
+    /// Checks that the heirs of a node's generation have all of its commits that a survivor held.
+    pub(super) fn check_inheritances(&mut self, node: usize) {
+        let Shard { checker, inheritances, .. } = self.shard_of(node);
+        let broken =
+            inheritances.iter().find_map(|Inheritance { heir, chosen, survivor, held }| {
+                let kept = checker.committed_prefix(chosen, chosen.durable);
+                let acknowledged = checker.committed_prefix(held, held.durable);
+                (kept < acknowledged).then(|| {
+                format!(
+                    "generation {heir} has the commits up to {kept}, but its survivor n{survivor} \
+                     had those up to {acknowledged}"
+                )
+            })
+            });
+
+        if let Some(violation) = broken {
+            self.record_violation(violation);
+        }
+    }
+}
