@@ -7,11 +7,14 @@ use outrigger_cluster::admin::{
     Task,
 };
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Dbid, DesiredState, ExitCause, Input, Instance, ProcessState};
+use outrigger_cluster::{
+    Change, Dbid, DesiredState, ExitCause, Host, Input, Instance, ProcessState,
+};
 use outrigger_net::Message;
 use outrigger_wal::{InstanceId, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, host, instance_of, row};
+use crate::support::operations::addition;
 
 const NEW: InstanceId = InstanceId(0x3333);
 const RECOVER: Task = Task::Recover(RecoverMode::Auto);
@@ -368,4 +371,29 @@ fn a_mirror_that_is_promoted_during_its_move_is_still_replaced_when_it_fails() {
     fleet.lose_host("sdw2");
     fleet.settle();
     assert_eq!(fleet.primary(0), NEW);
+}
+
+#[test]
+fn a_replica_that_is_added_while_its_host_is_renamed_gets_the_new_address() {
+    for records_before in 0..6 {
+        let mut fleet = Fleet::mirrored(2, 2);
+        fleet.append(Change::PutHost(host("sdw3")));
+        let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })];
+        let hosts = vec![Host { addresses: vec!["renamed".to_owned()], ..host("sdw3") }];
+
+        fleet.applies = false;
+        fleet.begin(&addition(vec![host("sdw3")], rows));
+        for _ in 0..records_before {
+            fleet.world.apply_waiting();
+            fleet.run(Duration::from_millis(50));
+        }
+
+        fleet.begin(&Request::Readdress { hosts });
+        fleet.applies = true;
+        fleet.run(Duration::from_secs(1));
+
+        let addresses = fleet.row(Dbid(100)).addresses;
+        assert!(addresses[0].starts_with("renamed:"), "{records_before}: {addresses:?}");
+        assert_eq!(fleet.config(0).replica(NEW).unwrap().addresses, addresses);
+    }
 }

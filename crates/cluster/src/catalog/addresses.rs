@@ -60,6 +60,16 @@ pub fn readdressed(state: &CatalogState, hosts: &[Host]) -> Result<CatalogState,
     Ok(new)
 }
 
+/// Returns a planned instance at the present addresses of its host, which may have changed since
+/// the plan was made.
+pub(crate) fn at_present_addresses(state: &CatalogState, planned: &Instance) -> Instance {
+    let addresses = match state.hosts.get(&planned.host) {
+        Some(host) => instance_addresses(planned, host, host),
+        None => planned.addresses.clone(),
+    };
+    Instance { addresses, ..planned.clone() }
+}
+
 /// Returns the addresses (`host:port`) of all agents and instances.
 #[must_use]
 pub fn addresses_in_use(state: &CatalogState) -> BTreeSet<String> {

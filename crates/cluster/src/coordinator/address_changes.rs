@@ -3,35 +3,13 @@
 //! Roles, epochs and in-sync sets stay as they are. An interrupted change can be repeated.
 //! [`super::standby`] brings the new addresses into the catalog's own configuration.
 
-use super::Coordinator;
-use super::change_batches::BatchOrder;
-use super::connections::Requester;
-use super::event::Action;
 use super::replica_changes::set_replicas;
 use crate::catalog::addresses::{ReaddressError, readdressed};
 use crate::catalog::tables::{ClusterRunState, Dbid, Host};
 use crate::catalog::{CatalogState, Change};
 
-impl Coordinator {
-    pub(super) fn readdress(
-        &mut self,
-        requester: Requester,
-        hosts: &[Host],
-        out: &mut Vec<Action>,
-    ) {
-        match self.catalog.read(|state| changes(state, hosts)) {
-            Ok(changes) => {
-                let text = "the new addresses are recorded".to_owned();
-                let id =
-                    self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
-                self.advance_batch(id, out);
-            }
-            Err(error) => self.deny(requester, error.to_string(), out),
-        }
-    }
-}
-
-fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, ReaddressError> {
+/// Returns the changes that record new addresses. They must be made one after the other.
+pub(super) fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change>, ReaddressError> {
     let new = readdressed(state, hosts)?;
 
     // The cluster must stop, because a process binds its addresses only when it starts.

@@ -100,7 +100,9 @@ impl Coordinator {
             }
             // The driver answers this itself, if it has a journal.
             Request::Diagnostics => self.deny(requester, "this coordinator has no journal", out),
-            Request::Readdress { hosts } => self.readdress(requester, &hosts, out),
+            Request::Readdress { hosts } => {
+                self.operations.enqueue(requester, Command::Readdress(hosts))
+            }
             Request::RemoveHost { host } => self.remove_host(requester, &host, out),
             Request::SetVote { host, votes } => self.set_vote(requester, &host, votes, out),
             Request::CheckVotes => match self.pending_vote_change() {

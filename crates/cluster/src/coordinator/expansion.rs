@@ -6,6 +6,7 @@ use super::event::Action;
 use super::{CATALOG, Coordinator, PendingRecord};
 use crate::admin::{ClusterSpec, Wait};
 use crate::archive::ArchiveSettings;
+use crate::catalog::addresses::at_present_addresses;
 use crate::catalog::tables::{Dbid, Instance};
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
@@ -95,7 +96,7 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
             Some(known) if (known.instance, known.shard) == (row.instance, row.shard) => {
                 // An earlier coordinator was interrupted before it had created the shard.
                 if row.shard.0 >= 0 && !state.shards.contains_key(&row.shard) {
-                    rows.push((*dbid, row.clone()));
+                    rows.push((*dbid, at_present_addresses(state, row)));
                 }
             }
             Some(_) => {
@@ -111,7 +112,7 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
                     row.shard
                 ));
             }
-            None => rows.push((*dbid, row.clone())),
+            None => rows.push((*dbid, at_present_addresses(state, row))),
         }
     }
 

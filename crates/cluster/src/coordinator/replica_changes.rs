@@ -14,6 +14,7 @@ use super::standby::check_new_standby;
 use super::{CATALOG, Coordinator};
 use crate::admin::ClusterSpec;
 use crate::agent::ProcessState;
+use crate::catalog::addresses::at_present_addresses;
 use crate::catalog::tables::{Dbid, DesiredState, Host, Instance};
 use crate::catalog::{CatalogState, Change};
 
@@ -28,6 +29,7 @@ impl Coordinator {
         let mut changes: Vec<_> = hosts.cloned().map(Change::PutHost).collect();
         let mut configs: BTreeMap<ShardId, ShardConfig> = BTreeMap::new();
         for (dbid, row) in &spec.rows {
+            let row = &at_present_addresses(state, row);
             let shard = row.shard;
             if state.row_of(row.instance).is_none() {
                 check_new_replica(&self.catalog, state, &spec.hosts, *dbid, row)?;

@@ -3,21 +3,23 @@
 use super::planning::Plan;
 use crate::admin::{Answer, OperationId, Outcome, Task};
 use crate::catalog::operation::{Operation, OperationKind, RecoveryStage, Step};
-use crate::catalog::tables::{DesiredState, truncate_text};
+use crate::catalog::tables::{DesiredState, Host, truncate_text};
 use crate::catalog::{CatalogState, Change};
-use crate::coordinator::Coordinator;
 use crate::coordinator::change_batches::BatchOrder;
 use crate::coordinator::connections::Requester;
 use crate::coordinator::event::Action;
+use crate::coordinator::{Coordinator, address_changes};
 
 /// Limits the operations on replicas, which may wait for a lost host for any time.
 const MAX_RUNNING: usize = 32;
 
-/// A request that changes the table of operations.
+/// A request that takes turns with the steps of operations, so that each sees all effects of the
+/// other.
 #[derive(Debug)]
 pub(in crate::coordinator) enum Command {
     Submit { task: Task, administrator: String },
     Cancel(OperationId),
+    Readdress(Vec<Host>),
 }
 
 impl Coordinator {
@@ -28,17 +30,22 @@ impl Coordinator {
         command: Command,
         out: &mut Vec<Action>,
     ) {
+        let order = match command {
+            Command::Submit { .. } | Command::Cancel(_) => BatchOrder::Concurrent,
+            Command::Readdress(_) => BatchOrder::Sequential,
+        };
+
         let mut changes = Vec::new();
         let answer = match command {
             Command::Submit { task, administrator } => {
                 self.submit(state, task, administrator, &mut changes)
             }
             Command::Cancel(id) => self.cancel(state, id, &mut changes),
+            Command::Readdress(hosts) => readdress(state, &hosts, &mut changes),
         };
 
         match answer {
             Ok(answer) => {
-                let order = BatchOrder::Concurrent;
                 let batch = self.batches.insert(order, changes, Some(requester), answer);
                 self.operations.batch = Some((batch, None));
                 self.advance_batch(batch, out);
@@ -148,6 +155,15 @@ impl Coordinator {
         changes.push(Change::PutOperations(vec![operation.clone().finished(Outcome::Cancelled)]));
         Ok(Answer::Done { text })
     }
+}
+
+fn readdress(
+    state: &CatalogState,
+    hosts: &[Host],
+    changes: &mut Vec<Change>,
+) -> Result<Answer, String> {
+    changes.extend(address_changes::changes(state, hosts).map_err(|error| error.to_string())?);
+    Ok(Answer::Done { text: "the new addresses are recorded".to_owned() })
 }
 
 /// Returns how a running operation ends because of a new one, if it does.
