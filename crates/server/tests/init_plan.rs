@@ -158,3 +158,13 @@ fn an_invalid_file_names_key_and_line() {
     assert_eq!(undecided.code, Some(2));
     assert!(undecided.err.contains("use -a to skip"), "{}", undecided.err);
 }
+
+#[test]
+fn a_cluster_of_128_hosts_with_8_primaries_each_is_accepted() {
+    let home = tempfile::tempdir().unwrap();
+    for mirroring in ["group", "spread"] {
+        let plan = plan(&file(home.path(), 128, 8, mirroring));
+        assert_eq!(hosts_of(&plan, "primary").len(), 1_024);
+        assert_eq!(hosts_of(&plan, "mirror").len(), 1_024);
+    }
+}
