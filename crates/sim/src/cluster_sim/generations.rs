@@ -15,7 +15,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::{FoundingError, Standing};
-use outrigger_wal::{ClusterId, Micros};
+use outrigger_wal::{ClusterId, Micros, ShardId};
 
 use super::agents::{Client, host_name};
 use super::instances::dbid;
@@ -173,14 +173,20 @@ impl ClusterSim {
     /// Returns whether a refusal is right, because no survivor has the files of some shard.
     fn is_hopeless(&self, id: u64, error: &ClusterFoundingError) -> bool {
         let lost = &self.control.founder.commands[&id].lost;
-        let shard = match error {
-            ClusterFoundingError::Founding(FoundingError::NoReplica { shard, .. })
-            | ClusterFoundingError::NoPlace { shard } => *shard,
-            _ => return false,
+        let is_gone = |shard: ShardId| {
+            let mut nodes = (0..self.nodes.len()).filter(|node| self.shard_of(*node).id == shard);
+            nodes.all(|node| lost.contains(&self.nodes[node].host) || !self.has_files(node))
         };
 
-        let mut nodes = (0..self.nodes.len()).filter(|node| self.shard_of(*node).id == shard);
-        nodes.all(|node| lost.contains(&self.nodes[node].host) || !self.has_files(node))
+        match error {
+            ClusterFoundingError::Founding(FoundingError::NoReplica { shard, .. })
+            | ClusterFoundingError::NoPlace { shard } => is_gone(*shard),
+            // An agent gets the layout with the order to create its first replica.
+            ClusterFoundingError::NoBackup { .. } | ClusterFoundingError::Incomplete => {
+                self.shards[DATA_SHARDS].iter().all(|shard| is_gone(shard.id))
+            }
+            _ => false,
+        }
     }
 
     fn end_founding(&mut self, id: u64, reason: &str) {

@@ -58,6 +58,40 @@ impl GroupSim {
         self.after(delay, |world| world.control.founder.is_wanted |= !world.healed);
     }
 
+    /// Cuts one mirror off from a group that has converged, and founds a generation on it while the
+    /// others go on committing. They must keep those commits when they return.
+    pub(super) fn survive_split(&mut self) {
+        let primary = self.primary(0);
+        let is_mirror = |node: &usize| self.is_member(*node) && Some(*node) != primary;
+        let mirrors: Vec<_> = self.present_nodes().filter(is_mirror).collect();
+        let Some(&survivor) = self.faults.pick(&mirrors) else { return };
+
+        let duration = self.faults.micros(3_000_000..5_000_000);
+        for other in self.present_nodes().collect::<Vec<_>>() {
+            if other != survivor {
+                self.block_for(survivor, other, duration);
+                self.block_for(other, survivor, duration);
+            }
+        }
+
+        self.start_clients();
+        self.run_for(duration / 2);
+        self.force_primary(survivor);
+        self.run_for(duration / 2);
+
+        self.are_clients_stopped = true;
+        self.finish_generations();
+
+        // The nodes return one at a time. The addition of one that keeps its files ends only when
+        // the primary gives up on it.
+        let nodes = u32::try_from(self.present_nodes().count()).unwrap_or(u32::MAX);
+        self.run_while(PATIENCE * nodes, |world| {
+            world.control.change.is_some() || world.next_return().is_some()
+        });
+        self.start_clients();
+        self.converge();
+    }
+
     /// Begins or repeats a founding if one is due. Returns whether one is wanted.
     pub(super) fn continue_generation(&mut self) -> bool {
         let is_sealed =
@@ -72,7 +106,9 @@ impl GroupSim {
         if !founder.is_wanted || now < founder.next_attempt {
             return founder.is_wanted;
         }
-        if is_under_way && !self.happens(100) {
+
+        // A second founding ends the first, so it has to be rare for any to succeed under faults.
+        if is_under_way && !self.happens(50) {
             return true;
         }
 

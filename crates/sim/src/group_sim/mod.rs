@@ -71,6 +71,8 @@ pub(crate) struct NodesPlan {
     loss_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
     has_rollback: bool,
+    /// Whether one node founds a generation beside the running others at the end of the run.
+    has_split: bool,
 }
 
 impl GroupPlan {
@@ -80,7 +82,8 @@ impl GroupPlan {
         let mut world = Plan::swarm(seed);
         let rng = &mut Rng::new(seed).fork("group");
         let partition = world.faults.partition / 2;
-        world.faults = Faults { partition, split: partition, bit_flip: 0, ..world.faults };
+        let forget = world.faults.forget * 3;
+        world.faults = Faults { partition, split: partition, forget, bit_flip: 0, ..world.faults };
         if rng.fork("retention").chance_per_mille(500) {
             world.retain_whole_log();
         } else {
@@ -112,7 +115,8 @@ impl GroupPlan {
             io_error_per_mille: rng.rate(400, 10..150),
             vote_error_per_mille: rng.rate(400, 5..30),
             damage_per_mille: rng.rate(500, 10..60),
-            loss_per_mille: rng.rate(250, 5..40),
+            loss_per_mille: rng.rate(300, 5..40),
+            has_split: rng.chance_per_mille(250),
         };
         Self { world, nodes }
     }
@@ -122,7 +126,7 @@ impl GroupPlan {
 /// all nodes in which the group must converge.
 #[must_use]
 pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
-    let has_rollback = plan.nodes.has_rollback;
+    let NodesPlan { has_rollback, has_split, .. } = plan.nodes;
     let mut world = GroupSim::new(plan);
     world.start_all();
     world.administer();
@@ -147,11 +151,17 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     if world.violation.is_none() && Group::must_converge(&world) {
         world.survive_distant_failover();
     }
-    if world.violation.is_none() && Group::must_converge(&world) && !has_rollback {
-        world.survive_lasting_fault();
+    if has_split && world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_split();
     }
-    if has_rollback && world.violation.is_none() && Group::must_converge(&world) {
-        world.survive_rollback();
+
+    // A lasting fault never ends, so nothing can follow it.
+    if world.violation.is_none() && Group::must_converge(&world) {
+        if has_rollback {
+            world.survive_rollback();
+        } else {
+            world.survive_lasting_fault();
+        }
     }
     world.finish()
 }
