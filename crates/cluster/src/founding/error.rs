@@ -13,7 +13,11 @@ pub enum ClusterFoundingError {
     #[error(transparent)]
     Founding(#[from] FoundingError),
     /// No surviving agent has told the layout. `silent` has those that did not answer, and why.
-    #[error("no surviving agent has a backup of the catalog{}", list(silent))]
+    #[error(
+        "no agent that was asked has a backup of the catalog{}; name another with `--agent`, or \
+         all with `--cluster FILE`",
+        list(silent)
+    )]
     NoBackup { silent: Vec<(String, String)> },
     #[error("the agents belong to several clusters: {one}, and {other} at {agent}")]
     MixedClusters { one: ClusterId, other: ClusterId, agent: String },

@@ -36,6 +36,8 @@ pub(super) struct Founder {
     pub(super) is_wanted: bool,
     /// Whether the last attempt was refused because a shard has no replica left.
     is_impossible: bool,
+    /// Whether a refusal has told it to name all agents, and not only the one beside it.
+    names_all_agents: bool,
     /// The running commands, by their numbers.
     commands: BTreeMap<u64, Command>,
     next_attempt: Micros,
@@ -133,8 +135,13 @@ impl ClusterSim {
         };
 
         let lost: BTreeSet<_> = (0..self.host_count).filter(|it| !survivors.contains(it)).collect();
+        let mut agents = self.cluster_spec().hosts;
+        if !self.control.founder.names_all_agents {
+            agents = vec![agents.swap_remove(host)];
+        }
+
         let options = FoundingOptions {
-            agents: self.cluster_spec().hosts.drain(host..=host).collect(),
+            agents,
             lost: lost.iter().copied().map(host_name).collect(),
             host: Some(host_name(host)),
             ..FoundingOptions::default()
@@ -165,6 +172,8 @@ impl ClusterSim {
             Ok(action) => self.perform_founding_action(id, action),
             Err(error) => {
                 self.control.founder.is_impossible = self.is_hopeless(id, &error);
+                self.control.founder.names_all_agents |=
+                    matches!(error, ClusterFoundingError::NoBackup { .. });
                 self.end_founding(id, &error.to_string());
             }
         }
