@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind};
 use outrigger_replica::generation::{
     self, Choice, Founding, FoundingError, FoundingRequest, HostReport, Placement, Progress,
+    ReplicaReport,
 };
 use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Micros};
@@ -156,10 +157,12 @@ impl NodeCore {
     fn advance_forcing(&mut self, forcing: &mut Forcing, answers: Answers) -> Result<Next, String> {
         let stage = match &mut forcing.stage {
             Stage::Surveying => {
-                let nodes = self.with_own_description(answers.into_survey());
+                let mut nodes = self.with_own_description(answers.into_survey());
                 if let Some(node) = nodes.values().find(|node| node.replica.is_none()) {
                     return Ok(Next::Repeat(format!("{} is busy with a founding", node.address)));
                 }
+
+                nodes.values_mut().for_each(forget_failed_seal);
                 Stage::Sealing(Box::new(self.plan_forcing(&forcing.request, nodes)?))
             }
             Stage::Sealing(plan) => {
@@ -307,6 +310,17 @@ fn await_entry(founded: &NewGeneration, survivors: &Survey, nodes: &Survey) -> N
         Next::Finish(founded.clone())
     } else {
         Next::Repeat(format!("generation {} has no primary yet", founded.group))
+    }
+}
+
+/// Counts on a log that an earlier founding could not read, because the error may have passed. The
+/// new seal reads it again.
+fn forget_failed_seal(node: &mut Description) {
+    if let Some(generation) = node.group()
+        && node.standing.last_seal().is_some()
+        && matches!(node.replica, Some(Err(_)))
+    {
+        node.replica = Some(Ok(ReplicaReport { generation, is_lost: false, log: None }));
     }
 }
 

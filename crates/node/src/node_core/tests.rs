@@ -1,7 +1,7 @@
-//! Tests of a node that was added a moment ago, so that its sources of the configuration disagree.
-//!
-//! Real nodes are in these states too briefly for a test to find them there.
+//! Tests of a node in states that real nodes are in too briefly, or too rarely, for a test to find
+//! them there.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,10 @@ use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
 use super::founding::tests::empty;
 use super::founding::{first_value, first_voter};
-use super::{Action, Draws, FileJob, Input, NodeCore, NodeOptions, NodeRole, Phase, ReplicaView};
+use super::{
+    Action, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
+    ReplicaView, Request, RequestId, Response,
+};
 
 const GROUP: u128 = 1;
 
@@ -28,6 +31,8 @@ fn value_with(replicas: usize) -> RegisterValue {
 struct Third {
     core: NodeCore,
     replica: ReplicaView,
+    now: Micros,
+    log_reads: usize,
 }
 
 impl Third {
@@ -75,15 +80,43 @@ impl Third {
         };
 
         let core = NodeCore::new(options, Some(vote), Standing::new(draws.group), Micros(0));
-        let mut third = Self { core, replica };
+        let mut third = Self { core, replica, now: Micros(0), log_reads: 0 };
         third.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
         third
     }
 
     fn step(&mut self, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
-        self.core.step(Micros(0), Some(self.replica.clone()), input, &mut actions);
+        self.core.step(self.now, Some(self.replica.clone()), input, &mut actions);
         actions
+    }
+
+    /// Forces a primary without the other nodes, while the log cannot be read.
+    fn force_alone(&mut self, nonce: u8) -> Option<Response> {
+        let lost = ["a", "b"].map(str::to_owned).into();
+        let request = ForceRequest { lost, unix_seconds: nonce.into(), nonce: nonce.into() };
+        let id = RequestId(nonce.into());
+        let mut inputs =
+            VecDeque::from([Input::Request { id, request: Request::ForcePrimary(request) }]);
+
+        for _ in 0..200 {
+            self.now = self.now.plus(Duration::from_millis(10));
+            for action in self.step(inputs.pop_front().unwrap_or(Input::Tick)) {
+                match action {
+                    Action::Respond { response, .. } => return Some(response),
+                    Action::Ask(question) => {
+                        inputs.push_back(Input::Answered { question: question.id, response: None });
+                    }
+                    Action::Files(job @ FileJob::StandDown(_)) => {
+                        self.log_reads += 1;
+                        inputs.push_back(Input::LogRead(Err("an I/O error".to_owned())));
+                        inputs.push_back(Input::FilesDone { job, result: Ok(()) });
+                    }
+                    _ => {}
+                }
+            }
+        }
+        None
     }
 }
 
@@ -95,5 +128,17 @@ fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
         third.step(Input::ReplicaChanged);
 
         assert_eq!(third.core.status().role, role);
+    }
+}
+
+#[test]
+fn each_founding_tries_again_to_read_a_log_that_the_last_one_could_not() {
+    let mut third = Third::open(value_with(3));
+    third.core.enter(Phase::Member);
+
+    for attempt in 1..=3 {
+        let response = third.force_alone(attempt);
+        assert_eq!(third.log_reads, usize::from(attempt), "{response:?}");
+        assert!(matches!(response, Some(Response::InDoubt(_))), "{response:?}");
     }
 }
