@@ -502,6 +502,15 @@ impl Checker {
     /// one say nothing about the new one's.
     pub(crate) fn inherited(&self, chosen: &Shadow) -> Self {
         let mut old = self.clone();
+
+        // An accepted loss goes by what the register knew, and the log may hold more commits.
+        let lost = self.lost.committed.range(..=chosen.durable);
+        let held = lost.take_while(|(at, hash)| chosen.boundaries.get(at) == Some(hash));
+        if let Some((&end, _)) = held.last()
+            && self.committed_prefix(chosen, end) == self.committed_end
+        {
+            old.commit_up_to(end, chosen);
+        }
         old.record_loss(chosen.durable, chosen);
 
         let Self { committed, committed_end, records, effects, write_positions, acked, .. } = old;
