@@ -145,6 +145,24 @@ fn a_cancelled_move_keeps_the_old_mirror_and_removes_the_incomplete_one() {
 }
 
 #[test]
+fn a_move_that_is_cancelled_while_the_new_mirror_joins_leaves_a_mirror() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.grows = false;
+    let id = fleet.submit(mirror_move());
+    fleet.run(Duration::from_secs(5));
+
+    fleet.applies = false;
+    fleet.grows = true;
+    fleet.run(Duration::from_millis(200));
+    assert!(!fleet.world.waiting.is_empty(), "the primary asks for the new mirror");
+
+    fleet.begin(&Request::Cancel(id));
+    fleet.applies = true;
+    fleet.settle();
+    assert_eq!(fleet.config(0).members().collect::<Vec<_>>(), [instance_of(0, Primary), NEW]);
+}
+
+#[test]
 fn a_mirror_that_has_become_the_primary_during_its_move_is_kept() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;
