@@ -58,6 +58,11 @@ impl<C: ControlPlane> World<C> {
         let rules = self.plan.rules;
         let report = self.with_files(node, |disk| seal_log(disk, standing, rules));
         self.trace(|| format!("n{node} is sealed: {report:?}"));
+
+        // As at a start, the log may end in a write that the process never saw completed.
+        if let Ok(ReplicaReport { log: Some(log), .. }) = &report {
+            self.nodes[node].shadow.add_boundary(log.history.end, log.history.hash);
+        }
         report.map_err(|error| error.to_string())
     }
 
