@@ -399,6 +399,11 @@ fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
     let default = if voters.len() > full { MinInSync::One } else { MinInSync::Two };
     let setting = plan.survivors.values().find_map(|node| node.terms.pair_setting());
 
+    // A group's configurations carry their own epoch in place of a coordinator's. A replica that
+    // has heard of an epoch without taking it would ignore all lower ones.
+    let mut choice = choice.clone();
+    choice.log.epoch = choice.log.epoch.max(choice.log.coordinator_epoch);
+
     let config = choice.config(replicas, setting.unwrap_or(default), nonce);
     RegisterValue { config, voters: voters.into_iter().collect() }
 }
