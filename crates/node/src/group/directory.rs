@@ -236,7 +236,8 @@ pub(super) const fn identity(
     group: ClusterId,
     instance: InstanceId,
 ) -> Identity {
-    let (log, segment_bytes) = (LogId(group.first_generation().0), config.segment_bytes);
+    let log = LogId(group.first_generation().0);
+    let segment_bytes = config.segment_bytes;
     Identity { cluster: group, shard: SHARD, instance, log, segment_bytes }
 }
 

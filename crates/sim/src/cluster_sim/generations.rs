@@ -277,7 +277,8 @@ impl ClusterSim {
         else {
             return;
         };
-        let (lost, plan) = (lost.clone(), plan.clone());
+        let lost = lost.clone();
+        let plan = plan.clone();
 
         let is_running = |host: &&usize| self.nodes_on(**host).iter().any(|it| self.is_up(*it));
         self.stats.running_lost_hosts += lost.iter().filter(is_running).count() as u64;
