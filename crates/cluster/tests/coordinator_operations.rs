@@ -163,6 +163,25 @@ fn a_move_that_is_cancelled_while_the_new_mirror_joins_leaves_a_mirror() {
 }
 
 #[test]
+fn a_replacement_that_is_given_up_while_it_joins_leaves_a_mirror() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.grows = false;
+    fleet.submit(mirror_move());
+    fleet.run(Duration::from_secs(5));
+
+    // The removal is recorded, and then its step is decided while the primary's change waits.
+    fleet.applies = false;
+    let task = ReplicaPlan { removed: vec![NEW], ..ReplicaPlan::default() }.into();
+    fleet.begin(&Request::Submit(task));
+    fleet.grows = true;
+    fleet.run(Duration::from_millis(200));
+    fleet.applies = true;
+    fleet.settle();
+
+    assert_eq!(fleet.config(0).members().collect::<Vec<_>>(), [instance_of(0, Primary), NEW]);
+}
+
+#[test]
 fn a_mirror_that_has_become_the_primary_during_its_move_is_kept() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.grows = false;

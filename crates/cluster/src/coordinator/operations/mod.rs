@@ -194,9 +194,9 @@ impl Coordinator {
             attempt.ask_at = now.plus(RETRY_PAUSE);
         }
 
-        // A configuration must not contain an instance whose row was refused.
+        // These steps change a row and a configuration, and the second change relies on the first.
         let order = match step {
-            Step::AddReplicas(_) | Step::AddShards(_) => BatchOrder::Sequential,
+            Step::AddReplicas(_) | Step::AddShards(_) | Step::Remove(_) => BatchOrder::Sequential,
             _ => BatchOrder::Concurrent,
         };
         let changes = Vec::new();

@@ -124,13 +124,7 @@ impl Coordinator {
         }
 
         for (dbid, row) in removed.iter().filter_map(|instance| state.row_of(*instance)) {
-            // A replacement that was given up in the plan may have caught up since.
-            let is_needed = row.shard != CATALOG && self.other_copies(state, row) < 2;
-            if is_needed && self.is_member(state, row) && self.is_alive(row) {
-                return Err(format!(
-                    "dbid {dbid} is the only mirror of its content in sync by now"
-                ));
-            }
+            self.check_dispensable(state, dbid, row)?;
         }
 
         // A removal makes room, so an addition after it can be checked only then.

@@ -236,7 +236,8 @@ impl Coordinator {
             self.check_removable(row)?;
             let config = self.catalog.config_in(state, row.shard);
             if row.desired_state != DesiredState::Removed {
-                turn.changes.push(self.order(dbid, row, DesiredState::Removed));
+                self.check_dispensable(state, dbid, row)?;
+                turn.changes.extend(self.removal(state, dbid, row));
             } else if config.is_none_or(|config| config.replica(row.instance).is_none())
                 && !self.agents.is_connected(&row.host)
             {
@@ -250,6 +251,40 @@ impl Coordinator {
             for name in unreachable {
                 turn.warn(format!("{name}: its data will be removed when its agent is connected"));
             }
+        }
+        Ok(())
+    }
+
+    /// Returns the changes that order the removal of a replica. They must be applied in sequence.
+    pub(super) fn removal(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> Vec<Change> {
+        let mut changes = Vec::new();
+
+        // ORDER: a replica that is out of sync is excluded first. That fails if it has just joined,
+        // perhaps in the place of the only other mirror, and then the removal is decided again.
+        if let Some(config) = state.shards.get(&row.shard).and_then(|it| it.register.config())
+            && config.replica(row.instance).is_some_and(|it| !it.is_member && !it.excluded)
+        {
+            let mut replicas = config.replicas.clone();
+            for replica in &mut replicas {
+                replica.excluded |= replica.instance == row.instance;
+            }
+            changes.push(set_replicas(row.shard, config, replicas));
+        }
+
+        changes.push(self.order(dbid, row, DesiredState::Removed));
+        changes
+    }
+
+    /// A replacement that was given up in a plan may have caught up since.
+    pub(super) fn check_dispensable(
+        &self,
+        state: &CatalogState,
+        dbid: Dbid,
+        row: &Instance,
+    ) -> Result<(), String> {
+        let is_needed = row.shard != CATALOG && self.other_copies(state, row) < 2;
+        if is_needed && self.is_member(state, row) && self.is_alive(row) {
+            return Err(format!("dbid {dbid} is the only mirror of its content in sync by now"));
         }
         Ok(())
     }

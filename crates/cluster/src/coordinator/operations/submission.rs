@@ -3,12 +3,11 @@
 use super::planning::Plan;
 use crate::admin::{Answer, OperationId, Outcome, Task};
 use crate::catalog::operation::{Operation, OperationKind, RecoveryStage, Step};
-use crate::catalog::tables::{DesiredState, Host, truncate_text};
+use crate::catalog::tables::{Host, truncate_text};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::change_batches::BatchOrder;
 use crate::coordinator::connections::Requester;
 use crate::coordinator::event::Action;
-use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::{Coordinator, address_changes};
 
 /// Limits the operations on replicas, which may wait for a lost host for any time.
@@ -140,22 +139,9 @@ impl Coordinator {
         let created =
             operation.recoveries().filter(|recovery| recovery.stage == RecoveryStage::New);
         for (dbid, row) in created.filter_map(|recovery| state.row_of(recovery.instance)) {
-            if self.is_member(state, row) {
-                continue;
+            if !self.is_member(state, row) {
+                changes.extend(self.removal(state, dbid, row));
             }
-
-            // ORDER: the replica is excluded first. That fails if it has just joined in the place
-            // of the old mirror, and then it must stay.
-            if let Some(config) = state.shards.get(&row.shard).and_then(|it| it.register.config())
-                && config.replica(row.instance).is_some()
-            {
-                let mut replicas = config.replicas.clone();
-                for replica in &mut replicas {
-                    replica.excluded |= replica.instance == row.instance;
-                }
-                changes.push(set_replicas(row.shard, config, replicas));
-            }
-            changes.push(self.order(dbid, row, DesiredState::Removed));
         }
 
         let mut text = format!("operation {id} is cancelled; the steps that it has taken remain");
