@@ -187,6 +187,12 @@ impl<C: ControlPlane> World<C> {
     fn update_shadow(&mut self, node: usize) {
         let node = &mut self.nodes[node];
         let Some(Process { core, .. }) = &node.process else { return };
+
+        // While its files are being truncated, a core still tells the old end of its log.
+        if core.log().durable() < node.shadow.durable {
+            node.shadow.truncate(core.log().durable());
+        }
+
         node.shadow.add_boundary(core.log().durable(), core.log().durable_hash());
         node.shadow.durable = core.log().durable();
         node.shadow.epoch = core.epoch().number;
