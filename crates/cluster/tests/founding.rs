@@ -2,7 +2,7 @@
 //!
 //! The coordinator is on h1 and its standby on h2. Content 0 is on h1 and h2, content 1 on h2 and h3.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{History, ShardConfig};
-use outrigger_replica::generation::{FoundingError, SealedLog, Standing};
+use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
 use outrigger_replica::{Identity, Rules};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -40,6 +40,8 @@ struct Agents {
     standings: BTreeMap<String, Standing>,
     /// An instance without an entry has an empty directory.
     replicas: BTreeMap<u16, Replica>,
+    /// The replicas whose files are completed while the plan is shown.
+    late: BTreeMap<u16, Replica>,
 }
 
 struct Founded {
@@ -104,6 +106,7 @@ impl Agents {
             backup: None,
             standings: hosts.iter().map(|it| ((*it).to_owned(), Standing::new(CLUSTER))).collect(),
             replicas: (2..=5).map(|dbid| (dbid, replica())).collect(),
+            late: BTreeMap::new(),
         }
     }
 
@@ -133,6 +136,7 @@ impl Agents {
                 }
                 FoundingAction::Confirm(plan) => {
                     assert_eq!(confirmed.replace(*plan), None, "the plan asks once");
+                    self.replicas.append(&mut self.late);
                     FoundingInput::Confirmed
                 }
                 FoundingAction::Restore { request: Request::Restore { body }, outcome } => {
@@ -307,6 +311,43 @@ fn a_survivor_with_commits_that_the_best_log_lacks_stays_in_its_generation() {
     let founded = agents.found(&[]).unwrap();
     assert_eq!(founded.outcome.dissenters, [Dbid(3)]);
     assert_eq!(founded.row(3).desired_state, DesiredState::Down);
+    assert_eq!(agents.replicas[&3].label, CLUSTER);
+}
+
+#[test]
+fn a_replica_that_catches_up_while_the_plan_is_shown_is_compared_like_any_other() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.set_log(5, log(&[(1, 0), (2, 100)], 200, 200));
+    agents.late = agents.replicas.split_off(&5);
+
+    assert_eq!(agents.found(&[]).unwrap().config(1).primary, InstanceId(5));
+}
+
+#[test]
+fn a_replica_that_the_seal_did_not_read_never_takes_the_new_id() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.replicas.remove(&5);
+    agents.found(&[]).unwrap();
+
+    // The first seal, which did not exclude it, arrives once more over the other network.
+    let standing = agents.standings.get_mut("h3").unwrap();
+    let first = Seal { excluded: BTreeSet::new(), ..standing.last_seal().unwrap().clone() };
+    standing.seal(first, Rules::all()).unwrap();
+    assert_eq!(standing.sealed_label(InstanceId(5), CLUSTER), CLUSTER);
+}
+
+#[test]
+fn a_replica_of_an_earlier_generation_stays_there_if_one_of_the_last_turns_up() {
+    let last = CLUSTER.next_generation(500, 1);
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    agents.rows.cluster = Some(last);
+    agents.standings.values_mut().for_each(|standing| *standing = Standing::new(last));
+    for dbid in [2, 4, 5] {
+        agents.replicas.get_mut(&dbid).unwrap().label = last;
+    }
+    agents.late = agents.replicas.split_off(&5);
+
+    assert_eq!(agents.found(&[]).unwrap().config(1).primary, InstanceId(5));
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }
 

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
+use outrigger_replica::generation::LogFilesError;
 use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError};
 use outrigger_wal::Error as LogError;
 use outrigger_wal::disk::{DiskError, LockError};
@@ -86,6 +87,11 @@ impl Error {
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Returns whether the files of a replica have lost data, so that only another one can help.
+    pub(crate) const fn is_corruption(&self) -> bool {
+        matches!(self.kind, ErrorKind::CorruptState | ErrorKind::CorruptLog)
     }
 }
 
@@ -208,6 +214,13 @@ impl From<ReplicaError> for Error {
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Self {
         Self::new(store_kind(&error), error)
+    }
+}
+
+impl From<LogFilesError> for Error {
+    fn from(error: LogFilesError) -> Self {
+        let kind = if error.is_corruption() { ErrorKind::CorruptLog } else { ErrorKind::System };
+        Self::new(kind, error)
     }
 }
 

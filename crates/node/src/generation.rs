@@ -46,7 +46,7 @@ pub fn seal_replica(
 ) -> Result<ReplicaReport, Error> {
     Replica::with_files(dir, lock, |disk| seal_log(disk, standing, Rules::all()))
         .map_err(|error| replica_error(dir, error))?
-        .map_err(|error| Error::path(dir, error, ""))
+        .map_err(|error| Error::at(dir, error))
 }
 
 /// Asks the primary at `addresses` for its history, on behalf of a replica that returns.

@@ -104,8 +104,6 @@ enum Phase {
 struct Attempt {
     founding: Founding,
     seat: Seat,
-    /// The replicas that the plan leaves out because they had no files.
-    blank: Vec<Instance>,
 }
 
 /// One attempt to found the next generation of a cluster. See the module documentation.
@@ -222,12 +220,7 @@ impl ClusterFounding {
             at_risk: self.at_risk(&founding, rows),
         };
 
-        let is_left_out = |row: &&Instance| {
-            founding.seal().excluded.contains(&row.instance) && self.inventory.is_blank(row)
-        };
-        let blank = rows.instances.values().filter(is_left_out).cloned().collect();
-
-        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat, blank }));
+        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat }));
         Ok(FoundingAction::Confirm(Box::new(plan)))
     }
 
@@ -287,12 +280,6 @@ impl ClusterFounding {
             return Err(ClusterFoundingError::Interrupted { host: host.clone(), reason });
         }
 
-        // Such a replica may have commits by now, and the seal keeps its log from being compared.
-        if let Some(row) = attempt.blank.iter().find(|row| !self.inventory.is_blank(row)) {
-            let reason = format!("its replica of content {} was created after the plan", row.shard);
-            return Err(ClusterFoundingError::Interrupted { host: row.host.clone(), reason });
-        }
-
         match attempt.founding.choose(&self.inventory.survey(&layout.rows))? {
             Progress::SealAgain => Ok(self.seal(attempt)),
             Progress::Chosen(choices) => {
@@ -315,7 +302,7 @@ impl ClusterFounding {
     /// first. The first one founds the generation.
     fn creation(
         &mut self,
-        Attempt { founding, seat, .. }: &Attempt,
+        Attempt { founding, seat }: &Attempt,
         layout: CatalogState,
         choices: &BTreeMap<ShardId, Choice>,
     ) -> Result<Vec<FoundingAction>, ClusterFoundingError> {

@@ -217,7 +217,7 @@ impl<S: ReplicatedState> Shared<S> {
         Arc::clone(&self).close_replica(None).await?;
         let inbox = self.local.inbox.clone();
         let report = blocking_task(move || self.seal_replica(&standing)).await;
-        inbox.send(Input::LogRead(report.map_err(|error| error.to_string())));
+        inbox.send(Input::LogRead(report));
         Ok(())
     }
 

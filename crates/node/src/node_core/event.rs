@@ -52,7 +52,7 @@ pub enum Input {
         result: Result<(), String>,
     },
     /// What [`FileJob::StandDown`] has found. The end of that job follows.
-    LogRead(Result<ReplicaReport, String>),
+    LogRead(Result<ReplicaReport, Error>),
     /// The answer to [`Action::Files`].
     FilesDone {
         job: FileJob,

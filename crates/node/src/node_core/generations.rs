@@ -30,8 +30,8 @@ const ABSENTEE_PAUSE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) enum Interim {
     /// Its standing is being saved, its replica closed, and its log read.
-    StandingDown(Option<Result<ReplicaReport, String>>),
-    Waiting(Result<ReplicaReport, String>),
+    StandingDown(Option<Result<ReplicaReport, Error>>),
+    Waiting(Result<ReplicaReport, Error>),
     /// Its new vote is being created.
     Entering,
 }
@@ -51,6 +51,8 @@ pub fn standing_at_start(
 
 impl NodeCore {
     /// Records a seal. The description of the node has its log once that has been read.
+    ///
+    /// A founding may go on without a log only if that is corrupt, so any other error refuses it.
     pub(super) fn seal(&mut self, seal: Seal) -> Result<(), String> {
         if self.group().is_none() || !self.may_stand_down() {
             return Err("it is empty, has failed, or is entering another generation".to_owned());
@@ -61,7 +63,17 @@ impl NodeCore {
         if standing != self.standing {
             self.stand_down(standing);
         }
-        Ok(())
+
+        match &self.phase {
+            Phase::BetweenGenerations(Interim::Waiting(Err(error))) if !error.is_corruption() => {
+                Err(format!(
+                    "its log cannot be read: {}; repeat the request, or turn that node off and \
+                     name it as lost",
+                    error.cause()
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Takes note of the generations that another node knows, whichever task has asked it.
@@ -99,16 +111,19 @@ impl NodeCore {
     }
 
     pub(super) fn stand_down(&mut self, standing: Standing) {
+        // Some corruption shows only when the log is replayed, which a seal does not do.
+        let known = self.corruption().map(Err);
+
         self.end_session();
-        self.enter(Phase::BetweenGenerations(Interim::StandingDown(None)));
+        self.enter(Phase::BetweenGenerations(Interim::StandingDown(known)));
         self.standing = standing.clone();
         self.waiting = Some(self.interim_reason());
         self.actions.push(Action::Files(FileJob::StandDown(standing)));
     }
 
-    pub(super) fn on_log_read(&mut self, report: Result<ReplicaReport, String>) {
+    pub(super) fn on_log_read(&mut self, report: Result<ReplicaReport, Error>) {
         if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase {
-            *last = Some(report);
+            last.get_or_insert(report);
         }
     }
 
@@ -170,13 +185,20 @@ impl NodeCore {
         let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
 
         match &self.phase {
-            Phase::BetweenGenerations(Interim::Waiting(report)) => Some(report.clone()),
-            Phase::BetweenGenerations(_) => None,
-            Phase::Rebuilding(rebuild) if rebuild.is_unusable() => {
-                Some(Err("its state is corrupt".to_owned()))
+            Phase::BetweenGenerations(Interim::Waiting(report)) => {
+                Some(report.clone().map_err(|error| error.to_string()))
             }
-            _ => Some(Ok(ReplicaReport { generation, is_lost, log: None })),
+            Phase::BetweenGenerations(_) => None,
+            _ => Some(match self.corruption() {
+                Some(error) => Err(error.to_string()),
+                None => Ok(ReplicaReport { generation, is_lost, log: None }),
+            }),
         }
+    }
+
+    fn corruption(&self) -> Option<Error> {
+        let is_unusable = matches!(&self.phase, Phase::Rebuilding(it) if it.is_unusable());
+        is_unusable.then(|| Error::new(ErrorKind::CorruptState, "its state is corrupt"))
     }
 
     const fn may_stand_down(&self) -> bool {

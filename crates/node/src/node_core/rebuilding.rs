@@ -61,7 +61,7 @@ impl NodeCore {
     pub(super) fn on_opened(&mut self, attempt: Attempt, result: Result<(), Error>) {
         let Err(error) = result else { return self.begin_session() };
 
-        if matches!(error.kind(), ErrorKind::CorruptState | ErrorKind::CorruptLog) {
+        if error.is_corruption() {
             self.heal(error);
         } else if error.kind() == ErrorKind::OtherGeneration {
             self.begin_rebuild(Cause::OtherGeneration, None);

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::{ReplicaReport, SealedLog, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition};
 use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
@@ -13,9 +13,10 @@ use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 use super::founding::tests::empty;
 use super::founding::{first_value, first_voter};
 use super::{
-    Action, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
-    ReplicaView, Request, RequestId, Response,
+    Action, Attempt, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
+    Question, ReplicaView, Request, RequestId, Response,
 };
+use crate::error::{Error, ErrorKind};
 
 const GROUP: u128 = 1;
 
@@ -27,17 +28,20 @@ fn value_with(replicas: usize) -> RegisterValue {
     value
 }
 
-/// The third node, whose replica has not learned that it was added.
-struct Third {
+/// A node whose replica has not learned that the third one was added.
+struct Member {
     core: NodeCore,
     replica: ReplicaView,
     now: Micros,
+    inputs: VecDeque<Input>,
+    /// What a seal finds in its log, or the kind of its error.
+    log: Result<SealedLog, ErrorKind>,
     log_reads: usize,
 }
 
-impl Third {
-    fn open(accepted: RegisterValue) -> Self {
-        let me = empty("c", GROUP);
+impl Member {
+    fn open(address: &str, accepted: RegisterValue) -> Self {
+        let me = empty(address, GROUP);
         let instance = InstanceId(me.instance);
         let draws = Draws { process: 1, group: ClusterId(GROUP), voter: first_voter(instance) };
         let vote = Acceptor::join(draws.group, draws.voter, accepted).unwrap();
@@ -80,9 +84,17 @@ impl Third {
         };
 
         let core = NodeCore::new(options, Some(vote), Standing::new(draws.group), Micros(0));
-        let mut third = Self { core, replica, now: Micros(0), log_reads: 0 };
-        third.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
-        third
+        let mut member = Self {
+            core,
+            replica,
+            now: Micros(0),
+            inputs: VecDeque::new(),
+            log: Ok(SealedLog::default()),
+            log_reads: 0,
+        };
+        member.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
+        member.core.enter(Phase::Member);
+        member
     }
 
     fn step(&mut self, input: Input) -> Vec<Action> {
@@ -91,40 +103,72 @@ impl Third {
         actions
     }
 
-    /// Forces a primary without the other nodes, while the log cannot be read.
-    fn force_alone(&mut self, nonce: u8) -> Option<Response> {
-        let lost = ["a", "b"].map(str::to_owned).into();
-        let request = ForceRequest { lost, unix_seconds: nonce.into(), nonce: nonce.into() };
-        let id = RequestId(nonce.into());
-        let mut inputs =
-            VecDeque::from([Input::Request { id, request: Request::ForcePrimary(request) }]);
+    fn stand_down(&mut self, standing: Standing) {
+        self.log_reads += 1;
+        let generation = standing.sealed_label(self.core.options.instance, ClusterId(GROUP));
+        let report = match self.log.clone() {
+            Ok(log) => Ok(ReplicaReport { generation, is_lost: false, log: Some(log) }),
+            Err(kind) => Err(Error::new(kind, "it cannot be read")),
+        };
 
-        for _ in 0..200 {
-            self.now = self.now.plus(Duration::from_millis(10));
-            for action in self.step(inputs.pop_front().unwrap_or(Input::Tick)) {
-                match action {
-                    Action::Respond { response, .. } => return Some(response),
-                    Action::Ask(question) => {
-                        inputs.push_back(Input::Answered { question: question.id, response: None });
-                    }
-                    Action::Files(job @ FileJob::StandDown(_)) => {
-                        self.log_reads += 1;
-                        inputs.push_back(Input::LogRead(Err("an I/O error".to_owned())));
-                        inputs.push_back(Input::FilesDone { job, result: Ok(()) });
-                    }
-                    _ => {}
+        let job = FileJob::StandDown(standing);
+        self.inputs.extend([Input::LogRead(report), Input::FilesDone { job, result: Ok(()) }]);
+    }
+}
+
+/// Lets the first survivor force a primary without the other nodes. Returns the first value of the
+/// new generation, or the answer if there is none.
+fn force(survivors: &mut [Member], nonce: u8) -> Result<RegisterValue, Response> {
+    let addresses: Vec<_> = survivors.iter().map(|it| it.core.options.address.clone()).collect();
+    let lost = ["a", "b", "c"].map(str::to_owned).into_iter();
+    let lost = lost.filter(|address| !addresses.contains(address)).collect();
+    let request = ForceRequest { lost, unix_seconds: nonce.into(), nonce: nonce.into() };
+    let id = RequestId(nonce.into());
+    survivors[0].inputs.push_back(Input::Request { id, request: Request::ForcePrimary(request) });
+
+    for turn in (0..survivors.len()).cycle().take(1_000) {
+        let member = &mut survivors[turn];
+        member.now = member.now.plus(Duration::from_millis(10));
+        let input = member.inputs.pop_front().unwrap_or(Input::Tick);
+
+        for action in member.step(input) {
+            match action {
+                Action::Respond { response, .. } => return Err(response),
+                Action::Files(FileJob::CreateVote(vote)) => return Ok(vote.accepted().clone()),
+                Action::Files(FileJob::StandDown(standing)) => survivors[turn].stand_down(standing),
+                Action::Ask(question) => {
+                    let asked = addresses.iter().position(|it| question.to.addresses.contains(it));
+                    let response = asked.and_then(|it| answer(&mut survivors[it], &question));
+                    let answered = Input::Answered { question: question.id, response };
+                    survivors[turn].inputs.push_back(answered);
                 }
+                _ => {}
             }
         }
-        None
     }
+    panic!("the founding does not end");
+}
+
+fn answer(member: &mut Member, question: &Question) -> Option<Response> {
+    let mut answer = None;
+    let request = question.request.clone();
+    for action in member.step(Input::Request { id: RequestId(0), request }) {
+        match action {
+            Action::Respond { response, .. } => answer = Some(response),
+            Action::Files(FileJob::StandDown(standing)) => member.stand_down(standing),
+            Action::Ask(question) => {
+                member.inputs.push_back(Input::Answered { question: question.id, response: None });
+            }
+            _ => {}
+        }
+    }
+    answer
 }
 
 #[test]
 fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
     for (replicas, role) in [(2, NodeRole::Witness), (3, NodeRole::Starting)] {
-        let mut third = Third::open(value_with(replicas));
-        third.core.enter(Phase::Member);
+        let mut third = Member::open("c", value_with(replicas));
         third.step(Input::ReplicaChanged);
 
         assert_eq!(third.core.status().role, role);
@@ -133,12 +177,44 @@ fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
 
 #[test]
 fn each_founding_tries_again_to_read_a_log_that_the_last_one_could_not() {
-    let mut third = Third::open(value_with(3));
-    third.core.enter(Phase::Member);
+    let mut survivors = [Member::open("c", value_with(3))];
+    survivors[0].log = Err(ErrorKind::System);
 
     for attempt in 1..=3 {
-        let response = third.force_alone(attempt);
-        assert_eq!(third.log_reads, usize::from(attempt), "{response:?}");
-        assert!(matches!(response, Some(Response::InDoubt(_))), "{response:?}");
+        let outcome = force(&mut survivors, attempt);
+        assert_eq!(survivors[0].log_reads, usize::from(attempt), "{outcome:?}");
+        assert!(matches!(outcome, Err(Response::InDoubt(_))), "{outcome:?}");
     }
+}
+
+#[test]
+fn a_founding_goes_on_without_a_log_only_if_that_is_corrupt() {
+    for unreadable in 0..2 {
+        let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(3)));
+        survivors[unreadable].log = Err(ErrorKind::System);
+        let outcome = force(&mut survivors, 1);
+        assert!(matches!(outcome, Err(Response::InDoubt(_))), "{outcome:?}");
+
+        survivors[unreadable].log = Err(ErrorKind::CorruptLog);
+        let value = force(&mut survivors, 2).unwrap();
+        assert_eq!(value.config.primary, survivors[1 - unreadable].core.options.instance);
+    }
+}
+
+#[test]
+fn a_replica_that_has_failed_as_corrupt_is_not_chosen_although_its_log_can_be_read() {
+    let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(3)));
+    let error = Error::new(ErrorKind::CorruptState, "its log does not reach back to its state");
+    survivors[0].core.on_opened(Attempt::Later, Err(error));
+
+    let value = force(&mut survivors, 1).unwrap();
+    assert_eq!(value.config.primary, survivors[1].core.options.instance);
+}
+
+#[test]
+fn a_generation_begins_above_an_epoch_that_a_survivor_has_only_heard_of() {
+    let mut survivors = [Member::open("c", value_with(3))];
+    survivors[0].log = Ok(SealedLog { epoch: 3, coordinator_epoch: 7, ..SealedLog::default() });
+
+    assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
 }

@@ -117,6 +117,9 @@ pub fn admit_log(
 /// Returns whether every commit of the replica's configuration needed `primary`, so that whatever
 /// that lacks was never committed. Otherwise the last blocks may be commits, although no later one
 /// says so.
+///
+/// This is wrong if the disk of `primary` has lost writes unnoticed, which no replica can tell. Like
+/// every truncation, that of an admission saves the blocks that it removes.
 fn did_commits_need(control: &ControlFile, primary: InstanceId) -> bool {
     let config = control.config.as_ref();
     config.is_some_and(|config| config.commits_on_all_members() && config.is_member(primary))

@@ -92,8 +92,8 @@ pub struct Choice {
 /// The result of [`Founding::choose`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// Some replicas have commits that the chosen logs lack. [`Founding::seal`] excludes them now,
-    /// so that they keep their files, and has to be sent again.
+    /// Some replicas could not be compared, or have commits that the chosen logs lack.
+    /// [`Founding::seal`] excludes them now, so that they keep their files, and has to be sent again.
     SealAgain,
     Chosen(BTreeMap<ShardId, Choice>),
 }
@@ -105,6 +105,8 @@ pub struct Founding {
     seal: Seal,
     survivors: BTreeSet<String>,
     absent: Vec<(Placement, Absence)>,
+    /// The replicas that could not be read after the seal, and why.
+    unreadable: BTreeMap<InstanceId, String>,
     /// The replicas that have commits which the chosen logs lack.
     dissenters: BTreeSet<InstanceId>,
     rules: Rules,
@@ -153,6 +155,7 @@ impl Founding {
             seal,
             survivors,
             absent: Vec::new(),
+            unreadable: BTreeMap::new(),
             dissenters: BTreeSet::new(),
             rules,
         };
@@ -160,10 +163,6 @@ impl Founding {
         let Roll { candidates, absent } = founding.call_roll(survey)?;
         let outsiders = candidates.values().flatten().filter(|it| it.origin != parent);
         founding.seal.adopted = outsiders.map(|it| (it.place.instance, it.origin)).collect();
-
-        // Whatever keeps a replica from being read may also keep it from serving.
-        let unreadable = absent.iter().filter(|(_, it)| matches!(it, Absence::Unreadable { .. }));
-        founding.seal.excluded.extend(unreadable.map(|(place, _)| place.instance));
         founding.absent = absent;
         Ok(founding)
     }
@@ -206,9 +205,12 @@ impl Founding {
 
         let Roll { candidates, absent } = self.call_roll(sealed)?;
         let is_only_shard = candidates.len() == 1;
-        if let Some((place, absence)) = absent.into_iter().find(|it| !self.was_planned(it)) {
+        if let Some((place, absence)) = absent.iter().find(|it| !self.was_planned(it)).cloned() {
             let Placement { shard, host, .. } = place;
             return Err(FoundingError::PlanChanged { shard, is_only_shard, host, absence });
+        }
+        if self.exclude_uncompared(&candidates, absent) {
+            return Ok(Progress::SealAgain);
         }
 
         let mut choices = BTreeMap::new();
@@ -228,6 +230,31 @@ impl Founding {
         self.seal.excluded.extend(&dissenters);
         self.dissenters.extend(dissenters);
         Ok(Progress::SealAgain)
+    }
+
+    /// Keeps the new id from every replica whose log will not be compared, because a later founding
+    /// would rank that log with the true ones. Returns whether the seal has changed.
+    ///
+    /// The plan cannot decide this: until its host is sealed, a replica may still be created or
+    /// rebuilt, and acknowledge commits.
+    fn exclude_uncompared(
+        &mut self,
+        candidates: &BTreeMap<ShardId, Vec<Candidate<'_>>>,
+        absent: Vec<(Placement, Absence)>,
+    ) -> bool {
+        for (place, absence) in absent {
+            if let Absence::Unreadable { reason } = absence {
+                self.unreadable.insert(place.instance, reason);
+            }
+        }
+
+        let compared: BTreeSet<_> =
+            candidates.values().flatten().map(|it| it.place.instance).collect();
+        let outranked = self.seal.adopted.keys().filter(|it| !compared.contains(it));
+
+        let excluded_before = self.seal.excluded.len();
+        self.seal.excluded.extend(outranked.chain(self.unreadable.keys()));
+        self.seal.excluded.len() > excluded_before
     }
 
     /// Returns whether the plan has announced this absence.
@@ -289,6 +316,10 @@ impl Founding {
         }
 
         let unreadable = |reason: &str| Absence::Unreadable { reason: reason.to_owned() };
+        if let Some(reason) = self.unreadable.get(&place.instance) {
+            return Err(unreadable(reason));
+        }
+
         let report = match host.replicas.get(&place.instance) {
             Some(Ok(report)) => report,
             Some(Err(reason)) => return Err(unreadable(reason)),

@@ -46,6 +46,18 @@ pub enum LogFilesError {
     NoLog,
 }
 
+impl LogFilesError {
+    /// Returns whether the replica has lost data. Any other error may pass.
+    #[must_use]
+    pub const fn is_corruption(&self) -> bool {
+        match self {
+            Self::Control(ControlError::Io(_) | ControlError::UnknownVersion(_)) => false,
+            Self::Control(_) | Self::NoLog => true,
+            Self::Log(error) => error.is_corruption(),
+        }
+    }
+}
+
 impl From<&ControlFile> for ReplicaReport {
     fn from(control: &ControlFile) -> Self {
         Self { generation: control.identity.cluster, is_lost: control.is_lost, log: None }

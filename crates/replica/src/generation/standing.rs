@@ -105,20 +105,20 @@ impl Standing {
         self.last_seal().map_or(self.generation, |seal| seal.generation)
     }
 
-    /// Records a seal. One for the same generation replaces the last one.
+    /// Records a seal. One for the same generation can only exclude more replicas, because it may be
+    /// an earlier one that has come late.
     ///
     /// # Errors
     /// The host is not of the seal's parent, or has a later seal. Nothing has changed then.
-    pub fn seal(&mut self, seal: Seal, rules: Rules) -> Result<(), SealError> {
+    pub fn seal(&mut self, mut seal: Seal, rules: Rules) -> Result<(), SealError> {
         if !self.is_of(seal.parent) && rules.enforces(Rule::S11OneParent) {
             return Err(SealError::OtherGeneration { found: self.generation, parent: seal.parent });
         }
 
         let later = self.last_promised();
-        if self.seals.pop_if(|last| last.generation == seal.generation).is_none()
-            && !seal.generation.is_later_than(later)
-            && rules.enforces(Rule::S11Order)
-        {
+        if let Some(last) = self.seals.pop_if(|last| last.generation == seal.generation) {
+            seal.excluded.extend(last.excluded);
+        } else if !seal.generation.is_later_than(later) && rules.enforces(Rule::S11Order) {
             return Err(SealError::Overtaken { later });
         }
 

@@ -406,7 +406,7 @@ impl ClusterSim {
                     state.identity.cluster = report.generation;
                     state.log = report.log;
                 }
-                Err(reason) => return DataDirState::Unreadable { reason },
+                Err(error) => return DataDirState::Unreadable { reason: error.to_string() },
             },
         }
         DataDirState::Replica(Box::new(state))

@@ -104,13 +104,12 @@ impl GroupSim {
             self.exit(node, Exit::Completed);
         }
 
-        let report = if self.is_unreadable(node) {
-            Err("simulated damage".to_owned())
-        } else {
-            self.seal_files(node, &standing)
+        let report = match self.control.nodes[node].damage {
+            Some(Damage::Unreadable(kind)) => Err(Error::new(kind, "simulated damage")),
+            _ => self.seal_files(node, &standing).map_err(Error::from),
         };
 
-        // A log that the plan has left out is not read, and what it holds is not promised.
+        // A log that the seal leaves out is not read, and what it holds is not promised.
         let is_read = report.as_ref().is_ok_and(|report| report.log.is_some());
         let sealed = &mut self.control.founder.sealed;
         sealed.remove(&node);

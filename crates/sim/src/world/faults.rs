@@ -290,6 +290,7 @@ impl<C: ControlPlane> World<C> {
 
         // The old disk also contains what was accepted as lost since the snapshot.
         shadow.holds_lost_commits |= node.shadow.holds_lost_commits;
+        node.was_rolled_back = true;
         node.disk = disk;
         node.store = store;
         node.shadow = shadow;

@@ -5,11 +5,14 @@
 //! whatever a survivor has acknowledged, and the old generation commits at any time, is in the log
 //! with which the new one began.
 
+use std::ops::Range;
+
 use outrigger_net::ShardConfig;
 use outrigger_replica::generation::{
-    AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
+    AdmissionError, LogFilesError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
 };
-use outrigger_wal::{ClusterId, Lsn};
+use outrigger_wal::disk::FileId;
+use outrigger_wal::{ClusterId, Lsn, PAGE_BYTES};
 
 use super::shard::Shard;
 use super::{CLUSTER, ControlPlane, World};
@@ -53,7 +56,7 @@ impl<C: ControlPlane> World<C> {
         &mut self,
         node: usize,
         standing: &Standing,
-    ) -> Result<ReplicaReport, String> {
+    ) -> Result<ReplicaReport, LogFilesError> {
         self.stats.seals += 1;
         let rules = self.plan.rules;
         let report = self.with_files(node, |disk| seal_log(disk, standing, rules));
@@ -63,7 +66,7 @@ impl<C: ControlPlane> World<C> {
         if let Ok(ReplicaReport { log: Some(log), .. }) = &report {
             self.nodes[node].shadow.add_boundary(log.history.end, log.history.hash);
         }
-        report.map_err(|error| error.to_string())
+        report
     }
 
     /// Brings a stopped replica into the generation of the primary that has told its history.
@@ -97,7 +100,13 @@ impl<C: ControlPlane> World<C> {
 
         let shadow = &self.nodes[node].shadow;
         let committed = self.shard_of(node).checker.committed_prefix(shadow, shadow.durable);
-        if end < committed && !shadow.holds_lost_commits {
+
+        // If the primary's disk has forgotten commits, its partner cannot tell them from blocks that
+        // never arrived there. It still has to keep their bytes.
+        let is_misled =
+            self.node_of(primary.instance).is_some_and(|it| self.nodes[it].was_rolled_back);
+        let is_kept = is_misled && self.has_saved(node, end..committed);
+        if end < committed && !shadow.holds_lost_commits && !is_kept {
             self.record_violation(format!(
                 "n{node} is truncated at {end} for its return, although it has commits up to \
                  {committed}"
@@ -114,6 +123,19 @@ impl<C: ControlPlane> World<C> {
         shadow.is_damaged = true;
         shadow.truncate(end);
         Ok(())
+    }
+
+    /// Returns whether a node has durably saved the blocks of this range, which ends with padding.
+    fn has_saved(&self, node: usize, range: Range<Lsn>) -> bool {
+        let disk = &self.nodes[node].disk;
+        let is_of_range =
+            |file: &FileId| matches!(file, FileId::Saved(at, _) if *at == range.start);
+        let mut saved = disk.files().into_iter().filter(is_of_range);
+
+        saved.any(|file| {
+            let len = disk.durable_bytes(file).map_or(0, |bytes| bytes.len() as u64);
+            len.next_multiple_of(PAGE_BYTES) >= range.end.since(range.start)
+        })
     }
 
     fn with_files<T>(&mut self, node: usize, work: impl FnOnce(&mut SimDisk) -> T) -> T {

@@ -109,6 +109,8 @@ pub(crate) struct Node {
     pub(crate) clock: NodeClock,
     pub(crate) store: Store,
     pub(crate) shadow: Shadow,
+    /// Whether its disk has ever gone back to an earlier state.
+    pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
     pub(super) life: u64,
     pub(crate) state: NodeState,
@@ -156,6 +158,7 @@ impl Node {
             clock: NodeClock::default(),
             store: Store::for_rows(LibraryRows::default()),
             shadow: Shadow::default(),
+            was_rolled_back: false,
             life: 0,
             state: NodeState::Down,
             process: None,
