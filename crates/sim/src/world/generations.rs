@@ -14,6 +14,7 @@ use outrigger_replica::generation::{
 use outrigger_wal::disk::FileId;
 use outrigger_wal::{ClusterId, Lsn, PAGE_BYTES};
 
+use super::node::Node;
 use super::shard::Shard;
 use super::{CLUSTER, ControlPlane, World};
 use crate::checker::Shadow;
@@ -63,8 +64,10 @@ impl<C: ControlPlane> World<C> {
         self.trace(|| format!("n{node} is sealed: {report:?}"));
 
         // As at a start, the log may end in a write that the process never saw completed.
-        if let Ok(ReplicaReport { log: Some(log), .. }) = &report {
-            self.nodes[node].shadow.add_boundary(log.history.end, log.history.hash);
+        if let Ok(ReplicaReport { generation, log: Some(log), .. }) = &report {
+            let sealed = &mut self.nodes[node];
+            sealed.shadow.add_boundary(log.history.end, log.history.hash);
+            sealed.sealed_logs.insert(*generation, sealed.shadow.clone());
         }
         report
     }
@@ -159,7 +162,8 @@ impl<C: ControlPlane> World<C> {
     ) {
         let Some(primary) = self.node_of(config.primary) else { return };
         let parent = self.nodes[primary].identity.cluster;
-        let mut chosen = self.nodes[primary].shadow.clone();
+        let Node { sealed_logs, shadow, .. } = &self.nodes[primary];
+        let mut chosen = sealed_logs.get(&generation).unwrap_or(shadow).clone();
         let end = config.replica(config.primary).map_or(Lsn::ZERO, |it| it.durable.lsn);
         chosen.truncate(end);
 

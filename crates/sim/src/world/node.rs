@@ -109,6 +109,8 @@ pub(crate) struct Node {
     pub(crate) clock: NodeClock,
     pub(crate) store: Store,
     pub(crate) shadow: Shadow,
+    /// Its log as each founding has read it. The disk may lose some of that afterwards.
+    pub(super) sealed_logs: BTreeMap<ClusterId, Shadow>,
     /// Whether its disk has ever gone back to an earlier state.
     pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
@@ -158,6 +160,7 @@ impl Node {
             clock: NodeClock::default(),
             store: Store::for_rows(LibraryRows::default()),
             shadow: Shadow::default(),
+            sealed_logs: BTreeMap::new(),
             was_rolled_back: false,
             life: 0,
             state: NodeState::Down,
