@@ -336,6 +336,22 @@ fn distant_mirrors_of_a_group_take_over_in_one_epoch_and_three_round_trips() {
 }
 
 #[test]
+fn a_primary_forgets_the_round_trip_of_the_time_before_its_election() {
+    let mut group = Group { is_group: true, delay_millis: |_, _| 75, ..Group::new(3) };
+    group.start(1, position(1, 1_000));
+    group.run(Duration::from_millis(300));
+    assert!(group.process(1).client.round_trip() >= Duration::from_millis(150));
+
+    group.kill_primary();
+    group.run(Duration::from_secs(2));
+    assert_eq!(group.primary(), Some(1));
+
+    group.delay_millis = |_, _| 1;
+    group.run(Duration::from_secs(1));
+    assert!(group.process(1).client.round_trip() < Duration::from_millis(10));
+}
+
+#[test]
 fn a_candidate_that_gave_way_takes_over_if_its_rival_is_lost() {
     for (lost, survivor) in [(1, 2), (2, 1)] {
         let mut group = distant_tie::<75>();

@@ -265,7 +265,7 @@ impl QuorumClient {
         self.proposer.recorded_voters()
     }
 
-    /// Returns the round trip to the nearest majority of a group's voters, as recent reads have
+    /// Returns the round trip to the nearest majority of a group's voters, as recent requests have
     /// measured it. It is zero before the first read, and outside groups.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
@@ -288,6 +288,11 @@ impl QuorumClient {
         self.unreachable.remove(&reply.voter);
         if let Some(succession) = &mut self.succession {
             succession.on_answer(reply.voter, self.now);
+
+            let is_majority = |voters: &_| self.proposer.is_majority(voters);
+            if let Some(took) = succession.time_watch(&reply, self.now, is_majority) {
+                succession.on_read(took.min(self.options.quorum_timeout));
+            }
         }
 
         if let PaxosReply::Current { promised, .. } = &reply.reply
@@ -482,6 +487,8 @@ impl QuorumClient {
                 // A frequent watch must not put off the next attempt of a request.
                 if !self.proposer.is_watch(request.op) {
                     self.requested_at = self.now;
+                } else if let Some(succession) = &mut self.succession {
+                    succession.on_watch(request.op, self.now);
                 }
                 out.push(Action::Send(request));
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Micros, PAGE_BYTES};
 
+use super::VoterReply;
 use super::list::VoterId;
 use crate::core::Fitness;
 
@@ -37,8 +38,13 @@ pub(super) struct Succession {
     hold_offs: u32,
     /// Epochs that this process has let go of since its replica last worked.
     pub(super) step_downs: u32,
-    /// How long the last two reads of the voters have taken.
+    /// How long the last two reads or watches of the voters have taken.
     read_times: [Option<Duration>; 2],
+    /// The request id and the time of the watch that is being timed. A primary does not read, and
+    /// would otherwise keep the round trip of the outage that has preceded its election.
+    timed_watch: Option<(u64, Micros)>,
+    /// The voters that have answered that watch, or a later request.
+    watch_answers: BTreeSet<VoterId>,
 }
 
 impl Succession {
@@ -48,6 +54,28 @@ impl Succession {
 
     pub(super) const fn on_read(&mut self, took: Duration) {
         self.read_times = [self.read_times[1], Some(took)];
+    }
+
+    pub(super) fn on_watch(&mut self, op: u64, now: Micros) {
+        self.timed_watch.get_or_insert((op, now));
+    }
+
+    /// Takes note of a reply, and returns how long the timed watch has taken if that completes it.
+    pub(super) fn time_watch(
+        &mut self,
+        reply: &VoterReply,
+        now: Micros,
+        is_majority: impl FnOnce(&BTreeSet<VoterId>) -> bool,
+    ) -> Option<Duration> {
+        let (_, sent_at) = self.timed_watch.filter(|(op, _)| *op <= reply.op)?;
+        self.watch_answers.insert(reply.voter);
+        if !is_majority(&self.watch_answers) {
+            return None;
+        }
+
+        self.timed_watch = None;
+        self.watch_answers.clear();
+        Some(now.since(sent_at))
     }
 
     /// Returns the round trip to the nearest majority. A single slow read says nothing about the
