@@ -49,7 +49,7 @@ pub fn seal_replica(
         .map_err(|error| Error::at(dir, error))
 }
 
-/// Asks the primary at `addresses` for its history, on behalf of a replica that returns.
+/// Asks the primary at `addresses` for its history, on behalf of a stopped replica.
 ///
 /// # Errors
 /// [`ErrorKind::Unreachable`] if no primary answers, or if it cannot tell yet.
@@ -74,7 +74,7 @@ pub async fn primary_history(
         Ok(_) => "it sent an unexpected answer".to_owned(),
         Err(error) => error.to_string(),
     };
-    let what = "cannot compare this replica of an earlier generation with its primary";
+    let what = "cannot compare this replica with its primary";
     Err(Error::peer(addresses.join(", "), what, cause, ""))
 }
 

@@ -218,7 +218,9 @@ pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(
         RebuildTarget::open(&mut staging, RebuildPlan::new(identity)).map_err(failed)?;
     if target.progress().step < RebuildStep::Placing {
         drop(target);
-        return staging.discard().map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
+        drop(staging);
+        return StagingDir::discard(dir)
+            .map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
     }
 
     while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, RebuildAction::Ready) {}

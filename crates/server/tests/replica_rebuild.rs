@@ -120,11 +120,9 @@ fn fetched_bytes(dir: &Path) -> u64 {
     tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum()
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
-    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
-    stop_mirror_after(&cluster, 24_000);
+/// Stops the mirror, and kills its rebuild after that has fetched some of the rows.
+fn interrupt_rebuild(cluster: &Hosts) {
+    stop_mirror_after(cluster, 24_000);
     let dir = cluster.path(MIRROR);
     let mut slow =
         cluster.begin(&rebuild_command("-a --mode full --progress json --max-rate 600000"));
@@ -136,6 +134,26 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
     });
     // SIGKILL.
     drop(slow);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_replica_returns_to_its_old_files_if_its_interrupted_rebuild_has_no_source() {
+    let mut cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    interrupt_rebuild(&cluster);
+    cluster.kill_host(1);
+
+    let mut mirror = cluster.begin(&format!("instance --config {MIRROR_FILE}"));
+    mirror.read_until("listening");
+    assert!(!cluster.path(MIRROR).join("rebuilding").exists());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
+    let cluster = Hosts::empty_cluster(2, 2, PATIENT);
+    let dir = cluster.path(MIRROR);
+    interrupt_rebuild(&cluster);
 
     expect_refused_start(&cluster, "a rebuild of this replica was interrupted");
     assert!(dir.join("wal").is_dir(), "what was there is where it was");

@@ -26,8 +26,8 @@ pub struct InstanceConfig {
     pub coordinators: Vec<String>,
     /// For a coordinator, the addresses of each voter's agent.
     pub voters: Vec<Vec<String>>,
-    /// The addresses of the acting primary, with which a replica of an earlier generation compares
-    /// its log.
+    /// The addresses of the acting primary. A replica asks it before it starts, if it is of an
+    /// earlier generation or its rebuild was interrupted.
     pub primary: Vec<String>,
     /// For a standby, the silence of the coordinator after which it takes over by itself.
     #[serde(default, with = "humantime_serde", skip_serializing_if = "Option::is_none")]

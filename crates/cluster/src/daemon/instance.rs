@@ -17,7 +17,8 @@ use outrigger_node::{
     admit_replica, check_exposure, create_data_dir, finish_data_dir, primary_history,
     replica_error,
 };
-use outrigger_replica::{Comparison, Event, Replica, Role};
+use outrigger_replica::{Comparison, Event, Replica, Role, StagingDir};
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -76,6 +77,9 @@ pub fn run_instance(
     if mode == StartMode::Init {
         create(config)?;
     }
+    if StagingDir::has_old_replica(dir) {
+        runtime.block_on(abandon_rebuild_without_source(config, tls))?;
+    }
     if let Some(found) = own_directory::other_generation(dir, config.identity)
         && !found.is_later_than(config.identity.cluster)
     {
@@ -108,6 +112,26 @@ pub fn run_instance(
     let stop = ended_by?;
     closed?;
     Ok(stop)
+}
+
+/// Returns to the old files of an interrupted rebuild if no primary could continue it. They may hold
+/// the only copy of commits by now.
+async fn abandon_rebuild_without_source(
+    config: &InstanceConfig,
+    tls: Option<&Tls>,
+) -> Result<(), Error> {
+    let Err(error) = primary_history(config.identity, &config.primary, tls).await else {
+        return Ok(());
+    };
+
+    let dir = &config.data_dir;
+    let _lock = DirLock::acquire(dir)?;
+    if StagingDir::has_old_replica(dir) {
+        tracing::warn!(%error, "an interrupted rebuild has no source; starting with the old files");
+        StagingDir::discard(dir)
+            .map_err(|cause| Error::file("cannot be cleaned up", dir, cause))?;
+    }
+    Ok(())
 }
 
 /// S11: brings a replica that was not sealed into the generation of its cluster.

@@ -25,6 +25,7 @@ use super::restore_thread::RestoreThread;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
 use super::streaming_restore::RestoreSink;
+use crate::control::ControlFile;
 use crate::if_missing::IfMissing;
 use crate::store::{StateStore, StoreError};
 
@@ -130,13 +131,27 @@ impl StagingDir {
         })
     }
 
+    /// Returns whether `dir` holds an unfinished rebuild beside a replica that it has not touched.
+    #[must_use]
+    pub fn has_old_replica(dir: &Path) -> bool {
+        if !path_exists(&dir.join(FileId::Rebuild.name())) {
+            return false;
+        }
+
+        let Ok(mut disk) = open_disk(dir, dir, IfMissing::Fail) else { return false };
+        let state = RebuildState::read(&mut disk.blocking());
+
+        matches!(state, Ok(Some(state)) if state.step < RebuildStep::Placing)
+            && ControlFile::read(&mut disk.blocking()).is_ok()
+    }
+
     /// Gives up a rebuild that has not begun to place its result. The old files are untouched.
     ///
     /// # Errors
     /// Returns the operating system's error.
-    pub fn discard(self) -> std::io::Result<()> {
-        let staging = self.dir.join(STAGING);
-        let marker = self.dir.join(FileId::Rebuild.name());
+    pub fn discard(dir: &Path) -> std::io::Result<()> {
+        let staging = dir.join(STAGING);
+        let marker = dir.join(FileId::Rebuild.name());
         match std::fs::remove_dir_all(staging) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -144,7 +159,7 @@ impl StagingDir {
 
         // ORDER: last, because the replica can start from here on.
         std::fs::remove_file(marker)?;
-        std::fs::File::open(&self.dir)?.sync_all()
+        std::fs::File::open(dir)?.sync_all()
     }
 }
 

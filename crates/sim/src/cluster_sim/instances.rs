@@ -124,7 +124,11 @@ impl ClusterSim {
         }
 
         if self.control.instances[node].is_partly_rebuilt {
-            return fail("it is only partly rebuilt");
+            let has_old_replica = self.nodes[node].read_control().is_some();
+            if !has_old_replica || self.grant_in(generation, node).is_some() {
+                return fail("it is only partly rebuilt");
+            }
+            self.control.instances[node].is_partly_rebuilt = false;
         }
 
         self.control.instances[node].opening_since = Some(self.now);
