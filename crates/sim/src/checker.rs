@@ -554,7 +554,8 @@ impl Checker {
         }
 
         let hash = shadow.boundaries.get(&commit);
-        if hash.is_some() && self.lost.committed.get(&commit) == hash {
+        let is_lost = hash.is_some() && self.lost.committed.get(&commit) == hash;
+        if is_lost && commit > self.committed_end {
             // The replica holds more than the register knew when the loss was accepted.
             self.commit_up_to(commit, shadow);
             return Ok(());

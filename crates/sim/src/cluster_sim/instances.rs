@@ -264,6 +264,7 @@ impl ClusterSim {
         for slot in 0..2 {
             rebuilt.disk.set_file(FileId::Control(slot), &control.encode(1));
         }
+        rebuilt.shadow.is_damaged = true;
     }
 
     pub(super) fn stop_process(&mut self, node: usize) {

@@ -145,7 +145,8 @@ impl ClusterSim {
     /// Follows the runbook for a double fault in which every member has really lost data.
     fn accept_certain_losses(&mut self) {
         let shards = self.shards[DATA_SHARDS].iter();
-        let lost = shards.filter(|it| it.commits > 0 && self.live_members(&it.config) == 0);
+        let born = shards.filter(|it| it.config.epoch.number > 0);
+        let lost = born.filter(|it| self.live_members(&it.config) == 0);
         for shard in lost.map(|shard| shard.id).collect::<Vec<_>>() {
             let request = Request::Promote { shard, loss: LossPolicy::Accepted };
             self.send_admin_request(&request, RequestKind::Promote);

@@ -89,7 +89,7 @@ impl GroupSim {
 
     /// Notes that errors of its disk have left a node with a log that it cannot use.
     pub(super) fn on_unusable_log(&mut self, node: usize) {
-        if !self.nodes[node].shadow.had_disk_errors {
+        if !self.nodes[node].shadow.had_disk_errors && !self.nodes[node].lacks_acknowledged_log() {
             self.record_violation(format!("n{node} cannot use its log, although its disk works"));
         }
         self.stats.refused_logs += 1;

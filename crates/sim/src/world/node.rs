@@ -228,9 +228,19 @@ impl Node {
             Ok(Some(recovered)) => Ok(((generation, control), recovered)),
             Ok(None) => Err(OpenError::Violation("the directory contains no log".to_owned())),
             Err(Error::Io(fault)) => Err(OpenError::Disk(fault)),
-            Err(error) if may_refuse => Err(OpenError::Corrupt(error.to_string())),
+            Err(error)
+                if may_refuse || (error.is_corruption() && self.lacks_acknowledged_log()) =>
+            {
+                Err(OpenError::Corrupt(error.to_string()))
+            }
             Err(error) => Err(OpenError::Violation(format!("recovery failed: {error}"))),
         }
+    }
+
+    /// Returns whether its disk has gone back, and has not got all of the lost log again. A torn
+    /// write of that log can show the loss to recovery, which then rightly reports corruption.
+    pub(crate) fn lacks_acknowledged_log(&self) -> bool {
+        self.was_rolled_back && self.shadow.durable < self.shadow.rolled_back_from
     }
 
     /// Checks the recovered state against the checker's record.

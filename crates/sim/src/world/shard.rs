@@ -246,8 +246,10 @@ impl<C: ControlPlane> World<C> {
 
         let generation = self.nodes[node].identity.cluster;
         for other in self.shard_of(node).nodes.clone().filter(|other| *other != node) {
-            let other = &mut self.nodes[other];
-            other.shadow.holds_lost_commits |= other.identity.cluster == generation;
+            // A survivor has the id of the generation from its seal on, even if it has not run since.
+            let is_kin = self.nodes[other].identity.cluster == generation
+                || self.label_of(other) == Some(generation);
+            self.nodes[other].shadow.holds_lost_commits |= is_kin;
         }
     }
 }
