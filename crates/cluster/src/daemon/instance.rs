@@ -17,7 +17,7 @@ use outrigger_node::{
     admit_replica, check_exposure, create_data_dir, finish_data_dir, primary_history,
     replica_error,
 };
-use outrigger_replica::{Comparison, Event, Replica, Role, StagingDir};
+use outrigger_replica::{Comparison, Event, Identity, Replica, Role, StagingDir};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
@@ -75,7 +75,7 @@ pub fn run_instance(
     // A port in use is reported before any file is created.
     let ports = ReservedPorts::reserve(&config.listen)?;
     if mode == StartMode::Init {
-        create(config)?;
+        create(dir, config.identity, config.restored_contents)?;
     }
     if StagingDir::has_old_replica(dir) {
         runtime.block_on(abandon_rebuild_without_source(config, tls))?;
@@ -357,10 +357,12 @@ fn heartbeat_keys(
 }
 
 /// Creates the data directory, with the identity that the agent has assigned.
-fn create(config: &InstanceConfig) -> Result<(), Error> {
-    let dir = &config.data_dir;
-    let identity = config.identity;
-    if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < config.restored_contents) {
+fn create(dir: &Path, identity: Identity, restored_contents: u32) -> Result<(), Error> {
+    // A generation creates only replicas that it has not inherited. Files that are here all the same
+    // are of a shard that no survivor knew, so no primary could ever admit them.
+    own_directory::set_other_generation_aside(dir, identity)?;
+
+    if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < restored_contents) {
         if restore::is_staged(dir) {
             return Ok(restore::create_replica(dir, identity)?);
         }
@@ -433,4 +435,34 @@ async fn wait_for_failure(dir: &Path, replica: &Replica) -> Error {
 /// Returns the first eight digits of an instance id.
 pub fn short_id(instance: InstanceId) -> String {
     instance.to_string().chars().take(8).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_wal::{ClusterId, LogId, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn a_replica_is_created_beside_its_files_of_an_earlier_generation() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("replica");
+        let old = Identity {
+            cluster: ClusterId(0xC << 64),
+            shard: ShardId(1),
+            instance: InstanceId(0xA),
+            log: LogId(1),
+            segment_bytes: 1 << 20,
+        };
+        create(&dir, old, 0).unwrap();
+        finish_data_dir(&dir).unwrap();
+
+        let new = Identity { cluster: ClusterId(old.cluster.0 + 1), log: LogId(2), ..old };
+        create(&dir, new, 0).unwrap();
+        assert_eq!(Replica::read_identity(&dir).unwrap(), new);
+
+        let entries = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
+        let kept: Vec<_> = entries.flat_map(|path| Replica::read_identity(&path)).collect();
+        assert_eq!(kept, [old]);
+    }
 }

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_node::{Error, ErrorKind, replica_error};
+use outrigger_node::{Error, ErrorKind, replica_error, set_generation_aside};
 use outrigger_replica::{Identity, Replica};
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::OpenDirectory;
+use outrigger_wal::disk::{DirLock, OpenDirectory};
 
 /// How often a process checks that its log still exists.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,6 +42,18 @@ pub(super) fn other_generation(dir: &Path, assigned: Identity) -> Option<Cluster
     let found = Replica::read_identity(dir).ok()?;
     let is_own = found.instance == assigned.instance;
     (is_own && is_other_generation(found, assigned)).then_some(found.cluster)
+}
+
+/// S11: sets the assigned instance's files aside if they are of another generation, because they may
+/// hold the last copy of commits.
+///
+/// # Errors
+/// The directory is locked, or a file cannot be moved. The call can be repeated.
+pub(super) fn set_other_generation_aside(dir: &Path, assigned: Identity) -> Result<(), Error> {
+    let Some(found) = other_generation(dir, assigned) else { return Ok(()) };
+
+    let _lock = DirLock::acquire(dir)?;
+    set_generation_aside(dir, found)
 }
 
 fn is_other_generation(found: Identity, assigned: Identity) -> bool {

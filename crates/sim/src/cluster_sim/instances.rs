@@ -95,9 +95,8 @@ impl ClusterSim {
 
         let pid = u32::try_from(self.control.new_id()).unwrap_or(u32::MAX);
         let generation = self.standing_of(self.nodes[node].host).generation();
-        let is_new_catalog = CATALOG_NODES.contains(&node)
-            && order.desired_state == DesiredState::New
-            && self.nodes[node].identity.cluster != generation;
+        let sets_files_aside = order.desired_state == DesiredState::New
+            && self.nodes[node].read_control().is_some_and(|it| it.identity.cluster != generation);
 
         let started = &mut self.control.instances[node];
         started.generation = generation;
@@ -115,7 +114,7 @@ impl ClusterSim {
             let text = "its directory is empty".to_owned();
             return AgentInput::Exited { dbid: dbid(node), cause: ExitCause::NoData, text };
         }
-        if !started.is_created || is_new_catalog {
+        if !started.is_created || sets_files_aside {
             started.is_created = true;
             started.is_partly_rebuilt = false;
             self.assign_identity(node, order);

@@ -17,7 +17,6 @@ use outrigger_net::Backoff;
 use outrigger_node::{Error, Removal, remove_owned};
 use outrigger_replica::Identity;
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::DirLock;
 use outrigger_wal::disk::write_private;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
@@ -454,10 +453,7 @@ impl ChildProcesses {
     fn keep_other_generation(&self, dir: &Path, spec: &InstanceSpec) -> Result<(), Error> {
         let InstanceSpec { shard, instance, log, segment_bytes, .. } = *spec;
         let assigned = Identity { cluster: self.cluster, shard, instance, log, segment_bytes };
-        let Some(found) = own_directory::other_generation(dir, assigned) else { return Ok(()) };
-
-        let _lock = DirLock::acquire(dir)?;
-        outrigger_node::set_generation_aside(dir, found)
+        own_directory::set_other_generation_aside(dir, assigned)
     }
 
     /// Removes what provably belongs to an instance, and nothing else.

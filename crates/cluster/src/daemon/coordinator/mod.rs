@@ -25,11 +25,9 @@ use outrigger_net::{ExpectedPeers, Tls, TransportConfig};
 use outrigger_node::{
     Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
     VoterClient, VoterEvent, check_exposure, create_data_dir, create_dir, finish_data_dir, random,
-    set_generation_aside,
 };
 use outrigger_replica::voters::{QuorumOptions, VoterList};
 use outrigger_replica::{ConfigStore, Event, FileSlots, Identity, Replica, Rules};
-use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -211,12 +209,7 @@ pub(crate) fn open_catalog(dir: &std::path::Path) -> Result<Catalog, Error> {
 
 /// Creates the data directory. Each generation has a catalog of its own (S11).
 fn create(config: &InstanceConfig) -> Result<(), Error> {
-    let dir = &config.data_dir;
-    if let Some(found) = own_directory::other_generation(dir, config.identity) {
-        let _lock = DirLock::acquire(dir)?;
-        set_generation_aside(dir, found)?;
-    }
-
+    own_directory::set_other_generation_aside(&config.data_dir, config.identity)?;
     create_data_dir(&config.data_dir, config.identity)?;
     create_dir(&config.data_dir.join(STORE_DIR))
 }
