@@ -120,6 +120,7 @@ counters! {
     seals [] "replicas sealed";
     lossy_generations [Group Cluster] "shards whose new generation lacks commits of lost hosts";
     running_lost_hosts [Group Cluster] "hosts that were named as lost, and kept running";
+    reported_returns [Cluster] "answers of a lost host that were reported as its return";
     admissions [Group Cluster] "replicas admitted to a generation after their return";
     kept_replicas [Group Cluster] "returning replicas that kept their files";
 

@@ -15,7 +15,7 @@ use outrigger_replica::voters::{Voter, VoterFile};
 use outrigger_replica::{Denial, DenialReason, MemorySlots};
 use outrigger_wal::{ClusterId, Micros};
 
-use super::generations::Question;
+use super::generations::{Question, was_left_out};
 use super::instances::dbid;
 use super::{Bug, ClusterSim};
 use crate::world::ProcessId;
@@ -63,6 +63,8 @@ struct PendingRequest {
     client: Option<Client>,
     /// The generation and the epoch of the coordinator, if the request is one of its orders.
     order: Option<(ClusterId, u64)>,
+    /// Whether the order is of a generation that was founded without this host.
+    is_to_lost_host: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -302,9 +304,10 @@ impl ClusterSim {
             return receiver.inbox.push_back((client, request));
         }
 
-        let mut pending = PendingRequest { client, order: None };
+        let mut pending = PendingRequest { client, order: None, is_to_lost_host: false };
         if let AgentRequest::SetDesiredStates { cluster, coordinator_epoch, .. } = &mut request {
             pending.order = Some((*cluster, *coordinator_epoch));
+            pending.is_to_lost_host = was_left_out(&agent.state().standing, *cluster);
             if obeys_lower {
                 *coordinator_epoch = agent.state().coordinator_epoch.max(*coordinator_epoch);
             }
@@ -324,6 +327,9 @@ impl ClusterSim {
         let order = pending.order.unwrap_or(obeyed);
 
         match &response {
+            AgentResponse::Accepted { .. } if pending.is_to_lost_host => {
+                self.record_violation(format!("h{host} was lost, and obeys before its recovery"));
+            }
             AgentResponse::Accepted { .. } if order < obeyed => {
                 self.record_violation(format!(
                     "the agent of h{host} has obeyed the coordinator {obeyed:?}, and now obeys {order:?}"
@@ -342,7 +348,7 @@ impl ClusterSim {
         let delay = self.network.delay();
         match pending.client {
             Some(Client::Coordinator(client)) => {
-                self.deliver_agent_response(delay, host, client, response);
+                self.deliver_agent_response(delay, host, client, response, pending.is_to_lost_host);
             }
             Some(Client::Founding(question)) => {
                 self.after(delay, move |world| world.answer_founding(question, Ok(response)));
@@ -357,12 +363,19 @@ impl ClusterSim {
         host: usize,
         client: AgentClient,
         response: AgentResponse,
+        is_from_lost_host: bool,
     ) {
         let node = client.coordinator.node;
         self.after_if_alive(delay, client.coordinator, move |world| {
             if !world.can_reach(host, world.nodes[node].host) {
                 let delay = world.network.rng.micros(10_000..40_000);
-                return world.deliver_agent_response(delay, host, client, response);
+                return world.deliver_agent_response(
+                    delay,
+                    host,
+                    client,
+                    response,
+                    is_from_lost_host,
+                );
             }
             let Some(runtime) = &world.control.instances[node].runtime else { return };
             if runtime.agents.get(&host).is_none_or(|connection| connection.client != client) {
@@ -374,7 +387,12 @@ impl ClusterSim {
             }
 
             let input = Input::AgentResponse { host: host_name(host), response };
-            world.deliver_to_coordinator(node, input);
+            world.run_in(node, move |world| {
+                world.step_coordinator(node, input);
+                if is_from_lost_host {
+                    world.check_return_is_reported(node, host);
+                }
+            });
         });
     }
 

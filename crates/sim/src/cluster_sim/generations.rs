@@ -63,7 +63,29 @@ pub(super) struct Question {
     index: usize,
 }
 
+/// Returns whether a generation was founded without a host, which knows of no later one.
+pub(super) fn was_left_out(standing: &Standing, generation: ClusterId) -> bool {
+    let is_sealed = standing.last_seal().is_some_and(|seal| seal.generation >= generation);
+    generation.is_later_than(standing.generation())
+        && !standing.latest_founded().is_later_than(generation)
+        && !is_sealed
+}
+
 impl ClusterSim {
+    /// Checks that the state of a coordinator names a lost host that has just answered it.
+    pub(super) fn check_return_is_reported(&mut self, node: usize, host: usize) {
+        let Some(runtime) = &self.control.instances[node].runtime else { return };
+        if self.serving_coordinator() != Some(node) {
+            return;
+        }
+
+        let hosts = runtime.coordinator.cluster_state().hosts;
+        match hosts.iter().find(|it| it.host.name == host_name(host)) {
+            Some(state) if state.has_returned => self.stats.reported_returns += 1,
+            _ => self.record_violation(format!("the return of h{host} is not reported")),
+        }
+    }
+
     /// Begins or repeats a founding if one is due. Returns whether one is wanted.
     pub(super) fn continue_generation(&mut self) -> bool {
         let is_unfinished = self.is_founding_unfinished();
