@@ -425,6 +425,7 @@ impl ClusterSim {
             (Some(_), Some(catalog)) => state.catalog_checkpoint = catalog.recent_image(),
             (Some(standing), None) => match self.seal_files(node, standing) {
                 Ok(report) => {
+                    self.move_to_parent(node, standing, report.generation);
                     state.identity.cluster = report.generation;
                     state.log = report.log;
                 }
@@ -432,6 +433,21 @@ impl ClusterSim {
             },
         }
         DataDirState::Replica(Box::new(state))
+    }
+
+    /// Lets the parent of a founding judge a replica that it has inherited, but never started.
+    /// `label` is the id that the seal has left in its control file.
+    fn move_to_parent(&mut self, node: usize, standing: &Standing, label: ClusterId) {
+        let Some(seal) = standing.last_seal() else { return };
+        let is_of_parent = label == seal.generation && !seal.adopted.contains_key(&instance(node));
+
+        // The checker does not know a generation whose founding was interrupted.
+        let parent = self.shard_in(self.nodes[node].shard, seal.parent);
+        let is_known = parent.generation == seal.parent && !parent.history.is_empty();
+        if is_of_parent && is_known && seal.parent.is_later_than(self.nodes[node].identity.cluster)
+        {
+            self.move_to_generation(node, seal.parent);
+        }
     }
 
     /// Lets a replica of another generation ask its primary for admission, as its process does.
