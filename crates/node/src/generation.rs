@@ -78,7 +78,8 @@ pub async fn primary_history(
     Err(Error::peer(addresses.join(", "), what, cause, ""))
 }
 
-/// Brings the stopped replica in `dir` into `generation`. Its store is durable up to `checkpointed`.
+/// Brings the stopped replica in `dir` into the generation of `assigned`. Its store is durable up to
+/// `checkpointed`.
 ///
 /// # Errors
 /// [`ErrorKind::HasOtherCommits`] if it has commits that the primary lacks. Any other error means
@@ -86,17 +87,17 @@ pub async fn primary_history(
 pub fn admit_replica(
     dir: &Path,
     lock: &DirLock,
-    generation: ClusterId,
+    assigned: Identity,
     primary: &PrimaryHistory,
     checkpointed: Lsn,
 ) -> Result<(), Error> {
     let admitted = Replica::with_files(dir, lock, |disk| {
-        admit_log(disk, generation, primary, checkpointed, Rules::all())
+        admit_log(disk, assigned, primary, checkpointed, Rules::all())
     });
 
     match admitted {
         Ok(Ok(end)) => {
-            tracing::info!(%generation, %end, "this replica has joined a new generation");
+            tracing::info!(generation = %assigned.cluster, %end, "this replica has joined a new generation");
             Ok(())
         }
         Ok(Err(error @ AdmissionError::HasOtherCommits { .. })) => {

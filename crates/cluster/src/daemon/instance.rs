@@ -152,7 +152,7 @@ async fn admit(
     let checkpointed = application.store.checkpointed();
     drop(application);
 
-    admit_replica(dir, &lock, config.identity.cluster, &primary, checkpointed).map_err(|error| {
+    admit_replica(dir, &lock, config.identity, &primary, checkpointed).map_err(|error| {
         if error.kind() != ErrorKind::HasOtherCommits {
             return error;
         }

@@ -242,7 +242,7 @@ impl<S: ReplicatedState> Shared<S> {
             let lock = DirLock::acquire(dir)?;
             let checkpointed =
                 Running::<S>::open_store(&dir.join("store"), &self.options)?.checkpointed();
-            generation::admit_replica(dir, &lock, group, &history, checkpointed)
+            generation::admit_replica(dir, &lock, identity, &history, checkpointed)
         })
         .await
     }

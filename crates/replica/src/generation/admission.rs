@@ -6,7 +6,7 @@
 use outrigger_net::{History, RebuildRisk, Verdict, compare_histories};
 use outrigger_wal::disk::{Disk, DiskExt};
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
+use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::sealed_log::{LogFilesError, read_history};
@@ -74,24 +74,33 @@ pub fn admitted_end(
     }
 }
 
-/// Truncates a stopped replica of another generation to its primary's log, and gives it the id
-/// `generation`. Returns where its log ends then. `checkpointed` is the LSN up to which its store
-/// is durable. The caller must hold the lock of the directory.
+/// Truncates a stopped replica of another generation to its primary's log, and gives it the
+/// generation of `assigned`. Returns where its log ends then. `checkpointed` is the LSN up to which
+/// its store is durable. The caller must hold the lock of the directory.
 ///
 /// # Errors
-/// As [`admitted_end`], or the files cannot be read or written. The call can be repeated.
+/// As [`admitted_end`], or the replica has another log than `assigned`, or the files cannot be read
+/// or written. The call can be repeated.
 ///
 /// # Durability
 /// The truncation and the id are durable when this returns.
 pub fn admit_log(
     disk: &mut dyn Disk,
-    generation: ClusterId,
+    assigned: Identity,
     primary: &PrimaryHistory,
     checkpointed: Lsn,
     rules: Rules,
 ) -> Result<Lsn, AdmissionError> {
     let (slot_generation, mut control) = ControlFile::open(&mut disk.blocking())?;
     let mut history = read_history(disk, &mut control, Some(checkpointed), rules)?;
+
+    // A generation creates a shard afresh if no survivor had a replica of it.
+    if control.identity.log != assigned.log {
+        return Err(match history.end {
+            Lsn::ZERO => AdmissionError::NeedsRebuild { reason: "it has another log".to_owned() },
+            end => AdmissionError::HasOtherCommits { commit: end },
+        });
+    }
     if !did_commits_need(&control, primary.instance) {
         history.commit = history.end;
     }
@@ -108,7 +117,7 @@ pub fn admit_log(
         return Err(AdmissionError::HasOtherCommits { commit: history.commit });
     }
 
-    let identity = Identity { cluster: generation, ..control.identity };
+    let identity = Identity { cluster: assigned.cluster, ..control.identity };
     let admitted = admitted_control(identity, control.retain_from, history);
     admitted.replace(&mut disk.blocking(), slot_generation + 1)?;
     Ok(end)

@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use outrigger_net::ShardConfig;
+use outrigger_replica::Identity;
 use outrigger_replica::generation::{
     AdmissionError, LogFilesError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
 };
@@ -81,8 +82,11 @@ impl<C: ControlPlane> World<C> {
     ) -> Result<(), AdmissionError> {
         let rules = self.plan.rules;
         let checkpointed = self.nodes[node].store.checkpoint();
+        let source = self.node_of(primary.instance).unwrap_or(node);
+        let log = self.nodes[source].identity.log;
+        let assigned = Identity { cluster: generation, log, ..self.nodes[node].identity };
         let admitted =
-            self.with_files(node, |disk| admit_log(disk, generation, primary, checkpointed, rules));
+            self.with_files(node, |disk| admit_log(disk, assigned, primary, checkpointed, rules));
         self.trace(|| format!("n{node} asks for its admission: {admitted:?}"));
 
         let end = match admitted {
