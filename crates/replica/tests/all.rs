@@ -3,6 +3,7 @@
 
 mod accepted_state;
 mod address_failover;
+mod admission;
 mod compare;
 mod configs;
 mod conformance_faults;
