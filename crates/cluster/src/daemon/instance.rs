@@ -448,7 +448,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("replica");
         let old = Identity {
-            cluster: ClusterId(0xC << 64),
+            cluster: ClusterId(0xC),
             shard: ShardId(1),
             instance: InstanceId(0xA),
             log: LogId(1),
@@ -457,7 +457,7 @@ mod tests {
         create(&dir, old, 0).unwrap();
         finish_data_dir(&dir).unwrap();
 
-        let new = Identity { cluster: ClusterId(old.cluster.0 + 1), log: LogId(2), ..old };
+        let new = Identity { cluster: old.cluster.next_generation(1, 1), log: LogId(2), ..old };
         create(&dir, new, 0).unwrap();
         assert_eq!(Replica::read_identity(&dir).unwrap(), new);
 
