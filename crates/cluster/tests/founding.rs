@@ -15,7 +15,7 @@ use outrigger_cluster::{
     Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState,
     StoredCatalogBackup,
 };
-use outrigger_net::rpc::Encoding;
+use outrigger_net::rpc::{Encoding, encode_compressed};
 use outrigger_net::{History, ShardConfig};
 use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
 use outrigger_replica::{Identity, Rules};
@@ -42,6 +42,10 @@ struct Agents {
     replicas: BTreeMap<u16, Replica>,
     /// The replicas whose files are completed while the plan is shown.
     late: BTreeMap<u16, Replica>,
+    /// The checkpoint of the standby.
+    checkpoint: Option<CatalogState>,
+    /// The checkpoint that the standby writes when the seal stops it.
+    late_checkpoint: Option<CatalogState>,
 }
 
 struct Founded {
@@ -97,6 +101,25 @@ fn rows() -> CatalogState {
     state
 }
 
+/// Returns the rows after an expansion by content 2, which is to be created on h1 and h3.
+fn expanded_rows() -> CatalogState {
+    let mut state = rows();
+    state.revision += 1;
+
+    for (dbid, model) in [(7, 2), (8, 5)] {
+        let row = Instance {
+            shard: ShardId(2),
+            instance: InstanceId(dbid.into()),
+            addresses: vec![format!("10.0.0.9:{}", 6000 + dbid)],
+            data_dir: format!("/data/{dbid}"),
+            desired_state: DesiredState::New,
+            ..state.instances[&Dbid(model)].clone()
+        };
+        state.instances.insert(Dbid(dbid), row);
+    }
+    state
+}
+
 impl Agents {
     /// Returns a cluster whose logs are all equal.
     fn answering(hosts: &[&str]) -> Self {
@@ -105,8 +128,10 @@ impl Agents {
             rows: rows(),
             backup: None,
             standings: hosts.iter().map(|it| ((*it).to_owned(), Standing::new(CLUSTER))).collect(),
-            replicas: (2..=5).map(|dbid| (dbid, replica())).collect(),
+            replicas: (2..=6).map(|dbid| (dbid, replica())).collect(),
             late: BTreeMap::new(),
+            checkpoint: None,
+            late_checkpoint: None,
         }
     }
 
@@ -137,6 +162,7 @@ impl Agents {
                 FoundingAction::Confirm(plan) => {
                     assert_eq!(confirmed.replace(*plan), None, "the plan asks once");
                     self.replicas.append(&mut self.late);
+                    self.checkpoint = self.late_checkpoint.take().or(self.checkpoint.take());
                     FoundingInput::Confirmed
                 }
                 FoundingAction::Restore { request: Request::Restore { body }, outcome } => {
@@ -188,6 +214,9 @@ impl Agents {
             program: Vec::new(),
         };
 
+        let checkpoint = self.checkpoint.as_ref().filter(|_| row.shard == CATALOG);
+        let image = checkpoint.map(|state| encode_compressed(&(state, Lsn::ZERO)).unwrap());
+
         let data = self.replicas.get_mut(&dbid.0).map_or(DataDirState::Empty, |replica| {
             replica.label = standing.sealed_label(row.instance, replica.label);
             let is_sealed = standing.last_seal().is_some_and(|it| it.generation == replica.label);
@@ -207,7 +236,7 @@ impl Agents {
                 coordinator_epoch: 5,
                 is_lost: replica.history.is_lost,
                 log: is_sealed.then_some(log),
-                catalog_checkpoint: Bytes::new(),
+                catalog_checkpoint: image.unwrap_or_default(),
                 config: None,
                 last_upload: None,
             }))
@@ -238,6 +267,27 @@ fn the_plan_lists_exactly_the_contents_with_a_replica_that_cannot_vouch_for_its_
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.replicas.remove(&5);
     assert_eq!(agents.found(&[]).unwrap().at_risk(), [1]);
+}
+
+#[test]
+fn the_plan_lists_a_new_content_that_only_a_checkpoint_knows() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.checkpoint = Some(expanded_rows());
+    assert_eq!(agents.found(&["h1"]).unwrap().at_risk(), [0, 2]);
+}
+
+#[test]
+fn a_founding_ends_if_the_seal_shows_a_content_at_risk_that_the_plan_did_not_list() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.late_checkpoint = Some(expanded_rows());
+
+    let refusal = agents.found(&["h1"]).err();
+    assert_eq!(refusal, Some(ClusterFoundingError::UnplannedContent { shard: ShardId(2) }));
+
+    let repeated = agents.found(&["h1"]).unwrap();
+    assert_eq!(repeated.at_risk(), [0, 2]);
+    let history = &repeated.outcome.catalog.history;
+    assert!(format!("{history:?}").contains("may have lost commits: 0, 2"), "{history:?}");
 }
 
 #[test]

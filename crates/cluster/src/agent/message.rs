@@ -73,8 +73,8 @@ pub enum AgentRequest {
     /// Return the state of this host's voter in [`AgentResponse::Voted`]; empty if it has none that
     /// works. Nothing changes.
     ReadVoter,
-    /// Return the agent's persistent state and the contents of the instances' control files. Nothing
-    /// changes.
+    /// Return the agent's persistent state, the contents of the instances' control files, and the
+    /// checkpoint of a catalog. Nothing changes.
     Inspect,
     /// Leave the present generation for one that is being founded (S11). The answer is that of
     /// [`Self::Inspect`] with the logs, once all processes have exited.
@@ -219,7 +219,7 @@ pub struct ControlState {
     pub is_lost: bool,
     /// The log of a replica of data that is sealed into a new generation.
     pub log: Option<SealedLog>,
-    /// The last checkpoint of a replica of the catalog, if its host is sealed; otherwise empty.
+    /// The last checkpoint of a replica of the catalog. It is empty if it cannot be read.
     pub catalog_checkpoint: Bytes,
     /// The newest configuration that it has received.
     pub config: Option<ShardConfig>,

@@ -163,8 +163,7 @@ pub enum AgentAction {
         /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
-        /// If present, no process runs. Seal the replicas of data by it, and read their logs and
-        /// the checkpoint of a catalog too.
+        /// If present, no process runs. Seal the replicas of data by it, and read their logs too.
         sealed: Option<Standing>,
     },
     /// Send a response.

@@ -21,8 +21,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    ConfigError, DualSlotFile, FileKind, KeyRange, Pair, Rules, SlotStorage, Snapshot, StateStore,
-    StoreError, batches,
+    ConfigError, DualSlotFile, FileKind, KeyRange, MemorySlots, Pair, Rules, SlotStorage, Snapshot,
+    StateStore, StoreError, batches,
 };
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
@@ -88,11 +88,21 @@ impl Catalog {
         reader(&self.inner.read_recursive().state)
     }
 
-    /// Returns the applied state for a founding, with as much recent history as a record can hold.
-    /// It is empty if even the rest is too large.
-    #[must_use]
-    pub fn recent_image(&self) -> Bytes {
-        encode_within(self.read(CatalogState::clone)).unwrap_or_default()
+    /// Reads the last checkpoint for a founding, with as much recent history as a record can hold.
+    /// Nothing is written, so another process may have the catalog open.
+    ///
+    /// # Errors
+    /// The checkpoint cannot be read, or is too large even without its history.
+    pub fn read_checkpoint(slots: &mut dyn SlotStorage) -> Result<Bytes, ConfigError> {
+        // Opening repairs a slot that differs from the other one, which must happen only in a copy.
+        let copy = MemorySlots::default();
+        for slot in [0, 1] {
+            copy.set(slot, slots.read(slot)?);
+        }
+
+        let state = Self::open(Box::new(copy), Rules::all())?.inner.into_inner().state;
+        encode_within(state)
+            .map_err(|cause| ConfigError::Malformed { place: slots.location(), cause })
     }
 
     /// Collects the outcomes of records with this epoch in their ticket, until they are taken.
@@ -254,7 +264,6 @@ mod tests {
     use outrigger_testkit::eventually;
 
     use super::*;
-    use outrigger_replica::MemorySlots;
 
     #[test]
     fn nested_reads_do_not_deadlock_with_a_waiting_writer() {

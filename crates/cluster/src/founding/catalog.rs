@@ -11,7 +11,7 @@ use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
 
 use super::inventory::Inventory;
-use super::{ClusterFoundingError, FoundingOptions};
+use super::{Attempt, ClusterFoundingError, FoundingOptions};
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance, truncate_text};
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry};
 use crate::config::settings::{self, ClusterSettings};
@@ -93,8 +93,7 @@ fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
 pub(super) fn founded_catalog(
     mut state: CatalogState,
     inventory: &Inventory,
-    founding: &Founding,
-    seat: &Seat,
+    Attempt { founding, seat, at_risk }: &Attempt,
     choices: &BTreeMap<ShardId, Choice>,
     coordinator_epoch: u64,
     random: &mut fastrand::Rng,
@@ -156,7 +155,7 @@ pub(super) fn founded_catalog(
 
     seat_coordinator(&mut state, seat, survivors);
     raise_map_version(&mut state, coordinator_epoch);
-    add_history(&mut state, founding);
+    add_history(&mut state, founding, at_risk);
     state.cluster = Some(founding.seal().generation);
     state.run_state = ClusterRunState::Running;
     state.revision = state.revision.saturating_add(1);
@@ -222,7 +221,7 @@ fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
     }
 }
 
-fn add_history(state: &mut CatalogState, founding: &Founding) {
+fn add_history(state: &mut CatalogState, founding: &Founding, at_risk: &BTreeSet<ShardId>) {
     let lost = state.hosts.keys().filter(|host| !founding.survivors().contains(*host));
     let lost: Vec<_> = lost.map(String::as_str).collect();
     let without =
@@ -230,7 +229,6 @@ fn add_history(state: &mut CatalogState, founding: &Founding) {
     let text = format!("generation {} was founded{without}", founding.seal().generation);
     state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
 
-    let at_risk: BTreeSet<_> = founding.absent().iter().map(|(place, _)| place.shard).collect();
     if !at_risk.is_empty() {
         let contents: Vec<_> = at_risk.iter().map(ShardId::to_string).collect();
         let text = format!("these contents may have lost commits: {}", contents.join(", "));

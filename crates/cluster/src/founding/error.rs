@@ -29,6 +29,12 @@ pub enum ClusterFoundingError {
     UnusableHost { host: String, reason: String },
     #[error("content {shard} was about to be created, but only on hosts that are lost")]
     NoPlace { shard: ShardId },
+    /// The old coordinator has added a content after the plan was made, and that may lose commits.
+    #[error(
+        "content {shard} was added after the plan, and may lose commits; repeat the command for a \
+         new plan"
+    )]
+    UnplannedContent { shard: ShardId },
     /// A survivor has failed or refused after the plan was confirmed.
     #[error("host {host}: {reason}")]
     Interrupted { host: String, reason: String },

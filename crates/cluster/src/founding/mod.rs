@@ -104,6 +104,8 @@ enum Phase {
 struct Attempt {
     founding: Founding,
     seat: Seat,
+    /// The contents whose risk the plan has shown.
+    at_risk: BTreeSet<ShardId>,
 }
 
 /// One attempt to found the next generation of a cluster. See the module documentation.
@@ -220,7 +222,8 @@ impl ClusterFounding {
             at_risk: self.at_risk(&founding, rows),
         };
 
-        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat }));
+        let at_risk = plan.at_risk.keys().copied().collect();
+        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat, at_risk }));
         Ok(FoundingAction::Confirm(Box::new(plan)))
     }
 
@@ -280,6 +283,11 @@ impl ClusterFounding {
             return Err(ClusterFoundingError::Interrupted { host: host.clone(), reason });
         }
 
+        let mut at_risk = self.at_risk(&attempt.founding, &layout.rows).into_keys();
+        if let Some(shard) = at_risk.find(|shard| !attempt.at_risk.contains(shard)) {
+            return Err(ClusterFoundingError::UnplannedContent { shard });
+        }
+
         match attempt.founding.choose(&self.inventory.survey(&layout.rows))? {
             Progress::SealAgain => Ok(self.seal(attempt)),
             Progress::Chosen(choices) => {
@@ -302,22 +310,16 @@ impl ClusterFounding {
     /// first. The first one founds the generation.
     fn creation(
         &mut self,
-        Attempt { founding, seat }: &Attempt,
+        attempt: &Attempt,
         layout: CatalogState,
         choices: &BTreeMap<ShardId, Choice>,
     ) -> Result<Vec<FoundingAction>, ClusterFoundingError> {
+        let Attempt { founding, seat, .. } = attempt;
         let cluster = founding.seal().generation;
         let known_epochs = choices.values().map(|choice| choice.log.coordinator_epoch);
         let epoch = known_epochs.fold(self.inventory.coordinator_epoch(), u64::max);
-        let catalog = founded_catalog(
-            layout,
-            &self.inventory,
-            founding,
-            seat,
-            choices,
-            epoch,
-            &mut self.random,
-        )?;
+        let catalog =
+            founded_catalog(layout, &self.inventory, attempt, choices, epoch, &mut self.random)?;
 
         let voter = catalog.hosts.get(&seat.row.host).map(|host| host.agent_addresses.clone());
         let voters = vec![voter.unwrap_or_default()];

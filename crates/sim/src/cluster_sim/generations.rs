@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, AgentState, ClusterFounding, ClusterFoundingError,
+    AgentRequest, AgentResponse, AgentState, Catalog, ClusterFounding, ClusterFoundingError,
     ClusterRunState, ControlState, DataDirState, Dbid, FoundingAction, FoundingInput,
     FoundingOptions, FoundingOutcome, FoundingPlan, Host, InstanceSpec,
 };
@@ -417,12 +417,14 @@ impl ClusterSim {
             last_upload: None,
         };
 
-        match (sealed, self.nodes[node].store.catalog()) {
+        match (sealed, self.nodes[node].store.catalog_slots()) {
+            (_, Some(mut slots)) => {
+                state.catalog_checkpoint = Catalog::read_checkpoint(&mut slots).unwrap_or_default();
+            }
             (None, _) => {}
             (Some(_), _) if self.is_up(node) => {
                 return DataDirState::Unreadable { reason: "it is locked".to_owned() };
             }
-            (Some(_), Some(catalog)) => state.catalog_checkpoint = catalog.recent_image(),
             (Some(standing), None) => match self.seal_files(node, standing) {
                 Ok(report) => {
                     self.move_to_parent(node, standing, report.generation);

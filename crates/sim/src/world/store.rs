@@ -221,6 +221,15 @@ impl Store {
         }
     }
 
+    /// Returns the files of the catalog's checkpoint.
+    #[cfg(feature = "simulators")]
+    pub(crate) fn catalog_slots(&self) -> Option<MemorySlots> {
+        match &self.state {
+            State::Rows(_) => None,
+            State::Catalog { slots, .. } => Some(slots.clone()),
+        }
+    }
+
     /// Returns the status of a write, as far as this replica knows.
     pub(super) fn write_status(&self, write: WriteId) -> WriteStatus {
         self.state.rows().map_or(WriteStatus::Unknown, |rows| rows.write_status(write))

@@ -1,7 +1,8 @@
 //! Inspection of the data directories on a host.
 //!
-//! Control files are read whether the instances run or not, and nothing is locked or written for
-//! that. Only a seal changes the directories, after all processes have exited.
+//! Control files and the checkpoint of a catalog are read whether the instances run or not, and
+//! nothing is locked or written for that. Only a seal changes the directories, after all processes
+//! have exited.
 
 use std::path::Path;
 
@@ -12,8 +13,9 @@ use outrigger_replica::{ControlFile, Replica};
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use crate::archive::InstanceArchive;
+use crate::catalog::Catalog;
 use crate::catalog::tables::Dbid;
-use crate::daemon::coordinator::open_catalog;
+use crate::daemon::coordinator::catalog_slots;
 use crate::placement::CATALOG;
 
 /// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
@@ -24,7 +26,7 @@ pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState
     specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
 }
 
-/// S11: seals the replicas of data, and reads their logs and the checkpoint of a catalog.
+/// S11: seals the replicas of data, and reads their logs.
 pub(super) fn seal(
     specs: &[(Dbid, InstanceSpec)],
     standing: &Standing,
@@ -33,6 +35,7 @@ pub(super) fn seal(
     for ((_, spec), (_, state)) in specs.iter().zip(&mut data) {
         if let DataDirState::Replica(control) = state
             && control.identity.instance == spec.instance
+            && control.identity.shard != CATALOG
             && let Err(error) = seal_dir(Path::new(&spec.data_dir), standing, control)
         {
             *state = DataDirState::Unreadable { reason: error.to_string() };
@@ -43,11 +46,6 @@ pub(super) fn seal(
 
 fn seal_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
     let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-    if control.identity.shard == CATALOG {
-        control.catalog_checkpoint = open_catalog(dir)?.recent_image();
-        return Ok(());
-    }
-
     let report = seal_replica(dir, &lock, standing)?;
     control.identity.cluster = report.generation;
     control.log = report.log;
@@ -89,13 +87,20 @@ fn inspect_dir(dir: &Path) -> DataDirState {
 }
 
 fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
+    // A founding takes the layout from the agents' backups if no checkpoint can be read.
+    let catalog_checkpoint = if control.identity.shard == CATALOG {
+        Catalog::read_checkpoint(&mut catalog_slots(dir)).unwrap_or_default()
+    } else {
+        Bytes::new()
+    };
+
     ControlState {
         identity: control.identity,
         epoch: control.epoch,
         coordinator_epoch: control.coordinator_epoch,
         is_lost: control.is_lost,
         log: None,
-        catalog_checkpoint: Bytes::new(),
+        catalog_checkpoint,
         config: control.config,
         last_upload: InstanceArchive::saved(dir).last_upload,
     }

@@ -200,10 +200,15 @@ pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
     dir.join(STORE_DIR).join("copied-from.json")
 }
 
+/// Returns the files of the catalog's checkpoint in a data directory.
+pub(crate) fn catalog_slots(dir: &std::path::Path) -> FileSlots {
+    FileSlots::new(dir.join(STORE_DIR), "catalog")
+}
+
 /// Opens the catalog in a data directory at its last checkpoint.
-pub(crate) fn open_catalog(dir: &std::path::Path) -> Result<Catalog, Error> {
+fn open_catalog(dir: &std::path::Path) -> Result<Catalog, Error> {
     let advice = "use the other replica of the catalog, or `outrigger standby activate --lost`";
-    let slots = Box::new(FileSlots::new(dir.join(STORE_DIR), "catalog"));
+    let slots = Box::new(catalog_slots(dir));
     Catalog::open(slots, Rules::all()).map_err(|error| Error::slots(dir, error, advice))
 }
 
