@@ -109,19 +109,24 @@ impl Standing {
     /// an earlier one that has come late.
     ///
     /// # Errors
-    /// The host is not of the seal's parent, or has a later seal. Nothing has changed then.
+    /// The host is not of the seal's parent, has a later seal, or knows that a later generation was
+    /// founded. Nothing has changed then.
     pub fn seal(&mut self, mut seal: Seal, rules: Rules) -> Result<(), SealError> {
         if !self.is_of(seal.parent) && rules.enforces(Rule::S11OneParent) {
             return Err(SealError::OtherGeneration { found: self.generation, parent: seal.parent });
         }
 
-        let later = self.last_promised();
-        if let Some(last) = self.seals.pop_if(|last| last.generation == seal.generation) {
-            seal.excluded.extend(last.excluded);
-        } else if !seal.generation.is_later_than(later) && rules.enforces(Rule::S11Order) {
+        let later = self.last_promised().max(self.latest_founded());
+        let is_repeated = self.last_seal().is_some_and(|last| last.generation == seal.generation);
+        let is_current =
+            seal.generation.is_later_than(later) || (is_repeated && seal.generation == later);
+        if !is_current && rules.enforces(Rule::S11Order) {
             return Err(SealError::Overtaken { later });
         }
 
+        if let Some(last) = self.seals.pop_if(|_| is_repeated) {
+            seal.excluded.extend(last.excluded);
+        }
         self.seals.push(seal);
         Ok(())
     }
@@ -184,5 +189,34 @@ impl Standing {
 
         let is_wanted = origin == seal.parent || seal.adopted.get(&instance) == Some(&origin);
         if is_wanted && !seal.excluded.contains(&instance) { seal.generation } else { origin }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_takes_no_seal_for_a_generation_that_is_already_replaced() {
+        let parent = ClusterId(7);
+        let [slow, founded, next] = [1, 2, 3].map(|seconds| parent.next_generation(seconds, 0));
+        let seal = |generation| Seal {
+            parent,
+            generation,
+            excluded: BTreeSet::new(),
+            adopted: BTreeMap::new(),
+        };
+        let overtaken = Err(SealError::Overtaken { later: founded });
+
+        for was_sealed in [false, true] {
+            let mut standing = Standing::new(parent);
+            if was_sealed {
+                standing.seal(seal(slow), Rules::all()).unwrap();
+            }
+
+            assert_eq!(standing.meet(founded), Meeting::Superseded);
+            assert_eq!(standing.seal(seal(slow), Rules::all()), overtaken);
+            assert_eq!(standing.seal(seal(next), Rules::all()), Ok(()));
+        }
     }
 }
