@@ -34,6 +34,8 @@ pub(super) struct Founder {
     /// The nodes whose logs were read for the last seal that they got.
     pub(super) sealed: BTreeSet<usize>,
     sealed_since: Option<Micros>,
+    /// The returning nodes that have kept their files, and are to be removed.
+    given_up: BTreeSet<usize>,
 }
 
 impl GroupSim {
@@ -202,9 +204,15 @@ impl GroupSim {
         self.found_generation(0, generation, vote.accepted().config.clone(), &survivors);
     }
 
-    /// Returns the addition of a node that the latest generation lacks.
+    /// Returns the removal of a node that was given up, or else the addition of one that the latest
+    /// generation lacks.
     pub(super) fn next_return(&self) -> Option<MemberChange> {
         let members = self.newest_value(self.present_nodes()).map(RegisterValue::members)?;
+        let is_listed = |node: &&usize| members.contains(&self.control.nodes[**node].address);
+        if let Some(&node) = self.control.founder.given_up.iter().find(is_listed) {
+            return Some(MemberChange::Remove { node });
+        }
+
         let is_missing = |node: &usize| {
             let own = &self.control.nodes[*node];
             let has_moved = own.previous_address.as_ref().is_some_and(|it| members.contains(it));
@@ -220,6 +228,7 @@ impl GroupSim {
     pub(super) fn on_only_copy(&mut self, node: usize) {
         self.kill(node);
         self.nodes[node].state = NodeState::Absent;
+        self.control.founder.given_up.insert(node);
         self.control.change = Some(MemberChange::Remove { node });
     }
 
