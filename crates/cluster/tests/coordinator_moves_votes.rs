@@ -173,6 +173,20 @@ fn no_vote_changes_without_a_majority() {
 }
 
 #[test]
+fn no_change_counts_on_a_vote_that_its_agent_has_not_shown_yet() {
+    let mut cluster = Cluster::new(3);
+    cluster.fleet.lose_host("sdw2");
+    cluster.files.remove("sdw2");
+    cluster.fleet.restore_host("sdw2");
+    cluster.fleet.run(Duration::from_millis(100));
+    assert!(cluster.fleet.denied(&take_vote("sdw1")).contains("no majority would be left"));
+
+    cluster.voters();
+    cluster.fleet.done(&take_vote("sdw1"));
+    assert_eq!(cluster.voters(), "cdw");
+}
+
+#[test]
 fn a_host_is_removed_with_its_vote_once_it_has_no_replica() {
     let mut cluster = Cluster::new(3);
     let remove = Request::RemoveHost { host: "sdw2".to_owned() };

@@ -84,6 +84,11 @@ impl Vote<'_> {
     pub(super) fn is_on(&self, host: &str) -> bool {
         self.place.is_some_and(|place| place.host.name == host)
     }
+
+    /// Returns whether its agent has shown this voter since it connected.
+    fn is_confirmed(&self) -> bool {
+        self.status == VoteStatus::Voting && self.place.is_some_and(|it| it.voter == Some(self.id))
+    }
 }
 
 impl VotePlacement<'_> {
@@ -162,9 +167,18 @@ impl VotePlacement<'_> {
         self.votes.iter().filter(|vote| Some(vote.id) != without).map(|vote| vote.status).collect()
     }
 
+    /// Counts like [`Self::count`], but an agent that has only connected may have lost its vote. A
+    /// list that needs such a vote could never be recorded, and never be taken back either.
+    fn count_confirmed(&self, without: Option<VoterId>) -> VoteCount {
+        let others = self.votes.iter().filter(|vote| Some(vote.id) != without);
+        let mut count = self.count(without);
+        count.voting = others.filter(|vote| vote.is_confirmed()).count();
+        count
+    }
+
     fn can_change(&self, remove: Option<VoterId>, add: Option<Place<'_>>) -> bool {
-        let before = self.count(None);
-        let mut after = self.count(remove);
+        let before = self.count_confirmed(None);
+        let mut after = self.count_confirmed(remove);
         if add.is_some() {
             after.voting += 1;
             after.voters += 1;
