@@ -30,6 +30,17 @@ pub(super) struct Inheritance {
     held: Shadow,
 }
 
+impl Node {
+    /// Returns the generation and the log that this survivor brings into a founding.
+    fn log_before(&self, heir: ClusterId) -> (ClusterId, &Shadow) {
+        match self.sealed_logs.get(&heir) {
+            // A later founding has overtaken this one, and keeps what was committed since.
+            Some((parent, log)) if self.identity.cluster.is_later_than(heir) => (*parent, log),
+            _ => (self.identity.cluster, &self.shadow),
+        }
+    }
+}
+
 impl<C: ControlPlane> World<C> {
     pub(crate) fn shard_in(&self, shard: usize, generation: ClusterId) -> &Shard {
         self.earlier_generations.get(&(shard, generation)).unwrap_or(&self.shards[shard])
@@ -68,7 +79,8 @@ impl<C: ControlPlane> World<C> {
         if let Ok(ReplicaReport { generation, log: Some(log), .. }) = &report {
             let sealed = &mut self.nodes[node];
             sealed.shadow.add_boundary(log.history.end, log.history.hash);
-            sealed.sealed_logs.insert(*generation, sealed.shadow.clone());
+            let parent = standing.last_seal().map_or(*generation, |seal| seal.parent);
+            sealed.sealed_logs.insert(*generation, (parent, sealed.shadow.clone()));
         }
         report
     }
@@ -165,9 +177,9 @@ impl<C: ControlPlane> World<C> {
         survivors: &[usize],
     ) {
         let Some(primary) = self.node_of(config.primary) else { return };
-        let parent = self.nodes[primary].identity.cluster;
-        let Node { sealed_logs, shadow, .. } = &self.nodes[primary];
-        let mut chosen = sealed_logs.get(&generation).unwrap_or(shadow).clone();
+        let (parent, log) = self.nodes[primary].log_before(generation);
+        let sealed = self.nodes[primary].sealed_logs.get(&generation);
+        let mut chosen = sealed.map_or(log, |(_, log)| log).clone();
         let end = config.replica(config.primary).map_or(Lsn::ZERO, |it| it.durable.lsn);
         chosen.truncate(end);
 
@@ -176,8 +188,8 @@ impl<C: ControlPlane> World<C> {
         self.trace(|| format!("generation {generation} goes on with the log of n{primary}"));
 
         for &survivor in survivors {
-            let held = self.nodes[survivor].shadow.clone();
-            let own = self.nodes[survivor].identity.cluster;
+            let (own, held) = self.nodes[survivor].log_before(generation);
+            let held = held.clone();
 
             // What a replica has from an earlier generation, or from before an accepted loss, was
             // given up then.
@@ -186,6 +198,7 @@ impl<C: ControlPlane> World<C> {
                 let inheritance = Inheritance { heir: generation, chosen, survivor, held };
                 self.shard_in_mut(shard, own).inheritances.push(inheritance);
                 self.check_inheritances(survivor);
+                self.check_inheritances(primary);
             }
         }
 

@@ -109,8 +109,9 @@ pub(crate) struct Node {
     pub(crate) clock: NodeClock,
     pub(crate) store: Store,
     pub(crate) shadow: Shadow,
-    /// Its log as each founding has read it. The disk may lose some of that afterwards.
-    pub(super) sealed_logs: BTreeMap<ClusterId, Shadow>,
+    /// The parent of each founding, and the log that its seal has read. The disk may lose some of
+    /// that afterwards.
+    pub(super) sealed_logs: BTreeMap<ClusterId, (ClusterId, Shadow)>,
     /// Whether its disk has ever gone back to an earlier state.
     pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
