@@ -112,8 +112,7 @@ pub struct ControlFile {
     /// Epochs of the log, oldest first.
     pub epochs: Vec<EpochEntry>,
     /// Newest configuration from the configuration store. It may be older than `version`, because
-    /// messages of a primary carry a version too. The replica decides nothing by it. A
-    /// configuration store that lost its data is rebuilt from it.
+    /// messages of a primary carry a version too.
     pub config: Option<ShardConfig>,
 }
 

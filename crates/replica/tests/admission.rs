@@ -6,7 +6,7 @@ use outrigger_wal::disk::{DiskExt, MemoryDisk};
 use outrigger_wal::{ClusterId, CreateOptions, InstanceId, LogId, Lsn, ShardId, create};
 
 const OLD: Identity = Identity {
-    cluster: ClusterId(1 << 64),
+    cluster: ClusterId(7),
     shard: ShardId(2),
     instance: InstanceId(3),
     log: LogId(4),
@@ -27,7 +27,7 @@ fn an_empty_replica_takes_the_generation_only_if_it_has_the_same_log() {
         (result, control.identity)
     };
 
-    let same_log = Identity { cluster: ClusterId(OLD.cluster.0 + 1), ..OLD };
+    let same_log = Identity { cluster: OLD.cluster.next_generation(1, 1), ..OLD };
     let (result, identity) = admit(Identity { log: LogId(6), ..same_log });
     assert!(matches!(result, Err(AdmissionError::NeedsRebuild { .. })), "{result:?}");
     assert_eq!(identity, OLD);

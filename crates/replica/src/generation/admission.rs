@@ -123,15 +123,20 @@ pub fn admit_log(
     Ok(end)
 }
 
-/// Returns whether every commit of the replica's configuration needed `primary`, so that whatever
+/// Returns whether this replica was a primary whose every commit needed `partner`, so that whatever
 /// that lacks was never committed. Otherwise the last blocks may be commits, although no later one
 /// says so.
 ///
-/// This is wrong if the disk of `primary` has lost writes unnoticed, which no replica can tell. Like
+/// Only a primary knows this, because it saves a configuration before it commits by it. The set
+/// that a mirror has saved may have changed long ago.
+///
+/// This is wrong if the disk of `partner` has lost writes unnoticed, which no replica can tell. Like
 /// every truncation, that of an admission saves the blocks that it removes.
-fn did_commits_need(control: &ControlFile, primary: InstanceId) -> bool {
-    let config = control.config.as_ref();
-    config.is_some_and(|config| config.commits_on_all_members() && config.is_member(primary))
+fn did_commits_need(control: &ControlFile, partner: InstanceId) -> bool {
+    let Some(config) = &control.config else { return false };
+    let is_current = control.epoch.number <= config.epoch.number;
+    let is_primary = config.primary == control.identity.instance && is_current;
+    is_primary && config.commits_on_all_members() && config.is_member(partner)
 }
 
 /// Returns the control file of a replica that has promised nothing beyond its own log. It counts in
@@ -147,5 +152,31 @@ fn admitted_control(identity: Identity, retain_from: Lsn, history: History) -> C
         retain_from: retain_from.min(history.end),
         epochs: history.epochs,
         ..ControlFile::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_net::ReplicaInfo;
+
+    use super::*;
+    use crate::first_config;
+
+    #[test]
+    fn only_the_primary_of_a_pair_knows_that_its_commits_needed_its_partner() {
+        let [primary, mirror] = [1, 2].map(InstanceId);
+        let mut config = first_config(primary, Vec::new());
+        config.replicas.push(ReplicaInfo { instance: mirror, ..config.replicas[0].clone() });
+
+        let mut control =
+            ControlFile { epoch: config.epoch, config: Some(config), ..ControlFile::default() };
+        control.identity.instance = mirror;
+        assert!(!did_commits_need(&control, primary));
+
+        control.identity.instance = primary;
+        assert!(did_commits_need(&control, mirror));
+
+        control.epoch.number += 1;
+        assert!(!did_commits_need(&control, mirror), "it has followed another primary since");
     }
 }
