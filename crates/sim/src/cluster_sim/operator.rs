@@ -128,9 +128,12 @@ impl ClusterSim {
                 self.accept_certain_losses();
             }
 
-            // A move whose old mirror has become primary asks for a switchover.
+            // A move whose old mirror has become primary asks for a switchover. After a founding,
+            // any of the three replicas may be the one that waits.
             let stuck = self.shards.iter().find(|shard| {
-                shard.config.displaced_by(instance(SPARE_NODE)) == Some(shard.config.primary)
+                let config = &shard.config;
+                let mut displaced = shard.nodes.clone().map(|it| config.displaced_by(instance(it)));
+                displaced.any(|member| member == Some(config.primary))
             });
             if let Some(shard) = stuck.map(|shard| shard.id) {
                 self.submit_task(Task::Switchover(shard));
