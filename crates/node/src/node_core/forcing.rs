@@ -399,10 +399,14 @@ fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
     let default = if voters.len() > full { MinInSync::One } else { MinInSync::Two };
     let setting = plan.survivors.values().find_map(|node| node.terms.pair_setting());
 
-    // A group's configurations carry their own epoch in place of a coordinator's. A replica that
-    // has heard of an epoch without taking it would ignore all lower ones.
+    // A node ignores a configuration below any number that it has heard of, even if it is a witness
+    // whose log was not compared. A group's epochs also stand in for those of a coordinator.
     let mut choice = choice.clone();
-    choice.log.epoch = choice.log.epoch.max(choice.log.coordinator_epoch);
+    let reports = plan.survey.hosts.values().flatten().flat_map(|host| host.replicas.values());
+    for log in reports.flatten().filter_map(|report| report.log.as_ref()) {
+        choice.log.epoch = choice.log.epoch.max(log.epoch).max(log.coordinator_epoch);
+        choice.log.version = choice.log.version.max(log.version);
+    }
 
     let config = choice.config(replicas, setting.unwrap_or(default), nonce);
     RegisterValue { config, voters: voters.into_iter().collect() }
