@@ -108,6 +108,21 @@ fn a_row_from_before_a_later_order_changes_the_addresses_but_keeps_that_order() 
 }
 
 #[test]
+fn two_orders_that_were_made_from_one_row_get_different_numbers() {
+    let mut state = state_with_pair();
+    let before = state.instances[&Dbid(2)].clone();
+    let mut order = |desired_state| {
+        let row = Instance { run: before.run + 1, desired_state, ..before.clone() };
+        state.apply(1, &Change::PutInstance { dbid: Dbid(2), row }, Rules::all()).unwrap();
+        state.instances[&Dbid(2)].run - before.run
+    };
+
+    assert_eq!(order(DesiredState::New), 1);
+    assert_eq!(order(DesiredState::Up), 1, "a created replica goes on under its number");
+    assert_eq!(order(DesiredState::Down), 2);
+}
+
+#[test]
 fn an_instance_needs_a_known_host_and_a_unique_location_and_identity() {
     let mut state = state_with_pair();
     let mut put =

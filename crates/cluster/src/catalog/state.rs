@@ -425,6 +425,12 @@ impl CatalogState {
                 self.instances.insert(dbid, row);
                 return Ok(());
             }
+            // Both orders were made from the same row, and an agent may have carried out the first.
+            Some(old) if row.run == old.run && !is_same_order(old, row) => {
+                let row = Instance { run: row.run.saturating_add(1), ..row.clone() };
+                self.instances.insert(dbid, row);
+                return Ok(());
+            }
             Some(_) => {}
         }
 
@@ -547,4 +553,11 @@ fn describe_run_state(run_state: &ClusterRunState) -> String {
 #[must_use]
 pub(crate) const fn is_segment_size(bytes: u64) -> bool {
     bytes.is_power_of_two() && bytes >= MIN_SEGMENT_BYTES && bytes <= MAX_SEGMENT_BYTES
+}
+
+/// Returns whether two desired states can share a number. A replica that was created or rebuilt goes
+/// on to run under the number of that order.
+fn is_same_order(old: &Instance, new: &Instance) -> bool {
+    old.desired_state == new.desired_state
+        || (old.desired_state.should_run() && new.desired_state.should_run())
 }
