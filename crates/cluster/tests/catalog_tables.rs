@@ -6,13 +6,15 @@ use bytes::Bytes;
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{
     Catalog, CatalogError, CatalogState, Change, ClusterRunState, Dbid, DesiredState, Host,
-    Instance, MAX_HISTORY, MoveProgress, PartitionMap,
+    Instance, MAX_HISTORY, MoveProgress, PartitionMap, Rebuild,
 };
-use outrigger_net::ConfigVersion;
+use outrigger_net::{ConfigVersion, MinInSync, ShardConfig};
 use outrigger_replica::{Initiator, KeyRange, MemorySlots, Rules, StateStore};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use crate::support::{A, B, Log, SHARD, catalog, create, next, pair};
+
+const MIRROR: Dbid = Dbid(3);
 
 fn host(name: &str) -> Host {
     let addresses = vec![format!("{name}-a"), format!("{name}-b")];
@@ -37,6 +39,7 @@ fn row(instance: InstanceId, host: &str, port: u16) -> Instance {
         desired_state: DesiredState::New,
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     }
 }
 
@@ -54,6 +57,27 @@ fn state_with_pair() -> CatalogState {
         state.apply(1, &change, Rules::all()).unwrap();
     }
     state
+}
+
+fn order_mirror(
+    state: &mut CatalogState,
+    run: u64,
+    desired_state: DesiredState,
+) -> Result<(), CatalogError> {
+    let order = Change::OrderInstance { dbid: MIRROR, run, desired_state, max_rate_bytes: 0 };
+    state.apply(1, &order, Rules::all())
+}
+
+fn swap(
+    state: &mut CatalogState,
+    proposer: Initiator,
+    change: impl FnOnce(&mut ShardConfig),
+) -> Result<(), CatalogError> {
+    let config = state.shards[&SHARD].register.config().unwrap();
+    let seen = config.version;
+    let new = next(config, change);
+    let swap = Change::SwapConfig { shard: SHARD, seen, new, proposer, reports: Vec::new() };
+    state.apply(1, &swap, Rules::all())
 }
 
 fn history_texts(state: &CatalogState, from: usize) -> Vec<String> {
@@ -97,29 +121,58 @@ fn a_failover_adds_history_for_both_instances() {
 #[test]
 fn a_row_from_before_a_later_order_changes_the_addresses_but_keeps_that_order() {
     let mut state = state_with_pair();
-    let before = state.instances[&Dbid(2)].clone();
-    let ordered =
-        Instance { run: before.run + 1, desired_state: DesiredState::Down, ..before.clone() };
-    let moved = Instance { addresses: vec!["new:7001".to_owned()], ..before };
-    for row in [ordered.clone(), moved.clone()] {
-        state.apply(1, &Change::PutInstance { dbid: Dbid(2), row }, Rules::all()).unwrap();
-    }
-    assert_eq!(state.instances[&Dbid(2)], Instance { addresses: moved.addresses, ..ordered });
+    let addresses = vec!["new:7002".to_owned()];
+    let moved = Instance { addresses: addresses.clone(), ..state.instances[&MIRROR].clone() };
+    order_mirror(&mut state, 2, DesiredState::Down).unwrap();
+    let ordered = state.instances[&MIRROR].clone();
+
+    state.apply(1, &Change::PutInstance { dbid: MIRROR, row: moved }, Rules::all()).unwrap();
+    assert_eq!(state.instances[&MIRROR], Instance { addresses, ..ordered });
 }
 
 #[test]
-fn two_orders_that_were_made_from_one_row_get_different_numbers() {
+fn one_number_stands_for_one_order() {
     let mut state = state_with_pair();
-    let before = state.instances[&Dbid(2)].clone();
-    let mut order = |desired_state| {
-        let row = Instance { run: before.run + 1, desired_state, ..before.clone() };
-        state.apply(1, &Change::PutInstance { dbid: Dbid(2), row }, Rules::all()).unwrap();
-        state.instances[&Dbid(2)].run - before.run
-    };
+    let overtaken = Err(CatalogError::OrderOvertaken { dbid: MIRROR });
+    assert_eq!(order_mirror(&mut state, 2, DesiredState::Up), Ok(()));
+    assert_eq!(order_mirror(&mut state, 2, DesiredState::Up), Ok(()), "it may be repeated");
 
-    assert_eq!(order(DesiredState::New), 1);
-    assert_eq!(order(DesiredState::Up), 1, "a created replica goes on under its number");
-    assert_eq!(order(DesiredState::Down), 2);
+    for other in [DesiredState::New, DesiredState::Down, DesiredState::Removed] {
+        assert_eq!(order_mirror(&mut state, 2, other), overtaken);
+    }
+    assert_eq!(order_mirror(&mut state, 1, DesiredState::Up), overtaken);
+    assert_eq!(order_mirror(&mut state, 3, DesiredState::Removed), Ok(()));
+}
+
+#[test]
+fn a_member_is_not_promoted_until_its_agent_has_the_withdrawal_of_its_rebuild() {
+    let mut state = state_with_pair();
+    let two_copies = |new: &mut ShardConfig| new.min_in_sync = MinInSync::Two;
+    swap(&mut state, Initiator::Operator, two_copies).unwrap();
+
+    let promote = |state: &mut CatalogState| {
+        swap(state, Initiator::Coordinator, |new| {
+            new.epoch = Epoch { number: 2, nonce: 9 };
+            new.primary = B;
+        })
+    };
+    let confirm = |state: &mut CatalogState, run| {
+        state.apply(1, &Change::ConfirmOrder { dbid: MIRROR, run }, Rules::all()).unwrap();
+    };
+    let refused = Err(CatalogError::MayBeRebuilding { dbid: MIRROR });
+
+    order_mirror(&mut state, 2, DesiredState::Rebuild(Rebuild::Full)).unwrap();
+    assert_eq!(promote(&mut state), refused);
+
+    order_mirror(&mut state, 3, DesiredState::Up).unwrap();
+    confirm(&mut state, 2);
+    assert_eq!(promote(&mut state), refused);
+
+    swap(&mut state, Initiator::Operator, |new| new.min_in_sync = MinInSync::One).unwrap();
+    assert_eq!(promote(&mut state), refused, "its old primary may not know the new minimum");
+
+    confirm(&mut state, 3);
+    assert_eq!(promote(&mut state), Ok(()));
 }
 
 #[test]

@@ -134,6 +134,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
                 desired_state: wanted,
                 run,
                 max_rate_bytes,
+                may_be_rebuilding: run % 2 == 1,
             }
         },
     )
@@ -184,6 +185,11 @@ fn a_table_change() -> impl Strategy<Value = Change> {
         name.prop_map(|name| Change::RemoveHost { name }),
         (any::<u16>(), a_row())
             .prop_map(|(dbid, row)| Change::PutInstance { dbid: Dbid(dbid), row }),
+        (any::<u16>(), a_row()).prop_map(|(dbid, row)| {
+            let Instance { run, desired_state, max_rate_bytes, .. } = row;
+            Change::OrderInstance { dbid: Dbid(dbid), run, desired_state, max_rate_bytes }
+        }),
+        any::<(u16, u64)>().prop_map(|(dbid, run)| Change::ConfirmOrder { dbid: Dbid(dbid), run }),
         any::<u16>().prop_map(|dbid| Change::RemoveInstance { dbid: Dbid(dbid) }),
         (name, any::<u64>()).prop_map(|(key, value)| Change::Set { key, value }),
         a_run_state().prop_map(Change::SetRunState),

@@ -43,6 +43,7 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
         durable: Some(Lsn(8192)),
         attempts: 0,
         below_floor: false,
+        may_be_rebuilding: false,
         idle_for: Duration::ZERO,
         isolated_for: Duration::ZERO,
     }
@@ -110,6 +111,15 @@ fn the_mirror_of_an_exited_primary_is_promoted() {
     for reason in [FailureReason::Exited, FailureReason::Refused, FailureReason::Failed] {
         assert_eq!(Case::of(dead(reason), UP).decide(), PROMOTE_B);
         assert_eq!(Case::of(dead(reason), suspect()).decide(), PROMOTE_B);
+    }
+}
+
+#[test]
+fn a_mirror_that_may_be_rebuilding_is_waited_for_and_not_promoted() {
+    for health in [UP, suspect()] {
+        let case = Case::of(dead(FailureReason::Exited), health)
+            .mirror(|mirror| mirror.may_be_rebuilding = true);
+        assert_eq!(case.decide(), Decision::WaitFor { replica: B });
     }
 }
 
@@ -581,6 +591,7 @@ prop_compose! {
         durable in prop::option::of(0_u64..100),
         attempts in 0_u32..20,
         below_floor: bool,
+        may_be_rebuilding in prop::bool::weighted(0.2),
         idle_micros in 0_u64..20_000_000,
         isolated_micros in 0_u64..1_200_000,
     ) -> ReplicaView {
@@ -593,6 +604,7 @@ prop_compose! {
             durable: durable.map(Lsn),
             attempts,
             below_floor,
+            may_be_rebuilding,
             idle_for: Duration::from_micros(idle_micros),
             isolated_for: Duration::from_micros(isolated_micros),
         }
@@ -623,8 +635,8 @@ proptest! {
     ) {
         let config = next(&pair(), |new| {
             let mut third = in_sync_replica(C, 0);
-third.is_member = in_sync[1];
-new.replicas.push(third);
+            third.is_member = in_sync[1];
+            new.replicas.push(third);
             new.replicas[1].is_member = in_sync[0];
         });
         let all = [seen.0, seen.1, seen.2];
@@ -645,6 +657,7 @@ new.replicas.push(third);
             Decision::Promote { to } => {
                 let replica = replicas.iter().find(|replica| replica.instance == to).unwrap();
                 prop_assert!(to != A && config.is_member(to) && !replica.below_floor);
+                prop_assert!(!replica.may_be_rebuilding);
                 prop_assert!(stepped_down || primary.is_some_and(|health| health.is_dead()));
                 prop_assert!(replica.health == UP || replica.was_heard);
             }

@@ -87,6 +87,7 @@ fn rows() -> CatalogState {
             desired_state: DesiredState::Up,
             run: 3,
             max_rate_bytes: 0,
+            may_be_rebuilding: false,
         };
         state.instances.insert(Dbid(dbid), row);
         state

@@ -49,6 +49,7 @@ pub(super) async fn create(cluster: &Cluster, stand_ins: &StandIns) -> Result<()
         desired_state: DesiredState::New,
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     };
     start_coordinator(&client, &hosts, &coordinator).await?;
     retry(MAX_WAIT, async || cluster.state().await).await?;

@@ -126,6 +126,7 @@ fn instance_row(content: u16, role: Role, host: &Host) -> Instance {
         desired_state: DesiredState::New,
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     }
 }
 

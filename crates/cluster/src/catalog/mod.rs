@@ -11,6 +11,7 @@ mod backup;
 mod image;
 mod invariants;
 pub(crate) mod operation;
+mod orders;
 mod partition_map;
 pub(crate) mod record;
 pub(crate) mod state;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::Operation;
 use super::partition_map::PartitionMap;
-use super::tables::{ClusterRunState, Dbid, Host, Instance};
+use super::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 
 /// Maximum number of reports in a [`Change::RecordReports`].
 pub(crate) const MAX_REPORTS: usize = 1_000;
@@ -83,10 +83,22 @@ pub enum Change {
     RemoveHost {
         name: String,
     },
-    /// Adds an instance, or changes its desired state.
+    /// Adds an instance with its first order. Of one that exists, it changes only the location.
     PutInstance {
         dbid: Dbid,
         row: Instance,
+    },
+    /// Gives an instance a desired state. It is refused if another order has taken its number.
+    OrderInstance {
+        dbid: Dbid,
+        run: u64,
+        desired_state: DesiredState,
+        max_rate_bytes: u64,
+    },
+    /// Records that a replica runs under this order, so no earlier one will be carried out.
+    ConfirmOrder {
+        dbid: Dbid,
+        run: u64,
     },
     /// Removes an instance that no configuration names.
     RemoveInstance {

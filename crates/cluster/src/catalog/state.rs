@@ -19,8 +19,8 @@ use super::operation::{Operation, OperationId};
 use super::partition_map::{MoveProgress, PartitionMap};
 use super::record::Change;
 use super::tables::{
-    ClusterRunState, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS,
-    MAX_INSTANCES, STATUS_ROW_PREFIX,
+    ClusterRunState, Dbid, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS, MAX_INSTANCES,
+    STATUS_ROW_PREFIX,
 };
 
 /// Maximum number of shards in a cluster.
@@ -110,6 +110,14 @@ pub enum CatalogError {
     /// The change would rebuild an in-sync replica or remove a primary.
     #[error("instance {dbid} is the primary or in the in-sync set: its data is needed")]
     DataNeeded { dbid: Dbid },
+    /// The order was decided from an outdated row.
+    #[error("instance {dbid} has got another order meanwhile")]
+    OrderOvertaken { dbid: Dbid },
+    /// The change would promote a replica whose data may be replaced at any moment.
+    #[error(
+        "instance {dbid} was ordered to be rebuilt, and its agent has not reported it running since"
+    )]
+    MayBeRebuilding { dbid: Dbid },
     /// An instance can serve only one shard.
     #[error("instance {instance} already serves content {shard}")]
     ServesOtherShard {
@@ -238,6 +246,13 @@ impl CatalogState {
                 Ok(())
             }
             Change::PutInstance { dbid, row } => self.put_instance(at, *dbid, row),
+            &Change::OrderInstance { dbid, run, desired_state, max_rate_bytes } => {
+                self.order_instance(dbid, run, desired_state, max_rate_bytes)
+            }
+            Change::ConfirmOrder { dbid, run } => {
+                self.confirm_order(*dbid, *run);
+                Ok(())
+            }
             Change::RemoveInstance { dbid } => self.remove_instance(at, *dbid),
             Change::Set { key, value } => {
                 self.settings.insert(key.clone(), *value);
@@ -310,6 +325,7 @@ impl CatalogState {
             }
             Change::SwapConfig { shard, seen, new, proposer, reports } => {
                 let unassigned = self.check_unassigned(*shard, new);
+                let promotable = self.check_promotable(new.primary);
                 let Some(row) = self.shards.get_mut(shard) else {
                     return Err(CatalogError::NoShard { shard: *shard });
                 };
@@ -319,6 +335,7 @@ impl CatalogState {
                     row.record_report(*shard, report);
                 }
                 unassigned?;
+                promotable?;
                 let before = row.register.config().cloned();
 
                 // A replica that an agent manages stays excluded until it is recovered.
@@ -329,7 +346,7 @@ impl CatalogState {
                 if let (Some(before), Some(after)) = (before, after) {
                     check_succession(&before, &after, rules);
                     self.record_status_changes(at, *shard, &before, &after);
-                    self.finish_builds(*shard, &after);
+                    self.finish_builds(*shard, &before, &after);
                 }
                 Ok(())
             }
@@ -404,75 +421,29 @@ impl CatalogState {
         if let Some((dbid, _)) = taken {
             return Err(CatalogError::AlreadyInUse { dbid: *dbid });
         }
-        if self.is_data_needed(row) {
-            return Err(CatalogError::DataNeeded { dbid });
-        }
 
-        match self.instances.get(&dbid) {
+        let row = match self.instances.get(&dbid) {
             Some(old) if old.shard != row.shard || old.instance != row.instance => {
                 return Err(CatalogError::IdentityMismatch { dbid });
             }
+            Some(old) => Instance {
+                host: row.host.clone(),
+                addresses: row.addresses.clone(),
+                data_dir: row.data_dir.clone(),
+                ..old.clone()
+            },
             None if self.instances.len() >= MAX_INSTANCES => return Err(CatalogError::TooManyRows),
             None => {
+                let first = self.with_order(dbid, row, row.desired_state)?;
                 let shard = row.shard;
                 let host = &row.host;
                 self.add_history(at, dbid, format!("added for contentid {shard} on host {host}"));
+                first
             }
-            // The new row has a stale `run` number, so keep the order that is recorded. An agent
-            // ignores numbers below one it has seen: if `run` went back, it would miss orders.
-            Some(&Instance { run, desired_state, max_rate_bytes, .. }) if row.run < run => {
-                let row = Instance { run, desired_state, max_rate_bytes, ..row.clone() };
-                self.instances.insert(dbid, row);
-                return Ok(());
-            }
-            // Both orders were made from the same row, and an agent may have carried out the first.
-            Some(old) if row.run == old.run && !is_same_order(old, row) => {
-                let row = Instance { run: row.run.saturating_add(1), ..row.clone() };
-                self.instances.insert(dbid, row);
-                return Ok(());
-            }
-            Some(_) => {}
-        }
-
-        self.instances.insert(dbid, row.clone());
-        Ok(())
-    }
-
-    /// Returns whether the desired state of this row would destroy data that commits rely on. This
-    /// is checked in log order: the replica may have come in sync or become primary since the
-    /// request.
-    fn is_data_needed(&self, row: &Instance) -> bool {
-        let shard = self.shards.get(&row.shard);
-        let Some(config) = shard.and_then(|shard| shard.register.config()) else {
-            return false;
         };
 
-        let is_primary = config.primary == row.instance;
-        match row.desired_state {
-            DesiredState::Rebuild(_) => !config.may_rebuild(row.instance),
-            DesiredState::Removed => is_primary,
-            DesiredState::Down | DesiredState::New | DesiredState::Up => false,
-        }
-    }
-
-    /// Marks new and rebuilt replicas as complete once they are in sync; from then on they only
-    /// have to run. Where a member may be rebuilt, membership does not tell that the rebuild is
-    /// over, and the coordinator marks it.
-    fn finish_builds(&mut self, shard: ShardId, config: &ShardConfig) {
-        if config.epoch.number == 0 {
-            return;
-        }
-
-        for row in self.instances.values_mut().filter(|row| row.shard == shard) {
-            let is_built = match row.desired_state {
-                DesiredState::New => config.is_member(row.instance),
-                DesiredState::Rebuild(_) => !config.may_rebuild(row.instance),
-                _ => false,
-            };
-            if is_built {
-                row.desired_state = DesiredState::Up;
-            }
-        }
+        self.instances.insert(dbid, row);
+        Ok(())
     }
 
     fn remove_instance(&mut self, at: u64, dbid: Dbid) -> Result<(), CatalogError> {
@@ -553,11 +524,4 @@ fn describe_run_state(run_state: &ClusterRunState) -> String {
 #[must_use]
 pub(crate) const fn is_segment_size(bytes: u64) -> bool {
     bytes.is_power_of_two() && bytes >= MIN_SEGMENT_BYTES && bytes <= MAX_SEGMENT_BYTES
-}
-
-/// Returns whether two desired states can share a number. A replica that was created or rebuilt goes
-/// on to run under the number of that order.
-fn is_same_order(old: &Instance, new: &Instance) -> bool {
-    old.desired_state == new.desired_state
-        || (old.desired_state.should_run() && new.desired_state.should_run())
 }

@@ -93,6 +93,9 @@ pub struct Instance {
     pub run: u64,
     /// Maximum rate of a rebuild, in bytes per second; 0 means unlimited.
     pub max_rate_bytes: u64,
+    /// Whether its agent may still carry out an order to rebuild it. A later order does not rule
+    /// that out before the agent has it, and the catalog promotes no such replica.
+    pub may_be_rebuilding: bool,
 }
 
 impl Instance {

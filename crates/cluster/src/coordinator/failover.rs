@@ -77,6 +77,10 @@ impl Coordinator {
             primary.isolated_for = isolated_for;
         }
 
+        for replica in &mut replicas {
+            replica.may_be_rebuilding = self.primary_changes.may_be_rebuilding(replica.instance);
+        }
+
         let view = ShardView {
             config,
             replicas: &replicas,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::ConfigVersion;
-use outrigger_wal::{Epoch, Micros, ShardId};
+use outrigger_wal::{Epoch, InstanceId, Micros, ShardId};
 
 use super::served_catalog::{Revision, ServedCatalog};
 use crate::failover::{Decision, Mirrors, PrimaryChange, SwitchoverAnswer};
@@ -26,6 +26,8 @@ pub(super) struct PrimaryChanges {
     /// The last evaluated revision of the catalog.
     revision: Option<Revision>,
     mirrors: Mirrors,
+    /// The replicas that may be rebuilding at that revision, so that a decision scans no rows.
+    rebuilding: BTreeSet<InstanceId>,
 }
 
 impl Default for PrimaryChanges {
@@ -38,6 +40,7 @@ impl Default for PrimaryChanges {
             exclusions: BTreeSet::new(),
             revision: None,
             mirrors: Mirrors::Absent,
+            rebuilding: BTreeSet::new(),
         }
     }
 }
@@ -56,7 +59,16 @@ impl PrimaryChanges {
             configs.any(|config| config.replicas.len() > 1)
         });
         self.mirrors = if mirrored { Mirrors::Configured } else { Mirrors::Absent };
+
+        self.rebuilding = catalog.read(|state| {
+            let rows = state.instances.values().filter(|row| row.may_be_rebuilding);
+            rows.map(|row| row.instance).collect()
+        });
         true
+    }
+
+    pub(super) fn may_be_rebuilding(&self, instance: InstanceId) -> bool {
+        self.rebuilding.contains(&instance)
     }
 
     pub(super) const fn mirrors(&self) -> Mirrors {

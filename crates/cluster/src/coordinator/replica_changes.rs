@@ -110,8 +110,8 @@ impl Coordinator {
 
 /// Returns the change that gives an instance a desired state under a new number.
 pub(super) fn reissue(dbid: Dbid, row: &Instance, wanted: DesiredState) -> Change {
-    let row = Instance { desired_state: wanted, run: row.run.saturating_add(1), ..row.clone() };
-    Change::PutInstance { dbid, row }
+    let run = row.run.saturating_add(1);
+    Change::OrderInstance { dbid, run, desired_state: wanted, max_rate_bytes: row.max_rate_bytes }
 }
 
 /// Returns a replica that has no data yet.

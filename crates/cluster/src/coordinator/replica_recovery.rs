@@ -114,7 +114,7 @@ impl Coordinator {
         }
 
         let mut changes = self.escalations(out);
-        changes.extend(self.catalog.read(|state| self.rebuilt_members(state)));
+        changes.extend(self.catalog.read(|state| self.ended_rebuilds(state)));
         let by_policy = match self.catalog.settings().auto_rejoin {
             AutoRejoin::After(delay) => {
                 let excluded = self.catalog.read(rejoining_replicas);
@@ -141,28 +141,27 @@ impl Coordinator {
         }
     }
 
-    /// Returns the changes that end the rebuilds of members. One that has finished must not be
-    /// repeated at a later start. One whose source is dead cannot finish, and the member may be the
-    /// only replica that can take over.
-    fn rebuilt_members(&self, state: &CatalogState) -> Vec<Change> {
+    /// Returns the changes that end rebuilds. One that has finished must not be repeated at a later
+    /// start. A member's cannot finish if its source is dead, and the member may be the only replica
+    /// that can take over.
+    fn ended_rebuilds(&self, state: &CatalogState) -> Vec<Change> {
         let mut changes = Vec::new();
         for (&dbid, row) in &state.instances {
-            if !matches!(row.desired_state, DesiredState::Rebuild(_)) {
+            if !row.may_be_rebuilding {
                 continue;
             }
             let Some(config) = self.catalog.config_in(state, row.shard) else { continue };
-            if !config.is_member(row.instance) {
-                continue;
-            }
 
-            let is_rebuilt = self.agents.status(dbid, row).is_some_and(|status| {
+            let has_process = self.agents.status(dbid, row).is_some_and(|status| {
                 status.run == row.run && matches!(status.process, ProcessState::Running { .. })
             });
             let source = self.detection.observation(config.primary);
-            if is_rebuilt && self.is_reachable(row.shard, row.instance) {
-                let row = Instance { desired_state: DesiredState::Up, ..row.clone() };
-                changes.push(Change::PutInstance { dbid, row });
-            } else if source.is_some_and(|source| source.health.is_dead()) {
+            let is_stuck = matches!(row.desired_state, DesiredState::Rebuild(_))
+                && source.is_some_and(|source| source.health.is_dead());
+
+            if has_process && self.is_reachable(row.shard, row.instance) {
+                changes.push(Change::ConfirmOrder { dbid, run: row.run });
+            } else if is_stuck && config.is_member(row.instance) {
                 changes.push(reissue(dbid, row, DesiredState::Up));
             }
         }

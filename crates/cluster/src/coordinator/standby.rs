@@ -146,8 +146,7 @@ fn next_step(catalog: &ServedCatalog, agents: &Agents, dbid: Dbid, row: &Instanc
         }
         // The standby is complete. From now on it only has to run.
         (DesiredState::New | DesiredState::Rebuild(_), Some(replica)) if replica.is_member => {
-            let row = Instance { desired_state: DesiredState::Up, ..row.clone() };
-            Some(Step::Row(Change::PutInstance { dbid, row }))
+            Some(Step::Row(Change::ConfirmOrder { dbid, run: row.run }))
         }
         (_, Some(replica)) if replica.addresses != row.addresses => {
             let moved = new.replicas.iter_mut().find(|replica| replica.instance == row.instance)?;

@@ -2,7 +2,7 @@
 //!
 //! # Guarantees
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
-//!   its durable floor (S6).
+//!   its durable floor (S6) or that may be rebuilt at any moment.
 //! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
 //!   start to serve, or has lost all connections.
 //! - A decision is only a proposal: the register checks it again, and epochs fence it.
@@ -128,8 +128,9 @@ fn no_candidate(view: &ShardView<'_>) -> Decision {
     let on_its_way = view.others().find(|replica| {
         let is_coming = match replica.health {
             Health::Recovering { .. } => true,
-            Health::Suspect { .. } => !replica.was_heard,
-            _ => false,
+            Health::Suspect { .. } => !replica.was_heard || replica.may_be_rebuilding,
+            Health::Up => replica.may_be_rebuilding,
+            Health::Dead { .. } => false,
         };
         is_coming && view.config.is_member(replica.instance) && !replica.below_floor
     });
@@ -200,7 +201,8 @@ impl ShardView<'_> {
                 Health::Suspect { .. } => replica.was_heard,
                 Health::Recovering { .. } | Health::Dead { .. } => false,
             };
-            answers && self.config.is_member(replica.instance) && !replica.below_floor
+            let is_intact = !replica.below_floor && !replica.may_be_rebuilding;
+            answers && is_intact && self.config.is_member(replica.instance)
         };
 
         let mut candidates: Vec<&ReplicaView> = self.others().filter(is_eligible).collect();

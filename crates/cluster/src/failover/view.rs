@@ -48,6 +48,8 @@ pub struct ReplicaView {
     pub attempts: u32,
     /// Whether its log ends below its durable floor (S6), according to the register.
     pub below_floor: bool,
+    /// Whether its agent may still carry out an order to rebuild it, according to the catalog.
+    pub may_be_rebuilding: bool,
     /// How long the recorded primary has answered without serving and without progress. Zero
     /// for every other replica.
     pub idle_for: Duration,
@@ -88,7 +90,7 @@ impl ReplicaView {
     /// Returns the views of a shard's replicas, as far as `detector` watches them.
     ///
     /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`],
-    /// [`Self::idle_for`] and [`Self::isolated_for`].
+    /// [`Self::may_be_rebuilding`], [`Self::idle_for`] and [`Self::isolated_for`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
         let view = |instance| {
@@ -114,6 +116,7 @@ impl ReplicaView {
                 .map(|progress| progress.durable),
             attempts: 0,
             below_floor: false,
+            may_be_rebuilding: false,
             idle_for: Duration::ZERO,
             isolated_for: Duration::ZERO,
         }

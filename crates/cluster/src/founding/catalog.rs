@@ -86,7 +86,10 @@ pub(super) fn choose_seat(
 }
 
 fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
-    Instance { desired_state, run: row.run.saturating_add(1), max_rate_bytes: 0, ..row.clone() }
+    // The agents drop the orders of the old generation.
+    let may_be_rebuilding = false;
+    let run = row.run.saturating_add(1);
+    Instance { desired_state, run, max_rate_bytes: 0, may_be_rebuilding, ..row.clone() }
 }
 
 /// Returns the first catalog of the generation. Its coordinator begins after `coordinator_epoch`.

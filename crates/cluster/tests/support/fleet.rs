@@ -135,6 +135,7 @@ pub(crate) fn row(shard: i32, role: placement::Role, host: &str) -> Instance {
         desired_state: DesiredState::New,
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     }
 }
 
@@ -149,6 +150,7 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
         desired_state: DesiredState::Up,
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     }
 }
 

@@ -233,6 +233,7 @@ pub(super) fn new_row(
         desired_state: DesiredState::Rebuild(Rebuild::Full),
         run: 1,
         max_rate_bytes: 0,
+        may_be_rebuilding: false,
     })
 }
 

@@ -478,6 +478,7 @@ impl<'a> ClusterCreation<'a> {
                 desired_state: DesiredState::New,
                 run: 1,
                 max_rate_bytes: 0,
+                may_be_rebuilding: false,
             };
             (placed.dbid, row)
         });

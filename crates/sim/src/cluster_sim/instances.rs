@@ -217,7 +217,7 @@ impl ClusterSim {
         }
 
         self.assign_identity(node, order);
-        if !self.may_rebuild(node) {
+        if !self.shard_of(node).config.may_rebuild(instance(node)) {
             self.record_violation(format!("n{node} is rebuilt although it is in sync"));
         }
 
@@ -233,15 +233,6 @@ impl ClusterSim {
             self.kill_later(node, delay / 2);
         }
         true
-    }
-
-    /// An order cannot be recalled, so it may arrive after the election of its replica. Until that
-    /// hears of its epoch, it has done nothing but what any member does.
-    fn may_rebuild(&self, node: usize) -> bool {
-        let config = &self.shard_of(node).config;
-        let control = self.nodes[node].read_control();
-        let is_unaware = control.is_some_and(|it| it.epoch.number < config.epoch.number);
-        config.may_rebuild(instance(node)) || (is_unaware && !config.shrinks_on_failure())
     }
 
     fn finish_rebuild(&mut self, node: usize) {

@@ -277,6 +277,7 @@ impl ClusterSim {
             desired_state: if is_catalog { DesiredState::Up } else { DesiredState::New },
             run: 1,
             max_rate_bytes: 0,
+            may_be_rebuilding: false,
         }
     }
 

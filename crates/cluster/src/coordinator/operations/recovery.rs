@@ -306,7 +306,8 @@ impl Coordinator {
                 .is_some_and(|heartbeat| heartbeat.stream_age_micros.is_some());
             observation.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
         });
-        let is_built = !matches!(row.desired_state, DesiredState::Rebuild(_));
+        let is_built =
+            !row.may_be_rebuilding && !matches!(row.desired_state, DesiredState::Rebuild(_));
 
         self.is_member(turn.state, row)
             && is_built

@@ -39,6 +39,7 @@ fn row(shard: i32, dbid: u16, host: &str, preferred: Role) -> InstanceState {
             desired_state: DesiredState::Up,
             run: 1,
             max_rate_bytes: 0,
+            may_be_rebuilding: false,
         },
         segment_status: Some(SegmentStatus {
             role: if primary { 'p' } else { 'm' },
