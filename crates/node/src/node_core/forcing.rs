@@ -81,6 +81,15 @@ struct Plan {
     survey: generation::Survey,
 }
 
+impl Plan {
+    /// Returns whether the seal has left the replica of this survivor in another generation.
+    fn has_earlier_replica(&self, address: &str) -> bool {
+        let Some(Ok(host)) = self.survey.hosts.get(address) else { return false };
+        let generation = self.founding.seal().generation;
+        host.replicas.values().flatten().any(|report| report.generation != generation)
+    }
+}
+
 impl NodeCore {
     pub(super) fn begin_forcing(&mut self, id: RequestId, request: ForceRequest) {
         if self.forcing.as_ref().is_none_or(|forcing| forcing.request != request) {
@@ -362,6 +371,9 @@ fn survey_of(
 
 /// Returns the first value of the new generation. Each survivor keeps its part in the group, except
 /// that a learner votes at once, and that one with other commits has to be added again.
+///
+/// A replica that is still of an earlier generation is a learner. It may turn out to have other
+/// commits, and its node then fails, which must not cost the group its majority.
 fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
     let old = plan.value.as_ref();
     let mut replicas = Vec::new();
@@ -371,17 +383,20 @@ fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
         let instance = InstanceId(node.instance);
         let had_vote =
             old.zip(node.voter()).is_some_and(|(it, id)| it.voters.addresses(id).is_some());
+        let is_admitted = !plan.has_earlier_replica(&node.address);
+
         let kind = match old.and_then(|value| value.config.kind(instance)) {
             _ if plan.founding.dissenters().contains(&instance) => continue,
             _ if instance == choice.primary => Some(ReplicaKind::Full),
             Some(ReplicaKind::ReadReplica) => Some(ReplicaKind::ReadReplica),
-            Some(_) => Some(ReplicaKind::Full),
+            Some(_) if is_admitted => Some(ReplicaKind::Full),
+            Some(_) => Some(ReplicaKind::Learner { vote: first_voter(instance).0 }),
             None if had_vote => None,
             None => continue,
         };
 
         let addresses = vec![node.address.clone()];
-        if kind != Some(ReplicaKind::ReadReplica) {
+        if !kind.is_some_and(ReplicaKind::is_learner) {
             voters.push((first_voter(instance), addresses.clone()));
         }
         replicas.extend(kind.map(|kind| ReplicaInfo {

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_net::ReplicaKind;
 use outrigger_replica::generation::{ReplicaReport, SealedLog, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition};
 use outrigger_replica::{Role, Rules};
@@ -37,6 +38,8 @@ struct Member {
     /// What a seal finds in its log, or the kind of its error.
     log: Result<SealedLog, ErrorKind>,
     log_reads: usize,
+    /// The generation in the control file of its replica.
+    replica_generation: ClusterId,
 }
 
 impl Member {
@@ -91,6 +94,7 @@ impl Member {
             inputs: VecDeque::new(),
             log: Ok(SealedLog::default()),
             log_reads: 0,
+            replica_generation: ClusterId(GROUP),
         };
         member.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
         member.core.enter(Phase::Member);
@@ -105,9 +109,12 @@ impl Member {
 
     fn stand_down(&mut self, standing: Standing) {
         self.log_reads += 1;
-        let generation = standing.sealed_label(self.core.options.instance, ClusterId(GROUP));
+        let generation = standing.sealed_label(self.core.options.instance, self.replica_generation);
         let report = match self.log.clone() {
-            Ok(log) => Ok(ReplicaReport { generation, is_lost: false, log: Some(log) }),
+            Ok(log) => {
+                let is_sealed = standing.last_seal().is_some_and(|it| it.generation == generation);
+                Ok(ReplicaReport { generation, is_lost: false, log: is_sealed.then_some(log) })
+            }
             Err(kind) => Err(Error::new(kind, "it cannot be read")),
         };
 
@@ -217,4 +224,33 @@ fn a_generation_begins_above_an_epoch_that_a_survivor_has_only_heard_of() {
     survivors[0].log = Ok(SealedLog { epoch: 3, coordinator_epoch: 7, ..SealedLog::default() });
 
     assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
+}
+
+#[test]
+fn a_generation_begins_above_the_numbers_that_a_witness_knows() {
+    let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(2)));
+    survivors[1].log = Ok(SealedLog { epoch: 7, ..SealedLog::default() });
+
+    assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
+}
+
+#[test]
+fn a_survivor_whose_replica_is_not_admitted_yet_gets_no_vote() {
+    let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(3)));
+    let present = ClusterId(GROUP).next_generation(0, 1);
+    for survivor in &mut survivors {
+        let voter = first_voter(survivor.core.options.instance);
+        let vote = Acceptor::join(present, voter, value_with(3)).unwrap();
+        let options = survivor.core.options.clone();
+        survivor.core = NodeCore::new(options, Some(vote), Standing::new(present), Micros(0));
+        survivor.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
+        survivor.core.enter(Phase::Member);
+    }
+    survivors[0].replica_generation = present;
+
+    let value = force(&mut survivors, 1).unwrap();
+    let returned = survivors[1].core.options.instance;
+    let vote = first_voter(returned);
+    assert_eq!(value.config.kind(returned), Some(ReplicaKind::Learner { vote: vote.0 }));
+    assert_eq!(value.voters.addresses(vote), None);
 }
