@@ -84,13 +84,46 @@ fn a_rolling_restart_restarts_each_process_once_whenever_the_coordinator_is_lost
     });
 }
 
-#[test]
-fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
+fn expansion() -> Task {
     let places = [(Primary, "sdw3"), (Mirror, "sdw4")];
     let rows = places.map(|(role, name)| (dbid_of(2, role), row(2, role, name))).to_vec();
     let hosts = places.map(|(_, name)| host(name)).to_vec();
-    let task = Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() });
-    with_a_crash_after_each_record(&task, |fleet| {
+    Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() })
+}
+
+#[test]
+fn a_shard_is_added_only_after_the_hosts_of_the_others_have_stored_its_place() {
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.unconfirming.insert("sdw2".to_owned());
+    let id = fleet.submit(expansion());
+    fleet.run(Duration::from_secs(3));
+
+    assert!(!fleet.fakes.contains_key(&dbid_of(2, Primary)), "the new primary was started");
+    let waits: Vec<_> = fleet.operation(id).waits.into_iter().map(|wait| wait.text).collect();
+    assert_eq!(waits, ["the agent of sdw2 has not stored the new layout yet"]);
+
+    fleet.unconfirming.clear();
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
+    fleet.settle();
+    assert_eq!(fleet.config(2).members().count(), 2);
+}
+
+#[test]
+fn an_expansion_that_waits_for_a_lost_host_goes_on_when_its_replicas_have_moved() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.unconfirming.insert("sdw2".to_owned());
+    let id = fleet.submit(expansion());
+    fleet.lose_host("sdw2");
+    fleet.run(Duration::from_secs(3));
+    assert!(fleet.operation(id).waits[0].is_blocked);
+
+    fleet.submit(mirror_move());
+    assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
+}
+
+#[test]
+fn an_expansion_is_completed_whenever_the_coordinator_is_lost() {
+    with_a_crash_after_each_record(&expansion(), |fleet| {
         fleet.settle();
         assert_eq!(fleet.config(2).members().count(), 2);
     });

@@ -122,6 +122,8 @@ pub enum Rule {
     S11TruncateFirst,
     /// S11: a replica with commits that the new generation lacks stays out of it.
     S11KeepCommits,
+    /// S11: a shard is added only after the hosts of the other shards have stored its place.
+    S11LayoutFirst,
 }
 
 impl Rule {
@@ -184,6 +186,9 @@ impl Rule {
 
     /// Rules of a node. The simulator of groups leaves them out one by one.
     pub const NODE: [Self; 1] = [Self::S8FailedVote];
+
+    /// Rules of an expansion. The simulator of clusters leaves them out one by one.
+    pub const EXPANSION: [Self; 1] = [Self::S11LayoutFirst];
 
     /// Rules of a founding. The model check of generations leaves them out one by one.
     pub const GENERATIONS: [Self; 8] = [

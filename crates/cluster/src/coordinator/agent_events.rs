@@ -96,20 +96,19 @@ impl Coordinator {
                     .values()
                     .map(|host| (host.name.clone(), host.agent_addresses.clone()))
                     .collect();
-                let backup =
-                    CatalogBackup::from_state(state, self.catalog.identity().instance).encode();
+                let backup = CatalogBackup::from_state(state, self.catalog.identity().instance);
                 (specs, addresses, backup)
             });
 
             // LIMIT: a catalog that is too large for a backup is stored at no agent. An event
             // reports this.
-            let backup = backup.unwrap_or_else(|error| {
+            let encoded = backup.encode().unwrap_or_else(|error| {
                 let text = format!("the agents store no catalog backup: {error}");
                 out.push(Action::Event(Event::Refused { text }));
                 Bytes::new()
             });
             self.agents.connect(addresses, out);
-            self.agents.set_specs(specs, &backup);
+            self.agents.set_specs(specs, &encoded, backup.rows.revision);
         }
 
         self.agents.send_specs(&self.catalog, self.now, out);

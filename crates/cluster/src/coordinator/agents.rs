@@ -83,6 +83,8 @@ pub(super) struct Agents {
     specs_revision: Option<Revision>,
     /// When the specifications must be derived again although nothing has changed.
     specs_expire: Option<Micros>,
+    /// The revision of the catalog's rows in the backup that goes with the current specifications.
+    backup_revision: u64,
     /// The number of the last specifications sent to an agent.
     last_specs_number: u64,
     /// When the epoch began.
@@ -264,6 +266,11 @@ impl Agents {
         sent.is_some_and(|sent| sent.delivery == Delivery::Accepted)
     }
 
+    /// Returns whether an agent has durably stored a backup with the present rows of the catalog.
+    pub(super) fn has_stored_layout(&self, host: &str, state: &CatalogState) -> bool {
+        self.backup_revision == state.revision && self.has_accepted_specs(host)
+    }
+
     /// Returns the last status of an instance, also if its agent is disconnected now.
     pub(super) fn last_status(&self, dbid: Dbid, row: &Instance) -> Option<&InstanceStatus> {
         self.hosts.get(&row.host)?.statuses.as_ref()?.get(&dbid)
@@ -337,7 +344,13 @@ impl Agents {
     }
 
     /// Replaces the specifications and the catalog backup of the connected agents.
-    pub(super) fn set_specs(&mut self, specs: HostSpecs, catalog_backup: &Bytes) {
+    pub(super) fn set_specs(
+        &mut self,
+        specs: HostSpecs,
+        catalog_backup: &Bytes,
+        backup_revision: u64,
+    ) {
+        self.backup_revision = backup_revision;
         for (host, specs) in specs {
             let agent = self.hosts.get_mut(&host).filter(|agent| agent.connected);
             let Some(agent) = agent else { continue };

@@ -94,7 +94,7 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
     for (dbid, row) in &spec.rows {
         match state.instances.get(dbid) {
             Some(known) if (known.instance, known.shard) == (row.instance, row.shard) => {
-                // An earlier coordinator was interrupted before it had created the shard.
+                // The instances of a shard are recorded before the shard itself.
                 if row.shard.0 >= 0 && !state.shards.contains_key(&row.shard) {
                     rows.push((*dbid, at_present_addresses(state, row)));
                 }

@@ -7,6 +7,7 @@
 
 mod lifecycle;
 mod maintenance;
+mod new_shards;
 mod planning;
 mod recovery;
 mod start_check;
@@ -248,7 +249,7 @@ impl Coordinator {
             Step::AddReplicas(spec) => turn.changes = self.replica_additions(state, spec)?,
             Step::Recover(recoveries) => self.recover(recoveries, turn),
             Step::Remove(instances) => self.remove(instances, turn)?,
-            Step::AddShards(spec) => turn.changes = self.shard_additions(state, spec)?,
+            Step::AddShards(spec) => self.add_shards(spec, turn)?,
             Step::AwaitRows => turn.waits.extend(super::expansion::remaining(state)),
             Step::AwaitVotes => match self.pending_vote_change() {
                 Some(text) if self.now.since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
