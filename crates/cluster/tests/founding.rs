@@ -12,13 +12,13 @@ use outrigger_cluster::{
     AgentRequest, AgentResponse, CATALOG, CatalogBackup, CatalogError, CatalogState, Change,
     ClusterFounding, ClusterFoundingError, ClusterRunState, ControlState, DataDirState, Dbid,
     DesiredState, FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan,
-    Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState,
+    Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState, ShardEntry,
     StoredCatalogBackup,
 };
 use outrigger_net::rpc::{Encoding, encode_compressed};
 use outrigger_net::{History, ShardConfig};
 use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
-use outrigger_replica::{Identity, Rules};
+use outrigger_replica::{Identity, Register, Rules, first_config};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
@@ -93,6 +93,13 @@ fn rows() -> CatalogState {
         state
             .hosts
             .insert(name.clone(), Host { name, addresses, agent_addresses, ..Host::default() });
+    }
+
+    for (shard, primary) in [(ShardId(0), InstanceId(2)), (ShardId(1), InstanceId(3))] {
+        let epoch = Epoch { number: 1, nonce: 1 };
+        let config = ShardConfig { epoch, ..first_config(primary, Vec::new()) };
+        let register = Register::from_parts(Some(config), BTreeMap::new());
+        state.shards.insert(shard, ShardEntry { log: LogId(1), segment_bytes: 1 << 20, register });
     }
 
     let shards = [ShardId(0), ShardId(1)].into_iter().collect();
@@ -275,6 +282,20 @@ fn the_plan_lists_a_new_content_that_only_a_checkpoint_knows() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.checkpoint = Some(expanded_rows());
     assert_eq!(agents.found(&["h1"]).unwrap().at_risk(), [0, 2]);
+}
+
+#[test]
+fn a_content_that_never_had_a_primary_needs_no_replica_in_a_repeated_founding() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.rows = expanded_rows();
+    let first = agents.found(&["h1"]).unwrap();
+
+    // The command dies after the agents have stored its layout, and before any replica starts.
+    agents.standings.values_mut().for_each(|it| *it = Standing::new(first.plan.generation));
+    agents.rows = first.outcome.catalog;
+    agents.backup = None;
+
+    assert_eq!(agents.found(&["h1"]).unwrap().config(2).primary, InstanceId(8));
 }
 
 #[test]

@@ -4,13 +4,16 @@
 //! locations, preferred roles, settings and the bucket map from it, and lets the logs decide the
 //! rest. [`crate::agent`] stores the backup.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use outrigger_net::CodecError;
 use outrigger_net::rpc::{self, Encoding};
-use outrigger_wal::InstanceId;
+use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::state::CatalogState;
+use crate::placement::CATALOG;
 
 /// Maximum size of an encoded backup, in bytes.
 pub(super) const MAX_BACKUP_BYTES: usize = 256 << 10;
@@ -22,6 +25,8 @@ pub struct CatalogBackup {
     pub coordinator: InstanceId,
     /// The catalog without shards and history.
     pub rows: CatalogState,
+    /// The shards that have never had a primary. A founding can do without a replica of these.
+    pub unborn_shards: BTreeSet<ShardId>,
 }
 
 impl CatalogBackup {
@@ -39,7 +44,14 @@ impl CatalogBackup {
             revision: state.revision,
             ..CatalogState::default()
         };
-        Self { coordinator, rows }
+
+        let is_unborn = |shard: &ShardId| {
+            let config = state.shards.get(shard).and_then(|entry| entry.register.config());
+            *shard != CATALOG && config.is_none_or(|config| config.epoch.number == 0)
+        };
+        let unborn_shards =
+            state.instances.values().map(|row| row.shard).filter(is_unborn).collect();
+        Self { coordinator, rows, unborn_shards }
     }
 }
 

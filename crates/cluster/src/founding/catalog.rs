@@ -96,7 +96,7 @@ fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
 pub(super) fn founded_catalog(
     mut state: CatalogState,
     inventory: &Inventory,
-    Attempt { founding, seat, at_risk }: &Attempt,
+    Attempt { founding, seat, at_risk, .. }: &Attempt,
     choices: &BTreeMap<ShardId, Choice>,
     coordinator_epoch: u64,
     random: &mut fastrand::Rng,

@@ -1,5 +1,6 @@
 //! What the agents have told a founding, and the layout that follows from it.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::rpc::Encoding;
@@ -103,10 +104,14 @@ impl Inventory {
     pub(super) fn layout(&self) -> Result<CatalogBackup, ClusterFoundingError> {
         // A host that was readmitted may still have the backup of a generation that went on apart.
         let parent = self.survivors().map(|host| host.standing.generation()).max();
-        let order = |rows: &CatalogState| (rows.cluster == parent, rows.revision);
+        let order = |backup: &CatalogBackup| {
+            // The first primary of a shard changes no row, and so no revision.
+            let CatalogBackup { rows, unborn_shards, .. } = backup;
+            (rows.cluster == parent, rows.revision, Reverse(unborn_shards.len()))
+        };
 
         let backups = self.survivors().filter_map(|host| host.backup.as_ref());
-        let Some(mut layout) = backups.max_by_key(|backup| order(&backup.rows)).cloned() else {
+        let Some(mut layout) = backups.max_by_key(|backup| order(backup)).cloned() else {
             let silent = self.silent.clone().into_iter().collect();
             return Err(ClusterFoundingError::NoBackup { silent });
         };
@@ -119,8 +124,9 @@ impl Inventory {
             });
         let history_end = |state: &CatalogState| state.dropped_history + state.history.len() as u64;
         if let Some(newest) = checkpoints.max_by_key(|state| (state.revision, history_end(state))) {
-            if newest.revision > layout.rows.revision {
-                layout = CatalogBackup::from_state(&newest, layout.coordinator);
+            let of_checkpoint = CatalogBackup::from_state(&newest, layout.coordinator);
+            if order(&of_checkpoint) > order(&layout) {
+                layout = of_checkpoint;
             }
             layout.rows.history = newest.history;
             layout.rows.dropped_history = newest.dropped_history;
@@ -134,7 +140,8 @@ impl Inventory {
     }
 
     /// Returns the hosts and the replicas of a layout, as the decisions of a founding need them.
-    pub(super) fn survey(&self, rows: &CatalogState) -> Survey {
+    pub(super) fn survey(&self, layout: &CatalogBackup) -> Survey {
+        let rows = &layout.rows;
         let mut survey = Survey::default();
         for name in rows.hosts.keys() {
             let answer = match self.hosts.get(name) {
@@ -145,7 +152,7 @@ impl Inventory {
         }
 
         // A replica that is being removed has nothing of its own, but may be the best one left.
-        let unborn = self.unborn_shards(rows);
+        let unborn = self.unborn_shards(layout);
         let counts = |row: &&Instance| {
             row.shard != CATALOG
                 && !unborn.contains(&row.shard)
@@ -166,13 +173,10 @@ impl Inventory {
     }
 
     /// Returns the shards of which no survivor has a replica, because they were just being created.
-    pub(super) fn unborn_shards(&self, rows: &CatalogState) -> BTreeSet<ShardId> {
-        let data = || rows.instances.values().filter(|row| row.shard != CATALOG);
-        let mut unborn: BTreeSet<_> = data().map(|row| row.shard).collect();
-        for row in data() {
-            if row.desired_state != DesiredState::New || !self.is_blank(row) {
-                unborn.remove(&row.shard);
-            }
+    pub(super) fn unborn_shards(&self, layout: &CatalogBackup) -> BTreeSet<ShardId> {
+        let mut unborn = layout.unborn_shards.clone();
+        for row in layout.rows.instances.values().filter(|row| !self.is_blank(row)) {
+            unborn.remove(&row.shard);
         }
         unborn
     }

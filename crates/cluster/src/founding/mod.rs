@@ -104,6 +104,8 @@ enum Phase {
 struct Attempt {
     founding: Founding,
     seat: Seat,
+    /// The hosts of the layout that the plan was made from.
+    hosts: BTreeSet<String>,
     /// The contents whose risk the plan has shown.
     at_risk: BTreeSet<ShardId>,
 }
@@ -208,7 +210,7 @@ impl ClusterFounding {
             lost: self.options.lost.clone(),
             excluded: self.excluded_instances(rows)?,
         };
-        let survey = self.inventory.survey(rows);
+        let survey = self.inventory.survey(&layout);
         let nonce = self.random.u32(..);
         let founding = Founding::plan(request, &survey, self.unix_seconds, nonce, self.rules)?;
 
@@ -219,11 +221,12 @@ impl ClusterFounding {
             generation: founding.seal().generation,
             survivors: founding.survivors().clone(),
             coordinator: seat.row.clone(),
-            at_risk: self.at_risk(&founding, rows),
+            at_risk: self.at_risk(&founding, &layout),
         };
 
         let at_risk = plan.at_risk.keys().copied().collect();
-        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat, at_risk }));
+        let hosts = rows.hosts.keys().cloned().collect();
+        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat, hosts, at_risk }));
         Ok(FoundingAction::Confirm(Box::new(plan)))
     }
 
@@ -241,13 +244,14 @@ impl ClusterFounding {
     fn at_risk(
         &self,
         founding: &Founding,
-        rows: &CatalogState,
+        layout: &CatalogBackup,
     ) -> BTreeMap<ShardId, Vec<(String, Absence)>> {
+        let rows = &layout.rows;
         let mut absent: BTreeMap<_, _> =
             founding.absent().iter().map(|(place, absence)| (place.instance, absence)).collect();
 
         // The backup may be a moment older than the first commit of a content.
-        let unborn = self.inventory.unborn_shards(rows);
+        let unborn = self.inventory.unborn_shards(layout);
         for row in rows.instances.values().filter(|row| unborn.contains(&row.shard)) {
             if self.options.lost.contains(&row.host) {
                 absent.insert(row.instance, &Absence::HostLost);
@@ -275,20 +279,17 @@ impl ClusterFounding {
     fn choose(&mut self, mut attempt: Box<Attempt>) -> Step {
         // The old coordinator may have recorded more since the plan.
         let layout = self.inventory.layout()?;
-        let is_planned = |host: &String| {
-            attempt.founding.survivors().contains(host) || self.options.lost.contains(host)
-        };
-        if let Some(host) = layout.rows.hosts.keys().find(|host| !is_planned(host)) {
+        if let Some(host) = layout.rows.hosts.keys().find(|host| !attempt.hosts.contains(*host)) {
             let reason = "it was added to the cluster after the plan".to_owned();
             return Err(ClusterFoundingError::Interrupted { host: host.clone(), reason });
         }
 
-        let mut at_risk = self.at_risk(&attempt.founding, &layout.rows).into_keys();
+        let mut at_risk = self.at_risk(&attempt.founding, &layout).into_keys();
         if let Some(shard) = at_risk.find(|shard| !attempt.at_risk.contains(shard)) {
             return Err(ClusterFoundingError::UnplannedContent { shard });
         }
 
-        match attempt.founding.choose(&self.inventory.survey(&layout.rows))? {
+        match attempt.founding.choose(&self.inventory.survey(&layout))? {
             Progress::SealAgain => Ok(self.seal(attempt)),
             Progress::Chosen(choices) => {
                 let actions = self.creation(&attempt, layout.rows, &choices)?;
