@@ -201,6 +201,7 @@ fn rules_without(name: &str) -> io::Result<Rules> {
         &Rule::VOTERS,
         &Rule::TAKEOVER,
         &Rule::NODE,
+        &Rule::EXPANSION,
         &Rule::GENERATIONS,
     ]
     .concat();

@@ -117,6 +117,7 @@ counters! {
     interrupted_foundings [Group Cluster] "foundings of a generation that ended after a seal";
     double_foundings [Group Cluster] "foundings begun while another one was under way";
     two_host_generations [Cluster] "generations founded in a cluster of two hosts";
+    abandoned_expansions [] "generations founded without the shard of an expansion";
     seals [] "replicas sealed";
     lossy_generations [Group Cluster] "shards whose new generation lacks commits of lost hosts";
     running_lost_hosts [Group Cluster] "hosts that were named as lost, and kept running";

@@ -76,7 +76,8 @@ impl Agent {
         }
 
         // ORDER: a log is read only after its process has exited, so that it acknowledges no more.
-        if self.is_at_rest()
+        let skips_wait = self.state.standing.allows_replicas(self.rules) && !self.is_sealing;
+        if (self.is_at_rest() || skips_wait)
             && let Some(&op) = self.seal_requests.front()
         {
             self.is_sealing = true;

@@ -246,6 +246,13 @@ impl Agent {
         Self { state, revision: 1, ..Self::default() }
     }
 
+    /// Sets the safety rules that it enforces. Only a simulator leaves any out.
+    #[must_use]
+    pub const fn with_rules(mut self, rules: Rules) -> Self {
+        self.rules = rules;
+        self
+    }
+
     /// Returns the persistent state.
     #[must_use]
     pub const fn state(&self) -> &AgentState {
@@ -603,7 +610,7 @@ impl Agent {
 
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
-            if self.state.standing.allows_replicas(self.rules) {
+            if self.state.standing.is_active() {
                 self.reconcile(out);
             } else {
                 self.stand_down(out);

@@ -37,6 +37,8 @@ pub(super) struct Host {
     pub(super) is_catching_up: bool,
     /// The latest generation and the highest coordinator epoch in it that the agent has obeyed.
     pub(super) highest_obeyed: (ClusterId, u64),
+    /// The latest generation for which its replicas were sealed.
+    pub(super) latest_seal: ClusterId,
     pending_requests: BTreeMap<u64, PendingRequest>,
     pub(super) agent_port_closed_until: Micros,
     pub(super) datagrams_closed_until: Micros,
@@ -114,7 +116,8 @@ impl ClusterSim {
         let file = VoterFile::open(Box::new(started.voter_slots.clone()), self.plan.rules);
         started.voter = file.ok().map(|file| Voter::new(file, self.now));
         started.is_catching_up = true;
-        started.agent.insert(Agent::new(state)).start(&running, &mut actions);
+        let agent = Agent::new(state).with_rules(self.plan.rules);
+        started.agent.insert(agent).start(&running, &mut actions);
 
         let delay = self.network.delay();
         self.after_if_agent_runs(delay, host, move |world| world.catch_up_voter(host));
@@ -249,6 +252,10 @@ impl ClusterSim {
                 Some(AgentInput::DataDirsChecked { op, unusable: unusable.collect() })
             }
             AgentAction::InspectDataDirs { op, specs, sealed } => {
+                if let Some(seal) = sealed.as_ref().and_then(|standing| standing.last_seal()) {
+                    self.check_seal(host, seal.generation);
+                }
+
                 let delay = self.faults.micros(0..if sealed.is_some() { 200_000 } else { 1_000 });
                 self.after_if_agent_runs(delay, host, move |world| {
                     let data = world.inspect_data_dirs(host, &specs, sealed.as_ref());

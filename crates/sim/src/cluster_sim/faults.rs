@@ -1,6 +1,7 @@
 //! The faults that only a cluster has: those of its coordinators, agents and voter files, and those
 //! that are meant to mislead its failure detector.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_wal::Micros;
@@ -132,7 +133,8 @@ impl ClusterSim {
         }
 
         if self.happens(faults.lose_hosts) {
-            self.lose_hosts();
+            let lost = (0..self.host_count).filter(|_| self.faults.chance_per_mille(400)).collect();
+            self.lose_hosts(&lost);
         }
 
         if self.happens(faults.flap) {
@@ -144,12 +146,11 @@ impl ClusterSim {
     }
 
     /// Takes some hosts from the others for a while, and lets the operator give them up.
-    fn lose_hosts(&mut self) {
-        let (lost, survivors): (Vec<_>, Vec<_>) =
-            (0..self.host_count).partition(|_| self.faults.chance_per_mille(400));
+    fn lose_hosts(&mut self, lost: &BTreeSet<usize>) {
+        let survivors: Vec<_> = (0..self.host_count).filter(|host| !lost.contains(host)).collect();
         let duration = self.faults.micros(3_000_000..15_000_000);
 
-        for &host in &lost {
+        for &host in lost {
             for &other in &survivors {
                 self.block_for(host, other, duration);
                 self.block_for(other, host, duration);
@@ -161,6 +162,32 @@ impl ClusterSim {
 
         let delay = self.faults.micros(0..3_000_000);
         self.after(delay, Self::want_generation);
+    }
+
+    /// Keeps an expansion from the agent and the standby of one host, whose other instances go on
+    /// working, and then leaves that host as the only survivor.
+    pub(super) fn hide_expansion(&mut self) {
+        let first = &self.shards[DATA_SHARDS.start];
+        let survivor = self.nodes[first.nodes.start].host;
+        let is_accepted = first.config.members().count() == 2;
+        let is_hiding = self.now < self.control.hosts[survivor].agent_port_closed_until;
+        if !self.control.plan.hides_expansion || !is_accepted || is_hiding || self.healed {
+            return;
+        }
+
+        let duration = self.faults.micros(1_500_000..4_000_000);
+        self.control.hosts[survivor].agent_port_closed_until = self.now.plus(duration);
+        if let Some(standby) = CATALOG_NODES.into_iter().find(|it| self.nodes[*it].host == survivor)
+        {
+            self.pause(standby, Pause::Process, duration);
+        }
+
+        self.after(duration, move |world| {
+            if !world.healed {
+                let lost = (0..world.host_count).filter(|host| *host != survivor).collect();
+                world.lose_hosts(&lost);
+            }
+        });
     }
 
     /// Lets the operator found a generation, if the faults last and the cluster exists.

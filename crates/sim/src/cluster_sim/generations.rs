@@ -50,6 +50,8 @@ struct Command {
     host: usize,
     lost: BTreeSet<usize>,
     plan: Option<Box<FoundingPlan>>,
+    /// The generation that its seal continues.
+    parent: ClusterId,
     /// Counts its steps, so that a late answer belongs to none.
     step: u64,
     answers: Vec<Option<Result<AgentResponse, String>>>,
@@ -83,6 +85,18 @@ impl ClusterSim {
         match hosts.iter().find(|it| it.host.name == host_name(host)) {
             Some(state) if state.has_returned => self.stats.reported_returns += 1,
             _ => self.record_violation(format!("the return of h{host} is not reported")),
+        }
+    }
+
+    /// Checks that a host whose logs are about to be read can keep its promise to that founding.
+    pub(super) fn check_seal(&mut self, host: usize, generation: ClusterId) {
+        if let Some(node) = self.nodes_on(host).into_iter().find(|node| self.is_up(*node)) {
+            self.record_violation(format!("n{node} is sealed while its process runs"));
+        }
+
+        let latest = std::mem::replace(&mut self.control.hosts[host].latest_seal, generation);
+        if latest.is_later_than(generation) {
+            self.record_violation(format!("h{host} is sealed for {generation} after {latest}"));
         }
     }
 
@@ -124,6 +138,12 @@ impl ClusterSim {
         entered.max().unwrap_or(CLUSTER)
     }
 
+    /// Returns whether a generation has recorded a configuration of a shard.
+    pub(super) fn has_shard(&self, generation: ClusterId, shard: usize) -> bool {
+        let shard = self.shard_in(shard, generation);
+        shard.generation == generation && !shard.history.is_empty()
+    }
+
     pub(super) fn standing_of(&self, host: usize) -> Standing {
         let host = &self.control.hosts[host];
         match &host.agent {
@@ -156,7 +176,14 @@ impl ClusterSim {
             return;
         };
 
-        let lost: BTreeSet<_> = (0..self.host_count).filter(|it| !survivors.contains(it)).collect();
+        let mut lost: BTreeSet<_> =
+            (0..self.host_count).filter(|it| !survivors.contains(it)).collect();
+
+        // The administrator may overlook a host.
+        if self.happens(150) {
+            lost.pop_last();
+        }
+
         let mut agents = self.cluster_spec().hosts;
         if !self.control.founder.names_all_agents {
             agents = vec![agents.swap_remove(host)];
@@ -176,7 +203,15 @@ impl ClusterSim {
             ClusterFounding::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules);
 
         let id = self.control.new_id();
-        let command = Command { founding, host, lost, plan: None, step: 0, answers: Vec::new() };
+        let command = Command {
+            founding,
+            host,
+            lost,
+            plan: None,
+            parent: CLUSTER,
+            step: 0,
+            answers: Vec::new(),
+        };
         let founder = &mut self.control.founder;
         founder.commands.insert(id, command);
         founder.healthy_attempts += u32::from(self.healed);
@@ -257,10 +292,19 @@ impl ClusterSim {
         command.step += 1;
         command.answers = vec![None; hosts.len()];
         let Command { host: from, step, .. } = *command;
+        if let AgentRequest::Seal(seal) = request {
+            command.parent = seal.parent;
+        }
 
         for (index, host) in hosts.iter().enumerate() {
             let question = Question { command: id, step, index };
             let Some(host) = self.host_at(&host.agent_addresses) else { continue };
+            if self.happens(self.control.plan.faults.late_order) {
+                self.stats.late_orders += 1;
+                let delay = self.faults.micros(0..2_000_000);
+                self.post_to_agent(delay, host, request.clone());
+            }
+
             let request = request.clone();
             let delay = self.network.delay();
             self.after(delay, move |world| {
@@ -295,10 +339,9 @@ impl ClusterSim {
 
     /// Tells the checkers of the shards, and checks that the plan has named every possible loss.
     fn on_generation_founded(&mut self, id: u64, outcome: &FoundingOutcome) {
-        let Some(Command { lost, plan: Some(plan), .. }) = self.control.founder.commands.get(&id)
-        else {
-            return;
-        };
+        let command = self.control.founder.commands.get(&id);
+        let Some(Command { lost, plan: Some(plan), parent, .. }) = command else { return };
+        let parent = *parent;
         let lost = lost.clone();
         let plan = plan.clone();
 
@@ -312,6 +355,10 @@ impl ClusterSim {
             let shard_id = shard.id;
             let entry = outcome.catalog.shards.get(&shard_id);
             let Some(config) = entry.and_then(|entry| entry.register.config()).cloned() else {
+                self.stats.abandoned_expansions += 1;
+                if self.has_shard(parent, number) {
+                    self.record_violation(format!("shard {shard_id} is dropped without a warning"));
+                }
                 continue;
             };
 
@@ -444,8 +491,7 @@ impl ClusterSim {
         let is_of_parent = label == seal.generation && !seal.adopted.contains_key(&instance(node));
 
         // The checker does not know a generation whose founding was interrupted.
-        let parent = self.shard_in(self.nodes[node].shard, seal.parent);
-        let is_known = parent.generation == seal.parent && !parent.history.is_empty();
+        let is_known = self.has_shard(seal.parent, self.nodes[node].shard);
         if is_of_parent && is_known && seal.parent.is_later_than(self.nodes[node].identity.cluster)
         {
             self.move_to_generation(node, seal.parent);
@@ -466,6 +512,11 @@ impl ClusterSim {
         }
         if CATALOG_NODES.contains(&node) || label.is_later_than(generation) {
             return Err(Exit::Killed);
+        }
+
+        // A founding that follows at once may find logs of two generations.
+        if self.happens(300) {
+            self.want_generation();
         }
 
         let grant = self.grant_in(generation, node).ok_or(Exit::SourceUnavailable)?;

@@ -41,7 +41,10 @@ impl ClusterSim {
 
         let mut world = Self::empty(world_plan, hosts, cluster);
         world.add_shard(CATALOG, CATALOG_NODES);
-        let first_host = world.rng.index(hosts);
+
+        // The survivor of a hidden expansion has the first primary, and needs the standby beside it.
+        let hides_expansion = world.control.plan.hides_expansion;
+        let first_host = if hides_expansion { 0 } else { world.rng.index(hosts) };
         for (shard, id) in DATA_SHARDS.zip(0..) {
             let has_spare = shard == LAST_SHARD && world.control.plan.moves_mirror;
             let nodes = if has_spare { 3 } else { 2 };

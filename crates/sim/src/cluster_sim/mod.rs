@@ -133,14 +133,12 @@ impl ControlPlane for Cluster {
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {
-        // A generation that was founded without a shard has it only after another expansion.
-        let is_left_out = DATA_SHARDS.contains(&shard)
-            && world.shards[shard].generation != world.shards[0].generation;
-
-        !is_left_out
-            && world.has_live_replicas(&world.shards[shard].config)
-            && world.can_have_coordinator()
-            && !world.is_start_impossible()
+        let has_replicas = if world.awaits_expansion(shard) {
+            world.can_expand()
+        } else {
+            world.has_live_replicas(&world.shards[shard].config)
+        };
+        has_replicas && world.can_have_coordinator() && !world.is_start_impossible()
     }
 
     fn must_converge(_world: &ClusterSim) -> bool {

@@ -56,6 +56,7 @@ impl ClusterSim {
         if !pair.clone().any(&has_row) {
             let rows = pair.map(|node| (dbid(node), self.instance_row(node))).collect();
             self.stats.expansions += 1;
+            self.hide_expansion();
             self.submit_task(Task::Expand(ClusterSpec { rows, ..self.cluster_spec() }));
         } else if shard.nodes.contains(&SPARE_NODE)
             && !(was_added || has_row(SPARE_NODE) || self.control.instances[SPARE_NODE].is_removed)

@@ -8,14 +8,14 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, VoterFile};
 
 use super::instances::dbid;
-use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS};
+use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS, LAST_SHARD};
 use crate::world::config_order;
 
 impl ClusterSim {
     /// Ends the faults except for one dead host, and demands commits. Then kills one more mirror,
     /// or the standby, and demands commits again.
     pub(super) fn survive_dead_host(&mut self) {
-        let is_created = self.shards[DATA_SHARDS].iter().all(|shard| shard.commits > 0);
+        let is_created = self.shards[DATA_SHARDS.start].commits > 0;
         if !is_created || self.control.plan.is_unattended {
             return;
         }
@@ -61,11 +61,26 @@ impl ClusterSim {
         self.dead.clear();
     }
 
+    /// Returns whether this is the shard that the operator keeps trying to add.
+    pub(super) fn awaits_expansion(&self, shard: usize) -> bool {
+        self.control.plan.expands
+            && shard == LAST_SHARD
+            && !self.has_shard(self.shards[0].generation, shard)
+    }
+
+    /// Returns whether all replicas of the first shard can be in sync, as an expansion requires.
+    pub(super) fn can_expand(&self) -> bool {
+        let first = &self.shards[DATA_SHARDS.start];
+        self.has_live_replicas(&first.config)
+            && first.nodes.clone().all(|node| !self.dead.contains(&node))
+    }
+
     /// Returns whether the cluster is stopped and lacks a shard, without which it does not start.
     pub(super) fn is_start_impossible(&self) -> bool {
         let catalog = self.serving_coordinator().and_then(|node| self.nodes[node].store.catalog());
+        let mut shards = (0..self.shards.len()).filter(|shard| !self.awaits_expansion(*shard));
         catalog.is_some_and(|catalog| catalog.read(|state| !state.run_state.is_running()))
-            && self.shards.iter().any(|shard| !self.has_live_replicas(&shard.config))
+            && shards.any(|shard| !self.has_live_replicas(&self.shards[shard].config))
     }
 
     /// Returns whether a live replica of the catalog can learn who votes. A standby hears of a new

@@ -123,6 +123,8 @@ pub struct ClusterPlan {
     pub takeover_millis: Option<u32>,
     /// Whether the last shard is added by an expansion.
     pub expands: bool,
+    /// Whether all hosts are then lost except one whose agent has not heard of the expansion.
+    pub hides_expansion: bool,
     /// Whether the mirror of the last shard moves to another host.
     pub moves_mirror: bool,
     /// Whether the operator leaves once the cluster is created.
@@ -160,6 +162,7 @@ impl ClusterPlan {
             auto_rejoin_millis: rng.chance_per_mille(400).then(|| rng.range(100..3_000)),
             takeover_millis: rng.chance_per_mille(400).then(|| rng.rate(1_000, 200..2_000)),
             expands: false,
+            hides_expansion: false,
             moves_mirror: false,
             is_unattended: false,
             has_restored_voter: false,
@@ -243,6 +246,7 @@ impl ClusterPlan {
 
         self.expands = rng.chance_per_mille(150);
         self.moves_mirror = rng.chance_per_mille(300) && self.hosts > 2;
+        self.hides_expansion = self.expands && self.hosts > 2 && rng.chance_per_mille(400);
     }
 
     /// Returns the enforced safety rules.

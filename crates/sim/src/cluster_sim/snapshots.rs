@@ -186,8 +186,10 @@ impl ClusterSim {
             .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);
 
         // An accepted loss or a founding gives up the commits or the floors that this relies on.
-        let may_lose =
-            faults.accept_loss > 0 || faults.found_generation > 0 || faults.lose_hosts > 0;
+        let may_lose = faults.accept_loss > 0
+            || faults.found_generation > 0
+            || faults.lose_hosts > 0
+            || self.control.plan.hides_expansion;
         if may_lose || !is_below_floor || shard.config.members().count() < 2 {
             return;
         }

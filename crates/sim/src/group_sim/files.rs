@@ -109,8 +109,10 @@ impl GroupSim {
             _ => self.seal_files(node, &standing).map_err(Error::from),
         };
 
-        // A log that the seal leaves out is not read, and what it holds is not promised.
-        let is_read = report.as_ref().is_ok_and(|report| report.log.is_some());
+        // A log that the founding has read once stays promised, even if a second seal excludes it.
+        let read = &self.nodes[node].sealed_logs;
+        let is_read = report.is_ok()
+            && standing.last_seal().is_some_and(|seal| read.contains_key(&seal.generation));
         let sealed = &mut self.control.founder.sealed;
         sealed.remove(&node);
         sealed.extend(is_read.then_some(node));

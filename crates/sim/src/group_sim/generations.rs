@@ -41,16 +41,12 @@ pub(super) struct Founder {
 impl GroupSim {
     /// Takes some nodes from the others, who then have to go on without them.
     pub(super) fn lose_nodes(&mut self) {
-        let present: Vec<_> = self.present_nodes().collect();
-        let (lost, survivors): (Vec<_>, Vec<_>) =
-            present.into_iter().partition(|_| self.faults.chance_per_mille(550));
+        let mut lost: Vec<_> = self.present_nodes().collect();
+        lost.retain(|_| self.faults.chance_per_mille(550));
         let duration = self.faults.micros(1_500_000..12_000_000);
 
-        for &node in &lost {
-            for &other in &survivors {
-                self.block_for(node, other, duration);
-                self.block_for(other, node, duration);
-            }
+        self.cut_off(&lost, duration);
+        for node in lost {
             if self.faults.chance_per_mille(400) {
                 self.cut_power(node);
             }
@@ -62,22 +58,32 @@ impl GroupSim {
 
     /// Cuts one mirror off from a group that has converged, and founds a generation on it while the
     /// others go on committing. They must keep those commits when they return.
+    ///
+    /// In some runs a primary that was just deposed survives too. Its log may be the longer one,
+    /// although it lacks commits.
     pub(super) fn survive_split(&mut self) {
-        let primary = self.primary(0);
-        let is_mirror = |node: &usize| self.is_member(*node) && Some(*node) != primary;
+        if !self.present_nodes().any(|node| self.is_member_mirror(node)) {
+            return;
+        }
+
+        self.start_clients();
+        let has_third_member = self.shards[0].config.members().count() > 2;
+        let deposes = has_third_member && self.faults.chance_per_mille(500);
+        let deposed = if deposes { self.depose_primary() } else { None };
+
+        let is_mirror = |node: &usize| self.is_member_mirror(*node) && Some(*node) != deposed;
         let mirrors: Vec<_> = self.present_nodes().filter(is_mirror).collect();
         let Some(&survivor) = self.faults.pick(&mirrors) else { return };
 
         let duration = self.faults.micros(3_000_000..5_000_000);
-        for other in self.present_nodes().collect::<Vec<_>>() {
-            if other != survivor {
-                self.block_for(survivor, other, duration);
-                self.block_for(other, survivor, duration);
-            }
+        if let Some(deposed) = deposed {
+            // The founding comes before the two can hold an election, which would level their logs.
+            self.cut_off(&[survivor, deposed], duration);
+            self.slow_down_voter(deposed, Duration::from_millis(800), duration / 2);
+        } else {
+            self.cut_off(&[survivor], duration);
+            self.run_for(duration / 2);
         }
-
-        self.start_clients();
-        self.run_for(duration / 2);
         self.force_primary(survivor);
         self.run_for(duration / 2);
 
@@ -92,6 +98,27 @@ impl GroupSim {
         });
         self.start_clients();
         self.converge();
+    }
+
+    /// Cuts the primary off until another one serves, and returns it.
+    fn depose_primary(&mut self) -> Option<usize> {
+        let old = self.primary(0)?;
+        self.cut_off(&[old], PATIENCE);
+        self.run_while(PATIENCE, |world| {
+            world.primary(0).is_none_or(|new| new == old || !world.is_serving(new))
+        });
+        self.heal();
+        Some(old)
+    }
+
+    fn cut_off(&mut self, nodes: &[usize], duration: Duration) {
+        let others: Vec<_> = self.present_nodes().filter(|node| !nodes.contains(node)).collect();
+        for &node in nodes {
+            for &other in &others {
+                self.block_for(node, other, duration);
+                self.block_for(other, node, duration);
+            }
+        }
     }
 
     /// Begins or repeats a founding if one is due. Returns whether one is wanted.

@@ -132,6 +132,14 @@ impl<C: ControlPlane> World<C> {
             ));
         }
 
+        let hash_at_end = |node: usize| self.nodes[node].shadow.boundaries.get(&end);
+        let hashes = hash_at_end(node).zip(hash_at_end(source));
+        if end > primary.end || hashes.is_some_and(|(own, primary)| own != primary) {
+            self.record_violation(format!(
+                "n{node} is admitted with a log up to {end}, which is no prefix of its primary's"
+            ));
+        }
+
         self.stats.admissions += 1;
         self.move_to_generation(node, generation);
         let old = std::mem::take(&mut self.nodes[node].shadow);

@@ -111,7 +111,7 @@ pub(crate) struct Node {
     pub(crate) shadow: Shadow,
     /// The parent of each founding, and the log that its seal has read. The disk may lose some of
     /// that afterwards.
-    pub(super) sealed_logs: BTreeMap<ClusterId, (ClusterId, Shadow)>,
+    pub(crate) sealed_logs: BTreeMap<ClusterId, (ClusterId, Shadow)>,
     /// Whether its disk has ever gone back to an earlier state.
     pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
