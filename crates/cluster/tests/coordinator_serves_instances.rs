@@ -346,18 +346,13 @@ fn a_coordinator_over_the_catalog_of_another_cluster_does_not_serve() {
 }
 
 #[test]
-fn silent_connections_are_closed_and_idle_ones_get_keepalives() {
+fn a_silent_connection_is_closed_and_one_with_keepalives_stays_open() {
     let mut world = World::with_pair();
     let a = world.connect(A);
     let b = world.connect(B);
-    for _ in 0..4 {
-        let due = world.coordinator.deadline().unwrap().since(world.now);
-        world.now = world.now.plus(due);
-        world.step(Input::Tick);
-        world.say(a, Message::Keepalive);
-    }
+    world.pass(Duration::from_secs(2));
+    world.say(a, Message::Keepalive);
 
-    assert!(world.sent(a).contains(&Message::Keepalive));
     world.pass(Duration::from_secs(2));
     assert!(world.is_closed(b));
     assert!(!world.is_closed(a));

@@ -1,7 +1,7 @@
 //! Connections to instances, administrators and clients after their handshake.
 //!
-//! Each connected instance gets every newest configuration of its shard once. An idle connection to
-//! an instance gets keepalives, and a silent one is to be closed.
+//! Each connected instance gets every newest configuration of its shard once. A connection on which
+//! an instance is silent is to be closed. The transport sends the keepalives in the other direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +36,6 @@ struct Connection {
     peer: Peer,
     administrator: Option<String>,
     last_received: Micros,
-    last_sent: Micros,
     /// The last configuration version that was sent.
     notified_version: Option<ConfigVersion>,
 }
@@ -47,12 +46,11 @@ pub(super) struct Connections {
     open: BTreeMap<LinkId, Connection>,
     /// The connection to each instance.
     by_instance: BTreeMap<(ShardId, InstanceId), LinkId>,
-    /// When each connection to an instance is silent or idle for too long.
+    /// When each connection to an instance is silent for too long.
     timers: Timers<LinkId>,
     /// The replicas of the catalog that are connected to the coordinator's own replica.
     catalog_replicas: BTreeSet<InstanceId>,
     silence: Duration,
-    quiet: Duration,
 }
 
 impl Connections {
@@ -63,18 +61,12 @@ impl Connections {
             timers: Timers::new(),
             catalog_replicas: BTreeSet::new(),
             silence: options.silence,
-            quiet: options.quiet,
         }
     }
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
-        let connection = Connection {
-            peer,
-            administrator: None,
-            last_received: now,
-            last_sent: now,
-            notified_version: None,
-        };
+        let connection =
+            Connection { peer, administrator: None, last_received: now, notified_version: None };
         self.open.insert(link, connection);
 
         if peer.role == Role::Instance {
@@ -87,8 +79,7 @@ impl Connections {
         if let Some(connection) = self.open.get(&link)
             && connection.peer.role == Role::Instance
         {
-            let silent = connection.last_received.plus(self.silence);
-            self.timers.set(link, silent.min(connection.last_sent.plus(self.quiet)));
+            self.timers.set(link, connection.last_received.plus(self.silence));
         }
     }
 
@@ -164,7 +155,6 @@ impl Connections {
         link: LinkId,
         message: Message,
         catalog: &ServedCatalog,
-        now: Micros,
         out: &mut Vec<Action>,
     ) {
         let Some(connection) = self.open.get_mut(&link) else { return };
@@ -174,20 +164,13 @@ impl Connections {
             _ => None,
         };
         connection.notified_version = connection.notified_version.max(sent_version);
-        connection.last_sent = now;
 
         let envelope = catalog.envelope(connection.peer.shard, connection.peer.session);
         out.push(Action::Send { link, envelope, message });
-        self.set_timer(link);
     }
 
     /// Sends each instance the newest configuration of its shard.
-    pub(super) fn push_configs(
-        &mut self,
-        catalog: &ServedCatalog,
-        now: Micros,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn push_configs(&mut self, catalog: &ServedCatalog, out: &mut Vec<Action>) {
         let mut due: Vec<(LinkId, ShardConfig)> = Vec::new();
         catalog.read(|state| {
             for (link, connection) in self.instances() {
@@ -202,19 +185,16 @@ impl Connections {
 
         for (link, config) in due {
             let update = Message::ConfigUpdate { op: 0, config: Some(config) };
-            self.send(link, update, catalog, now, out);
+            self.send(link, update, catalog, out);
         }
     }
 
-    /// Returns the connections to instances that were silent for too long, and the idle ones that
-    /// need a keepalive.
-    pub(super) fn silent_and_idle(&self, now: Micros) -> (Vec<LinkId>, Vec<LinkId>) {
-        self.timers.due(now).partition(|link| {
-            self.open.get(link).is_some_and(|it| now >= it.last_received.plus(self.silence))
-        })
+    /// Returns the connections to instances that were silent for too long.
+    pub(super) fn silent(&self, now: Micros) -> Vec<LinkId> {
+        self.timers.due(now).collect()
     }
 
-    /// Returns when the next connection is silent or idle for too long.
+    /// Returns when the next connection is silent for too long.
     pub(super) fn deadline(&self) -> Option<Micros> {
         self.timers.next()
     }

@@ -149,17 +149,12 @@ impl Coordinator {
     }
 
     pub(super) fn send(&mut self, link: LinkId, message: Message, out: &mut Vec<Action>) {
-        self.connections.send(link, message, &self.catalog, self.now, out);
+        self.connections.send(link, message, &self.catalog, out);
     }
 
-    /// Closes connections that were silent for too long, and sends keepalives on idle ones.
-    pub(super) fn send_keepalives(&mut self, out: &mut Vec<Action>) {
-        let (silent, idle) = self.connections.silent_and_idle(self.now);
-        for link in silent {
+    pub(super) fn close_silent_links(&mut self, out: &mut Vec<Action>) {
+        for link in self.connections.silent(self.now) {
             self.close_link(link, out);
-        }
-        for link in idle {
-            self.send(link, Message::Keepalive, out);
         }
     }
 

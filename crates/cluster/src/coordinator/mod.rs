@@ -115,8 +115,6 @@ pub struct CoordinatorOptions {
     /// How long an instance may be silent before its connection is closed. Instances send something
     /// every second. Default 3 s.
     pub silence: Duration,
-    /// The interval of keepalives on an idle connection to an instance. Default 500 ms.
-    pub quiet: Duration,
     /// The number of replicas of a shard. Further ones may not register. Default 2.
     pub replicas: usize,
     /// The limit of changes that wait to be applied. Default 1,024.
@@ -133,7 +131,6 @@ impl Default for CoordinatorOptions {
     fn default() -> Self {
         Self {
             silence: Duration::from_secs(3),
-            quiet: Duration::from_millis(500),
             replicas: 2,
             max_pending: 1_024,
             utc_micros: 0,
@@ -294,11 +291,10 @@ impl Coordinator {
         self.take_outcomes(out);
 
         if is_review {
-            self.connections.push_configs(&self.catalog, self.now, out);
+            self.connections.push_configs(&self.catalog, out);
         }
 
-        // ORDER: keepalives come last, because every other message makes one unnecessary.
-        self.send_keepalives(out);
+        self.close_silent_links(out);
 
         if cfg!(debug_assertions) {
             self.check_invariants();

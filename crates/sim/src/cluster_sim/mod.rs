@@ -26,6 +26,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_cluster::{DesiredState, Input};
+use outrigger_net::Message;
 use outrigger_replica::{Action, Event as CoreEvent, LinkId, Role};
 use outrigger_wal::{ClusterId, Lsn};
 
@@ -214,6 +215,10 @@ impl ControlPlane for Cluster {
     fn receive(world: &mut ClusterSim, node: usize, link: LinkId, packet: Option<Packet>) {
         match (CATALOG_NODES.contains(&node), packet) {
             (true, Some(Packet { envelope, message, .. })) => {
+                // The transport of the side that has accepted a connection answers keepalives.
+                if message == Message::Keepalive {
+                    world.send(node, link, envelope, Message::Keepalive, &[]);
+                }
                 world.step_coordinator(node, Input::Frame { link, envelope, message });
             }
             (true, None) => world.step_coordinator(node, Input::Closed(link)),
