@@ -363,6 +363,16 @@ fn nothing_is_sealed_unless_every_host_answers_or_is_named_and_every_content_has
 }
 
 #[test]
+fn nothing_is_sealed_if_all_hosts_of_a_new_content_are_lost() {
+    let mut agents = Agents::answering(&["h2"]);
+    agents.rows = expanded_rows();
+
+    let refusal = agents.found(&["h1", "h3"]).err();
+    assert_eq!(refusal, Some(ClusterFoundingError::NoPlace { shard: ShardId(2) }));
+    assert!(agents.standings.values().all(Standing::is_active));
+}
+
+#[test]
 fn an_excluded_replica_does_not_count_however_good_its_log_is() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.set_log(5, log(&[(1, 0), (9, 100)], 900, 900));

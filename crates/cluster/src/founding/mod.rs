@@ -214,6 +214,14 @@ impl ClusterFounding {
         let nonce = self.random.u32(..);
         let founding = Founding::plan(request, &survey, self.unix_seconds, nonce, self.rules)?;
 
+        // This has to be refused before the seal, which stops the survivors.
+        for shard in self.inventory.unborn_shards(&layout) {
+            let mut replicas = rows.instances.values().filter(|row| row.shard == shard);
+            if !replicas.any(|row| founding.survivors().contains(&row.host)) {
+                return Err(ClusterFoundingError::NoPlace { shard });
+            }
+        }
+
         let new_instance = InstanceId(self.random.u128(..));
         let seat = choose_seat(&layout, founding.survivors(), &self.options, new_instance)?;
         let plan = FoundingPlan {
