@@ -109,6 +109,42 @@ fn a_shard_is_added_only_after_the_hosts_of_the_others_have_stored_its_place() {
 }
 
 #[test]
+fn an_expansion_records_nothing_while_an_agent_is_down() {
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.world.step(Input::AgentConnection { host: "sdw2".to_owned(), connected: false });
+    let id = fleet.submit(expansion());
+    fleet.run(Duration::from_secs(1));
+
+    assert!(fleet.operation(id).waits[0].is_blocked);
+    assert!(fleet.state().instances.iter().all(|instance| instance.row.shard != ShardId(2)));
+}
+
+#[test]
+fn a_repeated_expansion_follows_the_one_that_waits_for_an_agent() {
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.unconfirming.insert("sdw2".to_owned());
+    let id = fleet.submit(expansion());
+    fleet.run(Duration::from_secs(1));
+
+    assert_eq!(fleet.submit(Task::Expand(ClusterSpec::default())), id);
+}
+
+#[test]
+fn an_expansion_creates_no_shard_that_would_keep_a_stopped_cluster_from_starting() {
+    let mut fleet = Fleet::mirrored(2, 2);
+    fleet.unconfirming.insert("sdw2".to_owned());
+    fleet.submit(expansion());
+    assert_eq!(fleet.failures_of(Task::Stop), "");
+
+    fleet.lose_host("sdw3");
+    fleet.unconfirming.clear();
+    fleet.run(Duration::from_secs(3));
+    fleet.submit(Task::Start);
+    fleet.run(Duration::from_secs(3));
+    assert!(fleet.running(dbid_of(0, Primary)));
+}
+
+#[test]
 fn an_expansion_that_waits_for_a_lost_host_goes_on_when_its_replicas_have_moved() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.unconfirming.insert("sdw2".to_owned());

@@ -23,26 +23,36 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) -> Result<(), String> {
         let state = turn.state;
-        turn.changes = self.shard_additions(state, spec)?;
-        if turn.changes.is_empty() || !self.catalog.rules().enforces(Rule::S11LayoutFirst) {
+        let mut changes = self.shard_additions(state, spec)?;
+        if changes.is_empty() || !self.catalog.rules().enforces(Rule::S11LayoutFirst) {
+            turn.changes = changes;
             return Ok(());
         }
 
-        if spec.rows.iter().any(|(dbid, _)| !state.instances.contains_key(dbid)) {
-            turn.changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
-            turn.wait("the new instances are not recorded yet");
+        // A start would need the primary of a new shard, whose host may have failed meanwhile.
+        if !state.run_state.is_running() {
+            turn.wait("the cluster is not up");
             return Ok(());
         }
 
-        // ORDER: the layout is durable on these hosts before a new shard can commit.
+        // ORDER: the layout is durable on these hosts before a new shard can commit. The instances
+        // wait here too, because they look like an outage for as long as they have no shard.
         for host in hosts_of_other_shards(state, spec) {
             if !self.agents.has_stored_layout(host, state) {
                 let text = format!("the agent of {host} has not stored the new layout yet");
                 let is_blocked = !self.agents.is_cooperating(host);
                 turn.waits.push(Wait { text, is_blocked, ..Wait::default() });
-                turn.changes.clear();
             }
         }
+        if !turn.waits.is_empty() {
+            return Ok(());
+        }
+
+        if spec.rows.iter().any(|(dbid, _)| !state.instances.contains_key(dbid)) {
+            changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
+            turn.wait("the new instances are not recorded yet");
+        }
+        turn.changes = changes;
         Ok(())
     }
 }

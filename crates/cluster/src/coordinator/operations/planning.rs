@@ -47,10 +47,9 @@ impl Coordinator {
                 plan(Replicas, &title_of(state, &changes), self.replica_steps(state, *changes)?)
             }
             Task::Expand(spec) if spec.rows.is_empty() => {
-                let steps = match expansion::remaining(state) {
-                    Some(_) => vec![Step::AwaitRows],
-                    None => Vec::new(),
-                };
+                let is_unfinished = expansion::remaining(state).is_some()
+                    || state.running_operations().any(|operation| operation.kind == Expansion);
+                let steps = if is_unfinished { vec![Step::AwaitRows] } else { Vec::new() };
                 plan(Expansion, "expand the cluster", steps)
             }
             Task::Expand(spec) => {
