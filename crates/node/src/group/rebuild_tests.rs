@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
 use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_status};
-use super::{Failure, MemberKind, Node, NodeRole, NodeStatus, Restore};
+use super::{Failure, MemberKind, Node, NodeRole, NodeStatus, Restore, WriteError};
 use crate::WaitingFor;
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{
@@ -63,6 +63,27 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         assert_eq!(store.read(|state| state.0["only here"]).unwrap(), 1);
     }
     assert_eq!(second.write(add("a")).await, Ok(3));
+}
+
+#[tokio::test]
+async fn a_node_with_commits_that_its_primary_lacks_gets_no_vote_as_a_witness() {
+    let group = Group::new(3);
+    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    wait_for_in_sync(&first, 2).await;
+    second.shutdown().await.unwrap();
+    assert_eq!(first.write(add("only here")).await, Ok(1));
+    first.shutdown().await.unwrap();
+    third.shutdown().await.unwrap();
+
+    let second = group.open(1).await;
+    second.force_primary([&group.peers[0], &group.peers[2]]).await.unwrap();
+    assert_eq!(second.write(add("a")).await, Ok(1));
+
+    let first = group.open(0).await;
+    let added = second.add_node(&group.peers[0], MemberKind::Witness).await;
+    assert!(matches!(first.failed().await, Failure::HasOnlyCopy { .. }));
+    assert!(matches!(added, Err(WriteError::NotWritten { .. })), "{added:?}");
+    assert_eq!(second.members().await.len(), 1);
 }
 
 #[tokio::test]

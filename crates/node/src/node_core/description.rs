@@ -54,6 +54,7 @@ pub struct Description {
     pub(super) is_troubled: bool,
     #[serde(default)]
     pub(super) state_hash: Option<StateHash>,
+    pub(super) is_replica_open: bool,
     /// Whether its replica is open, and holds all that it has acknowledged.
     #[serde(default)]
     pub(super) is_intact: bool,
@@ -181,6 +182,7 @@ impl NodeCore {
                 || self.status.diverged.is_some()
                 || self.status.disk_full.is_some(),
             state_hash: replica.and_then(|replica| replica.state_hash),
+            is_replica_open: replica.is_some(),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
             waits_for_apply: options.waits_for_apply,
             standing: self.standing.clone(),

@@ -134,6 +134,11 @@ impl NodeCore {
             ));
         };
 
+        // A witness votes at once, and a node fails if its old log turns out to have other commits.
+        if added == Some(MemberKind::Witness) && !node.is_replica_open {
+            return Some(MemberStep::Wait("the node cannot use its files; its status says why"));
+        }
+
         // A node that has moved must not run at its old address, too.
         let instance = InstanceId(node.instance);
         let node = NodeIdentity { address: node.address, instance, voter };
