@@ -137,7 +137,7 @@ impl GroupSim {
         }
 
         // A second founding ends the first, so it has to be rare for any to succeed under faults.
-        if is_under_way && !self.happens(50) {
+        if is_under_way && !self.happens(100) {
             return true;
         }
 

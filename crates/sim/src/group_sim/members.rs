@@ -49,6 +49,11 @@ impl GroupSim {
 
         if self.control.change.is_none() {
             self.control.change = self.next_return();
+            if let Some(MemberChange::Add { kind, .. }) = &mut self.control.change
+                && self.faults.chance_per_mille(200)
+            {
+                *kind = MemberKind::Witness;
+            }
         }
         if self.control.change.is_none() && self.happens(self.control.plan.change_per_mille) {
             let change = self.begin_member_change();
