@@ -36,6 +36,8 @@ pub(super) struct Founder {
     sealed_since: Option<Micros>,
     /// The returning nodes that have kept their files, and are to be removed.
     given_up: BTreeSet<usize>,
+    /// The lost nodes that were taken back as witnesses, with their old files.
+    pub(super) returned_witnesses: BTreeSet<usize>,
 }
 
 impl GroupSim {
@@ -232,7 +234,7 @@ impl GroupSim {
     }
 
     /// Returns the removal of a node that was given up, or else the addition of one that the latest
-    /// generation lacks.
+    /// generation lacks. One that has returned as a witness becomes a replica when the faults end.
     pub(super) fn next_return(&self) -> Option<MemberChange> {
         let members = self.newest_value(self.present_nodes()).map(RegisterValue::members)?;
         let is_listed = |node: &&usize| members.contains(&self.control.nodes[**node].address);
@@ -246,7 +248,13 @@ impl GroupSim {
             !members.contains(&own.address) && !has_moved
         };
 
-        let node = self.present_nodes().find(is_missing);
+        let lacks_replica = |node: &usize| {
+            self.healed
+                && self.control.founder.returned_witnesses.contains(node)
+                && self.shards[0].config.replica(instance(*node)).is_none()
+        };
+
+        let node = self.present_nodes().find(|node| is_missing(node) || lacks_replica(node));
         let node = node.filter(|_| self.shards[0].generation != CLUSTER)?;
         Some(MemberChange::Add { node, kind: MemberKind::Replica })
     }

@@ -49,8 +49,9 @@ impl GroupSim {
 
         if self.control.change.is_none() {
             self.control.change = self.next_return();
-            if let Some(MemberChange::Add { kind, .. }) = &mut self.control.change
+            if let Some(MemberChange::Add { node, kind }) = &mut self.control.change
                 && self.faults.chance_per_mille(200)
+                && self.control.founder.returned_witnesses.insert(*node)
             {
                 *kind = MemberKind::Witness;
             }
