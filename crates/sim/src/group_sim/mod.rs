@@ -203,7 +203,7 @@ impl ControlPlane for Group {
     }
 
     fn unconverged_reason(world: &GroupSim) -> Option<String> {
-        if let Some(change) = world.control.change {
+        if let Some(change) = world.control.change.or_else(|| world.next_return()) {
             return Some(format!("{change:?} does not end"));
         }
         world.present_nodes().find_map(|node| world.complaint(node))
