@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use outrigger_net::{ConfigVersion, ShardConfig, Tls};
 use outrigger_replica::{
     ConfigSink, ConfigStore, Identity, KeyRange, Pair, Replica, ReplicaOptions, Snapshot,
-    StateStore, StoreError,
+    StateStore, StoreError, StoreFiles,
 };
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
@@ -163,6 +163,12 @@ impl StateStore for NullStore {
 
     fn snapshot(&self, _: &KeyRange) -> Result<Snapshot, StoreError> {
         Ok(Snapshot::new(self.applied(), std::iter::empty()))
+    }
+
+    // No benchmark rebuilds such a replica, so nothing opens this file.
+    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+        let at = self.applied();
+        Ok(Some(StoreFiles::inline(at, "at", at.0.to_le_bytes().to_vec())))
     }
 
     fn restore(

@@ -17,13 +17,13 @@ pub(crate) mod record;
 pub(crate) mod state;
 pub(crate) mod tables;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
     ConfigError, DualSlotFile, FileKind, KeyRange, MemorySlots, Pair, Rules, SlotStorage, Snapshot,
-    StateStore, StoreError, batches,
+    StateStore, StoreError, StoreFiles, batches,
 };
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
@@ -35,6 +35,9 @@ pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};
 pub use state::{CatalogError, CatalogState, ShardEntry};
+
+/// The only file of a snapshot: the first slot of a checkpoint, from which opening fills the other.
+const SNAPSHOT_FILE: &str = "catalog-0";
 
 /// Result of an applied record.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -80,6 +83,15 @@ impl Catalog {
             inner = Inner { state, applied, checkpointed: applied, ..inner };
         }
         Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
+    }
+
+    /// Returns slots that [open](Self::open) as the snapshot whose files these are.
+    #[must_use]
+    pub fn slots_from_files(files: &BTreeMap<String, Bytes>) -> MemorySlots {
+        let slots = MemorySlots::default();
+        // A missing file must open as a corrupt catalog, and not as an empty one.
+        slots.set(0, Some(files.get(SNAPSHOT_FILE).cloned().unwrap_or_default()));
+        slots
     }
 
     /// Calls `reader` with the applied state. Calls may be nested.
@@ -230,6 +242,13 @@ impl StateStore for Catalog {
         let mut pairs = image::pairs(&inner.state).map_err(other)?;
         pairs.retain(|(key, _)| range.contains(key));
         Ok(Snapshot::new(inner.applied, pairs.into_iter().map(Ok)))
+    }
+
+    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+        let inner = self.inner.read();
+        let body = image::encode(&inner.state, inner.applied).map_err(other)?;
+        let slot = FileKind::Catalog.encode_slot(&body);
+        Ok(Some(StoreFiles::inline(inner.applied, SNAPSHOT_FILE, slot)))
     }
 
     fn restore(

@@ -45,6 +45,12 @@ pub enum FileKind {
 }
 
 impl FileKind {
+    /// Returns the bytes of a slot that, by itself, opens with this value.
+    #[must_use]
+    pub fn encode_slot(self, body: &Bytes) -> Bytes {
+        self.format().encode(1, body)
+    }
+
     const fn format(self) -> SlotFormat {
         let magic = match self {
             Self::Catalog => *b"\x89ORK\r\n\x1a\n",

@@ -4,13 +4,16 @@
 //! verified while it is read, and a mismatch ends the read with an error. [`crate::rebuild`]
 //! transfers the chunks.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
+use std::io::Write;
 use std::num::NonZeroU64;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::{create_private, make_dir};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
@@ -19,6 +22,8 @@ use super::StoreError;
 
 /// How far the device is asked to read ahead, in bytes.
 const READAHEAD_BYTES: u64 = 4 << 20;
+/// Size of the pieces in which files are copied, in bytes.
+const COPY_BYTES: usize = 256 << 10;
 /// Longest file name, in bytes.
 const MAX_NAME_BYTES: usize = 200;
 
@@ -97,6 +102,31 @@ impl StoreFiles {
         }
     }
 
+    /// Creates the snapshot that consists of the files `names` below `dir`, with `/` between
+    /// directories. They must exist unchanged until `guard` is dropped, which may then delete them.
+    /// Names must satisfy [`is_safe_name`].
+    #[must_use]
+    pub fn in_directory(
+        at: Lsn,
+        dir: impl AsRef<Path>,
+        names: impl IntoIterator<Item = impl Into<String>>,
+        guard: impl Send + 'static,
+    ) -> Self {
+        let files = names.into_iter().map(|name| {
+            let name = name.into();
+            let source = FileSource::OnDisk { path: dir.as_ref().join(&name), hash: None };
+            StoreFile { name, source }
+        });
+        Self::new(at, files.collect(), guard)
+    }
+
+    /// Creates the snapshot of a small store, which is one file with these bytes.
+    #[must_use]
+    pub fn inline(at: Lsn, name: impl Into<String>, bytes: impl Into<Bytes>) -> Self {
+        let file = StoreFile { name: name.into(), source: FileSource::Inline(bytes.into()) };
+        Self::new(at, vec![file], ())
+    }
+
     /// Returns the LSN of the state.
     #[must_use]
     pub const fn at(&self) -> Lsn {
@@ -148,6 +178,48 @@ impl StoreFiles {
                 }
             }
         }
+    }
+
+    /// Copies the files into the empty or missing directory `dir`, which then opens as the store.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or written, or has an invalid name or a wrong hash.
+    ///
+    /// # Durability
+    /// The files and their names are synced before this returns.
+    pub fn write_to(mut self, dir: &Path) -> Result<(), StoreError> {
+        make_dir(dir).map_err(StoreError::other)?;
+
+        let mut next = self.next_chunk(COPY_BYTES)?;
+        while let Some(name) = next.as_ref().map(|chunk| chunk.position.name.clone()) {
+            check_name(&name)?;
+            let path = dir.join(&name);
+            let parent = path.parent().unwrap_or(dir);
+            let failed = |cause| StoreError::io(&path, "writing a file of a snapshot", &cause);
+            make_dir(parent).map_err(StoreError::other)?;
+
+            let mut file = create_private(&path).map_err(failed)?;
+            while let Some(chunk) = next.take_if(|chunk| chunk.position.name == name) {
+                file.write_all(&chunk.bytes).map_err(failed)?;
+                next = self.next_chunk(COPY_BYTES)?;
+            }
+
+            file.sync_all().map_err(failed)?;
+            File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// Reads all files into memory, and returns their bytes by name.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read, or if its hash is wrong.
+    pub fn into_memory(mut self) -> Result<BTreeMap<String, Bytes>, StoreError> {
+        let mut files: BTreeMap<String, Vec<u8>> = BTreeMap::new();
+        while let Some(chunk) = self.next_chunk(COPY_BYTES)? {
+            files.entry(chunk.position.name).or_default().extend_from_slice(&chunk.bytes);
+        }
+        Ok(files.into_iter().map(|(name, bytes)| (name, bytes.into())).collect())
     }
 }
 
@@ -209,6 +281,17 @@ fn read_error(path: &Path, cause: &std::io::Error) -> StoreError {
     }
 }
 
+pub(crate) fn check_name(name: &str) -> Result<(), StoreError> {
+    if is_safe_name(name) {
+        return Ok(());
+    }
+
+    Err(StoreError::other(format_args!(
+        "the name {name:?} in a snapshot is too long, leaves its directory, or has other characters \
+         than ASCII letters, digits, `.`, `_`, `-` and `/`"
+    )))
+}
+
 /// Returns whether a file may have this name. The name must be relative, stay inside the store's
 /// directory, and have no special characters.
 #[must_use]
@@ -265,6 +348,19 @@ mod tests {
             assert_eq!(whole, bytes);
             assert_eq!(found.len(), 1 + usize::from(len).div_ceil(100).max(1), "{len} bytes");
         }
+    }
+
+    #[test]
+    fn a_snapshot_is_copied_to_a_directory_and_read_from_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let lengths = [("a/long", COPY_BYTES + 1), ("empty", 0), ("short", 1)];
+        let files = lengths.map(|(name, len)| (name.to_owned(), Bytes::from(vec![7; len])));
+        let inline = |(name, bytes)| StoreFile { name, source: FileSource::Inline(bytes) };
+        StoreFiles::new(Lsn(5), files.clone().map(inline).into(), ()).write_to(dir.path()).unwrap();
+
+        let copy = StoreFiles::in_directory(Lsn(5), &dir, lengths.map(|(name, _)| name), ());
+        assert_eq!(copy.into_memory().unwrap(), files.into());
+        StoreFiles::inline(Lsn(5), "../outside", "").write_to(&dir.path().join("a")).unwrap_err();
     }
 
     #[test]

@@ -1,17 +1,26 @@
 //! The smallest store that keeps the contract: pairs in memory, each record setting one of them.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::files::StoreFiles;
 use super::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+
+/// The only file of a checkpoint or a snapshot.
+const FILE: &str = "pairs";
 
 /// A store of pairs in memory, for tests and as a model for a store of your own.
 ///
-/// Its checkpoints are copies in memory, so only [`PairStore::after_crash`] finds them again.
+/// Unless it was [opened](Self::open) in a directory, its checkpoints are copies in memory, which
+/// only [`PairStore::after_crash`] finds again.
 #[derive(Debug, Default)]
 pub struct PairStore(Mutex<Inner>);
 
@@ -20,6 +29,7 @@ struct Inner {
     live: State,
     saved: State,
     failed: Option<StoreError>,
+    dir: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -29,6 +39,33 @@ struct State {
 }
 
 impl PairStore {
+    /// Opens the checkpoint or the snapshot in `dir`, or an empty store if there is none. Later
+    /// checkpoints are written there.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or is corrupt.
+    pub fn open(dir: &Path) -> Result<Self, StoreError> {
+        let saved = match fs::read(dir.join(FILE)) {
+            Ok(bytes) => State::decode(&bytes).ok_or_else(|| corrupt(&dir.join(FILE)))?,
+            Err(cause) if cause.kind() == ErrorKind::NotFound => State::default(),
+            Err(cause) => return Err(StoreError::io(dir, "reading the checkpoint", &cause)),
+        };
+        Ok(Self::at_checkpoint(saved, Some(dir.to_owned())))
+    }
+
+    /// Opens a snapshot whose files are [in memory](StoreFiles::into_memory).
+    ///
+    /// # Errors
+    /// Fails if the file is missing or corrupt.
+    pub fn from_files(files: &BTreeMap<String, Bytes>) -> Result<Self, StoreError> {
+        let saved = files.get(FILE).and_then(|bytes| State::decode(bytes));
+        Ok(Self::at_checkpoint(saved.ok_or_else(|| corrupt(Path::new(FILE)))?, None))
+    }
+
+    fn at_checkpoint(saved: State, dir: Option<PathBuf>) -> Self {
+        Self(Mutex::new(Inner { live: saved.clone(), saved, failed: None, dir }))
+    }
+
     /// Returns the record that sets `key` to `value`.
     #[must_use]
     pub fn record(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Bytes {
@@ -42,12 +79,70 @@ impl PairStore {
         self.0.lock().live.pairs.get(key).cloned()
     }
 
+    /// Returns all pairs at the applied LSN.
+    #[must_use]
+    pub fn pairs(&self) -> BTreeMap<Bytes, Bytes> {
+        self.0.lock().live.pairs.clone()
+    }
+
     /// Returns the store that a restart would find after a crash now.
     #[must_use]
     pub fn after_crash(&self) -> Self {
-        let saved = self.0.lock().saved.clone();
-        Self(Mutex::new(Inner { live: saved.clone(), saved, failed: None }))
+        let inner = self.0.lock();
+        Self::at_checkpoint(inner.saved.clone(), inner.dir.clone())
     }
+}
+
+impl State {
+    /// Returns the keys and values, each after its length, then the LSN and a checksum.
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for field in self.pairs.iter().flat_map(<[_; 2]>::from) {
+            // A field is part of a record, whose length fits.
+            bytes.put_u32_le(u32::try_from(field.len()).unwrap_or(u32::MAX));
+            bytes.put_slice(field);
+        }
+
+        bytes.put_u64_le(self.applied.0);
+        bytes.put_u64_le(xxh3_64(&bytes));
+        bytes
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (body, checksum) = bytes.split_last_chunk()?;
+        if xxh3_64(body) != u64::from_le_bytes(*checksum) {
+            return None;
+        }
+
+        let (mut fields, applied) = body.split_last_chunk()?;
+        let mut pairs = BTreeMap::new();
+        while !fields.is_empty() {
+            pairs.insert(take_field(&mut fields)?, take_field(&mut fields)?);
+        }
+        Some(Self { pairs, applied: Lsn(u64::from_le_bytes(*applied)) })
+    }
+
+    fn save(&self, dir: &Path) -> io::Result<()> {
+        outrigger_wal::disk::make_dir(dir).map_err(io::Error::other)?;
+        let new = dir.join("pairs-new");
+        let mut file = File::create(&new)?;
+        file.write_all(&self.encode())?;
+
+        // ORDER: the bytes are durable before they replace the previous checkpoint.
+        file.sync_all()?;
+        fs::rename(new, dir.join(FILE))?;
+        File::open(dir)?.sync_all()
+    }
+}
+
+fn take_field(fields: &mut &[u8]) -> Option<Bytes> {
+    let len = usize::try_from(fields.try_get_u32_le().ok()?).ok()?;
+    (len <= fields.len()).then(|| fields.copy_to_bytes(len))
+}
+
+fn corrupt(path: &Path) -> StoreError {
+    let what = "it is incomplete, or its checksum is wrong".to_owned();
+    StoreError::Corrupt { place: path.display().to_string(), what }
 }
 
 fn decode(record: &Record) -> Option<Pair> {
@@ -89,9 +184,19 @@ impl StateStore for PairStore {
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
-        let Inner { live, saved, failed } = &mut *self.0.lock();
+        let Inner { live, saved, failed, dir } = &mut *self.0.lock();
         if let Some(error) = failed {
             return Err(error.clone());
+        }
+
+        if let Some(dir) = dir
+            && let Err(cause) = live.save(dir)
+        {
+            let error = StoreError::io(dir, "writing a checkpoint", &cause);
+            if !matches!(error, StoreError::DiskFull { .. }) {
+                *failed = Some(error.clone());
+            }
+            return Err(error);
         }
 
         saved.clone_from(live);
@@ -108,6 +213,11 @@ impl StateStore for PairStore {
             live.pairs.range(range.from.clone()..).take_while(|(key, _)| range.contains(key));
         let pairs: Vec<_> = pairs.map(|(key, value)| Ok((key.clone(), value.clone()))).collect();
         Ok(Snapshot::new(live.applied, pairs.into_iter()))
+    }
+
+    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+        let live = &self.0.lock().live;
+        Ok(Some(StoreFiles::inline(live.applied, FILE, live.encode())))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
