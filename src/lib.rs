@@ -6,9 +6,10 @@
 pub use outrigger_net::TcpOptions;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind, MemberStatus,
-    NewGeneration, Node, NodeConfig, NodeRole, NodeStatus, OnDisk, OnDiskStateMachine,
-    PrimaryGuard, ReplicatedState, Staleness, StateMachine, Waiting, WaitingFor, WriteError,
+    ApplyContext, Blocking, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind,
+    MemberStatus, NewGeneration, Node, NodeConfig, NodeRole, NodeStatus, OnDisk,
+    OnDiskStateMachine, PrimaryGuard, ReplicatedState, Staleness, StateMachine, Waiting,
+    WaitingFor, WriteError, WriteOptions, Written,
 };
 pub use outrigger_replica::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
 pub use outrigger_wal::{ClusterId, Compress};

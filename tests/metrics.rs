@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use outrigger::{Node, NodeConfig, StateMachine};
-use outrigger_node::{CertificateAuthority, Subject};
+use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
+use outrigger_node::{CertificateAuthority, Subject, WriteOptions};
 use outrigger_testkit::{TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
 
@@ -63,7 +63,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     };
     for (node, writes) in [(&single, 5), (&mirror, 3)] {
         for sequence in 1..=writes {
-            node.write_once_blocking(1, sequence, ()).unwrap();
+            node.blocking().write_with((), WriteOptions::new().once(1, sequence)).unwrap();
         }
         for name in ["commit", "fsync", "apply"] {
             assert!(value(&format!("{name}_seconds_count"), node) >= Some(writes as f64), "{name}");

@@ -191,9 +191,9 @@ impl OnDiskStateMachine for Sqlite {
 fn answer(node: &Node<OnDisk<Sqlite>>, request: &mut Request) -> Result<(u16, String), Error> {
     let body = std::io::read_to_string(request.as_reader())?;
     let reply = match request.url() {
-        "/execute" => node.write_blocking(body)?,
+        "/execute" => node.blocking().write(body)?,
         "/query" => {
-            let db = node.read_blocking(ReadLevel::Linearizable, Sqlite::reader)??;
+            let db = node.blocking().read(ReadLevel::Linearizable, Sqlite::reader)??;
             run(&db, &body).map_err(|error| error.to_string())
         }
         _ => return Ok((404, "post to /execute or /query".to_owned())),
@@ -223,5 +223,5 @@ fn main() -> Result<(), Error> {
     let node = Node::open_blocking(config)?;
     let handle = node.clone();
     std::thread::spawn(move || serve(&handle, &port));
-    Err(node.failed_blocking().into())
+    Err(node.blocking().failed().into())
 }

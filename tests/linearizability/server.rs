@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::time::Duration;
 
-use outrigger::{Node, NodeConfig, ReadLevel, StateMachine, WriteError};
+use outrigger::{Node, NodeConfig, ReadLevel, StateMachine, WriteError, WriteOptions};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ impl StateMachine for Registers {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     Swap(u64),
-    /// A `write_once`, whose sequence is the value.
+    /// A named write, whose sequence is the value.
     SwapOnce {
         session: u64,
         value: u64,
@@ -59,18 +59,19 @@ pub(crate) fn serve(config: NodeConfig) -> io::Result<()> {
 
 fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome {
     let read = |level| {
-        let found = node.read_blocking(level, move |registers| {
-            registers.0.get(&register).map_or(0, |value| *value)
-        });
+        let found = node
+            .blocking()
+            .read(level, move |registers| registers.0.get(&register).map_or(0, |value| *value));
         found.map_or(Outcome::NoEffect, Outcome::Found)
     };
 
     let written = match request {
         Request::Read => return read(ReadLevel::Linearizable),
         Request::LocalRead => return read(ReadLevel::Local),
-        Request::Swap(value) => node.write_blocking((register, value)),
+        Request::Swap(value) => node.blocking().write((register, value)),
         Request::SwapOnce { session, value } => {
-            node.write_once_blocking(session.into(), value, (register, value))
+            let once = WriteOptions::new().once(session.into(), value);
+            node.blocking().write_with((register, value), once).map(|written| written.reply)
         }
     };
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, value_parser};
 use outrigger_kv::{ClientId, MemoryStore, Op, Write};
 use outrigger_node::NodeRole::{self, Mirror, Primary};
-use outrigger_node::{Node, NodeConfig, NodeStatus, StateMachine, build_runtime};
+use outrigger_node::{Node, NodeConfig, NodeStatus, StateMachine, WriteOptions, build_runtime};
 use outrigger_replica::{LocalCluster, Replica};
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;
@@ -507,7 +507,8 @@ impl ProcessGroup {
 
     async fn write(&mut self) -> Result<u64, Error> {
         self.sequence += 1;
-        Ok(self.node.write_once(1, self.sequence, transfer(0)).await?)
+        let once = WriteOptions::new().once(1, self.sequence);
+        Ok(self.node.write_with(transfer(0), once).await?.reply)
     }
 
     /// Gives the first node this role, and returns when all nodes have been in sync for a while.

@@ -126,7 +126,8 @@ pub fn finish_data_dir(dir: &Path) -> Result<(), Error> {
 pub fn random() -> Result<u128, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Error::system("no random numbers are available", error, "check the system's random source")
+        let cause = error.to_string();
+        Error::system("no random numbers are available", cause, "check the system's random source")
     })?;
     Ok(u128::from_le_bytes(bytes))
 }

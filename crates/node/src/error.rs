@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use outrigger_replica::generation::LogFilesError;
 use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError};
@@ -13,12 +14,18 @@ use outrigger_wal::disk::{DiskError, LockError};
 ///
 /// The message says what failed and why, and what to do if there is something. Programs decide by
 /// [`Error::kind`].
-#[derive(Clone, PartialEq, Eq, Debug)]
+///
+/// If another error has caused this one, [`source`](std::error::Error::source) returns it, for
+/// example as an [`io::Error`], a [`StoreError`] or an [error of the log](LogError). The message
+/// includes its text, because a status shows nothing but the message. Two errors are equal if their
+/// kinds and messages are.
+#[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
     message: String,
     /// Empty if there is no next step.
     advice: String,
+    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 impl Display for Error {
@@ -28,7 +35,19 @@ impl Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.source.as_deref()?)
+    }
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.message == other.message && self.advice == other.advice
+    }
+}
+
+impl Eq for Error {}
 
 /// With serde an error is its message.
 impl serde::Serialize for Error {
@@ -95,6 +114,8 @@ impl Error {
     }
 }
 
+type Source = Box<dyn std::error::Error + Send + Sync>;
+
 /// The constructors, which the programs of this repository share with the library.
 #[doc(hidden)]
 impl Error {
@@ -102,7 +123,18 @@ impl Error {
     pub const NO_LINE: usize = 0;
 
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
-        Self { kind, message: message.to_string(), advice: String::new() }
+        Self { kind, message: message.to_string(), advice: String::new(), source: None }
+    }
+
+    /// An error whose message is that of its source.
+    pub fn caused_by(kind: ErrorKind, source: impl Into<Source>) -> Self {
+        let source = source.into();
+        Self::new(kind, &source).with_source(source)
+    }
+
+    #[must_use]
+    pub fn with_source(self, source: impl Into<Source>) -> Self {
+        Self { source: Some(Arc::from(source.into())), ..self }
     }
 
     #[must_use]
@@ -143,8 +175,10 @@ impl Error {
         Self::at(path, Self::system(what, cause, advice))
     }
 
-    pub fn system(what: &str, cause: impl Display, advice: &str) -> Self {
-        Self::new(ErrorKind::System, format_args!("{what}: {cause}")).with_advice(advice)
+    pub fn system(what: &str, cause: impl Into<Source>, advice: &str) -> Self {
+        let cause = cause.into();
+        let error = Self::new(ErrorKind::System, format_args!("{what}: {cause}"));
+        error.with_advice(advice).with_source(cause)
     }
 
     pub fn peer(address: impl Display, what: &str, cause: impl Display, advice: &str) -> Self {
@@ -166,7 +200,7 @@ impl Error {
     pub fn slots(dir: &Path, error: ConfigError, advice: &str) -> Self {
         match error {
             ConfigError::Corrupt { .. } | ConfigError::Malformed { .. } => {
-                Self::path(dir, error, advice)
+                Self::at(dir, error).with_advice(advice)
             }
             error => Self::at(dir, error),
         }
@@ -207,38 +241,67 @@ impl From<ReplicaError> for Error {
             ReplicaError::Store(error) => store_kind(error),
             _ => ErrorKind::InvalidData,
         };
-        Self::new(kind, error)
+
+        // Embedders can name the inner types, but not `ReplicaError`.
+        let described = Self::new(kind, &error);
+        match error {
+            ReplicaError::Store(source) => described.with_source(source),
+            ReplicaError::Log(source) => described.with_source(source),
+            ReplicaError::Disk(source) => described.with_source(source),
+            source => described.with_source(source),
+        }
     }
 }
 
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Self {
-        Self::new(store_kind(&error), error)
+        Self::caused_by(store_kind(&error), error)
     }
 }
 
 impl From<LogFilesError> for Error {
     fn from(error: LogFilesError) -> Self {
         let kind = if error.is_corruption() { ErrorKind::CorruptLog } else { ErrorKind::System };
-        Self::new(kind, error)
+        Self::caused_by(kind, error)
     }
 }
 
 impl From<LockError> for Error {
     fn from(error: LockError) -> Self {
-        Self::new(ErrorKind::InUse, error)
+        Self::caused_by(ErrorKind::InUse, error)
     }
 }
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        Self::new(ErrorKind::InvalidData, error)
+        Self::caused_by(ErrorKind::InvalidData, error)
     }
 }
 
 #[cfg(feature = "archive")]
 impl From<outrigger_archive::ArchiveError> for Error {
     fn from(error: outrigger_archive::ArchiveError) -> Self {
-        Self::new(ErrorKind::Archive, error)
+        Self::caused_by(ErrorKind::Archive, error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error as _;
+
+    use super::*;
+
+    #[test]
+    fn the_source_keeps_its_type_when_a_path_is_added() {
+        let full =
+            Error::file("cannot be written", Path::new("a"), io::ErrorKind::StorageFull.into());
+        let source = full.source().unwrap().downcast_ref::<io::Error>().unwrap();
+        assert_eq!(source.kind(), io::ErrorKind::StorageFull);
+
+        let store = StoreError::Other { cause: "no table".to_owned() };
+        let failed = Error::at("a", ReplicaError::Store(store));
+        assert!(failed.source().unwrap().is::<StoreError>());
+
+        assert!(Error::refused("it is no member").source().is_none());
     }
 }

@@ -102,9 +102,10 @@ pub fn admit_replica(
         }
         Ok(Err(error @ AdmissionError::HasOtherCommits { .. })) => {
             let advice = "its files are left as they are";
-            Err(Error::path(dir, error, advice).with_kind(ErrorKind::HasOtherCommits))
+            Err(Error::at(dir, Error::caused_by(ErrorKind::HasOtherCommits, error))
+                .with_advice(advice))
         }
-        Ok(Err(error)) => Err(Error::path(dir, error, "")),
+        Ok(Err(error)) => Err(Error::path(dir, &error, "").with_source(error)),
         Err(error) => Err(replica_error(dir, error)),
     }
 }

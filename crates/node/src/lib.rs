@@ -37,7 +37,10 @@ pub use generation::{admit_replica, primary_history, seal_replica, set_generatio
 pub use group::Restore;
 #[cfg(feature = "admin")]
 pub use group::admin::{GroupState, NodeReport};
-pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, PrimaryGuard, WriteError};
+pub use group::{
+    Blocking, ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, PrimaryGuard, WriteError,
+    WriteOptions, Written,
+};
 pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};

@@ -95,7 +95,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
         group.open(at);
     }
 
-    eventually("the group is founded", || group.node(0).unwrap().init_blocking());
+    eventually("the group is founded", || group.node(0).unwrap().blocking().init());
 
     let stop = AtomicBool::new(false);
     let acked = AtomicU64::new(0);
@@ -130,7 +130,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
 
     let last = group.node(0).unwrap();
     let total =
-        eventually(&format!("a write succeeds with seed {seed}"), || last.write_blocking(()));
+        eventually(&format!("a write succeeds with seed {seed}"), || last.blocking().write(()));
     let acked = acked.into_inner();
     assert!(total > acked && acked > 0, "seed {seed}: {total} of {acked} acknowledged writes");
 }

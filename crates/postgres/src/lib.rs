@@ -5,6 +5,7 @@
 //! the modules.
 #![forbid(unsafe_code)]
 
+mod causes;
 mod cli;
 mod config;
 mod log;

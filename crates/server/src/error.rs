@@ -149,7 +149,7 @@ impl Error {
 
     #[doc(hidden)]
     pub fn system(what: &str, cause: impl fmt::Display, advice: &str) -> Self {
-        LibraryError::system(what, cause, advice).into()
+        LibraryError::system(what, cause.to_string(), advice).into()
     }
 
     #[doc(hidden)]

@@ -53,7 +53,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     wait_for_roles(["primary", "mirror", "witness"]);
     let again = group(&["init"]);
     assert!(again.out.contains("was founded before"), "{}", again.out);
-    assert_eq!(third.write_blocking(5), Ok(5));
+    assert_eq!(third.blocking().write(5), Ok(5));
 
     assert!(group(&["switchover", "--to", &peers[2]]).error(2).contains("no mirror"));
     group(&["switchover"]).ok();
@@ -61,7 +61,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
 
     let force = group(&["force-primary", "--lost", &peers[1], "--accept-data-loss"]);
     assert!(force.error(2).contains("is named as lost, but it answers"));
-    first.shutdown_blocking().unwrap();
+    first.blocking().shutdown().unwrap();
     let state = group(&["state"]);
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains(&format!("group remove-node {}", peers[0])), "{}", state.out);
@@ -69,7 +69,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     // A node of another group takes its address.
     let config = NodeConfig::new(dir.path().join("other"), &peers[0], &peers[..1]);
     let stranger = Node::<Counter>::open_blocking(config).unwrap();
-    stranger.init_blocking().unwrap();
+    stranger.blocking().init().unwrap();
     let state = group(&["state"]);
     let other = stranger.status().borrow().group.unwrap();
     let finding = format!("{} belongs to another group, {other}", peers[0]);
@@ -82,12 +82,12 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["add-node", &peers[3]]).ok();
     wait_for_roles(["primary", "witness", "mirror"]);
     group(&["remove-node", &peers[1]]).ok();
-    second.shutdown_blocking().unwrap();
-    assert_eq!(fourth.write_blocking(1), Ok(6));
+    second.blocking().shutdown().unwrap();
+    assert_eq!(fourth.blocking().write(1), Ok(6));
 
     // The last replica cannot start an epoch without its witness.
-    third.shutdown_blocking().unwrap();
-    fourth.shutdown_blocking().unwrap();
+    third.blocking().shutdown().unwrap();
+    fourth.blocking().shutdown().unwrap();
     let fourth = open(3, &peers[2..]);
     let force =
         ["group", "--peers", &peers[3], "force-primary", "--lost", &peers[2], "--accept-data-loss"];
@@ -96,5 +96,5 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     assert!(unconfirmed.out.contains("1 of 2 nodes answer"));
     let forced = run(&force);
     assert!(forced.out.contains("no write is lost"), "{}", forced.out);
-    assert_eq!(fourth.write_blocking(1), Ok(7));
+    assert_eq!(fourth.blocking().write(1), Ok(7));
 }

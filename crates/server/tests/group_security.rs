@@ -59,8 +59,8 @@ impl Group {
         config.archive = Some(format!("file://{}", path("archive")));
 
         let node = Node::open_blocking(config).unwrap();
-        node.init_blocking().unwrap();
-        eventually("the node takes a write", || node.write_blocking(1).is_ok());
+        node.blocking().init().unwrap();
+        eventually("the node takes a write", || node.blocking().write(1).is_ok());
         Self { node, address, home }
     }
 
@@ -105,7 +105,7 @@ fn strangers_cannot_flood_the_log_of_an_embedder() {
         let counts = log.split_whitespace().filter_map(|word| word.strip_prefix("suppressed="));
         written() + counts.map(|count| count.parse::<usize>().unwrap()).sum::<usize>() >= STRANGERS
     });
-    assert!(GROUP.node.write_blocking(1).is_ok());
+    assert!(GROUP.node.blocking().write(1).is_ok());
 }
 
 #[test]

@@ -131,7 +131,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     }
 
     /// As [`Self::write`], but the command takes effect at most once, however often this is
-    /// repeated: see [`Node::write_once`](outrigger_node::Node::write_once).
+    /// repeated: see [`WriteOptions::once`](outrigger_node::WriteOptions::once).
     ///
     /// # Errors
     /// As [`Self::write`].

@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::tests::{Group, founding_config, wait_for_status};
-use super::{Node, NodeConfig, WriteError};
+use super::{Node, NodeConfig, WriteError, WriteOptions, Written};
 use crate::ErrorKind;
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::{ApplyContext, ReplicatedState, StateMachine};
 
 const LONG: Duration = Duration::from_secs(120);
+const INLINE: WriteOptions = WriteOptions::new().inline();
 const EMPTY: Bytes = Bytes::new();
 
 /// The contexts of all commands.
@@ -78,7 +79,8 @@ async fn a_clock_that_jumps_ahead_is_reported_and_time_does_not_go_back_in_a_fai
     let group = Group::new(3);
     let [first, second, third] = start(&group, |it| it).await;
     let before = SystemTime::now() - Duration::from_micros(1);
-    let ((lsn, epoch, time), token) = second.write_with_token(EMPTY).await.unwrap();
+    let Written { reply: (lsn, epoch, time), token } =
+        second.write_with(EMPTY, WriteOptions::new()).await.unwrap();
     assert_eq!((lsn, epoch), (token.end.0, token.epoch.number));
     assert!((before..=SystemTime::now()).contains(&time));
     assert_eq!(third.status().borrow().time_ahead, None);
@@ -103,7 +105,7 @@ async fn a_mirror_that_lags_answers_only_local_reads_until_it_has_the_write() {
     let [_first, second, third] = start(&group, |it| it).await;
     assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
     pause_apply(&third);
-    let (_, token) = second.write_with_token(EMPTY).await.unwrap();
+    let Written { token, .. } = second.write_with(EMPTY, WriteOptions::new()).await.unwrap();
     let resume = async {
         // The other reads have time to return too early.
         for _ in 0..10 {
@@ -282,12 +284,13 @@ async fn inline_and_forwarded_writes_are_each_applied_once_and_in_the_order_of_t
     let [first, second, _third] = start(&group, |it| it).await;
     let primary = first.primary().await.unwrap();
     let forwarding = tokio::task::spawn_blocking(move || {
-        (Vec::from_iter((0..100).map(|_| second.write_blocking(EMPTY).unwrap())), second)
+        (Vec::from_iter((0..100).map(|_| second.blocking().write(EMPTY).unwrap())), second)
     });
     let mut replies = Vec::new();
     for _ in 0..100 {
-        let both = tokio::try_join!(primary.write_inline(EMPTY), primary.write_inline(EMPTY));
-        replies.extend(<[_; 2]>::from(both.unwrap()));
+        let both =
+            tokio::try_join!(primary.write_with(EMPTY, INLINE), primary.write_with(EMPTY, INLINE));
+        replies.extend(<[_; 2]>::from(both.unwrap()).map(|written| written.reply));
     }
     let (forwarded, second) = forwarding.await.unwrap();
     replies.extend(forwarded);
@@ -303,7 +306,7 @@ async fn an_inline_write_is_applied_even_if_its_future_is_not_polled_again() {
     let [first, _second, _third] = start(&group, |it| it).await;
     let (primary, running) = (first.primary().await.unwrap(), first.shared.running().unwrap());
     for written in 1..=20 {
-        let mut write = pin!(primary.write_inline(EMPTY));
+        let mut write = pin!(primary.write_with(EMPTY, INLINE));
         is_pending(write.as_mut()).await;
         // A read through the node would wake the apply thread.
         let applied = || <Journal as ReplicatedState>::read(&running.store, |it| it.0.len());

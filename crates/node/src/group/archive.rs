@@ -162,9 +162,4 @@ impl<S: ReplicatedState> Node<S> {
         Ok(outrigger_archive::detached(move || archiver.create_restore_point(&name, max_wait))
             .await?)
     }
-
-    /// As [`Node::create_restore_point`].
-    pub fn create_restore_point_blocking(&self, name: impl Into<String>) -> Result<(), Error> {
-        self.block_on(self.create_restore_point(name))
-    }
 }

@@ -1,125 +1,168 @@
-//! The methods of a node for threads without an async runtime.
+//! The view of a node and its handles for threads without an async runtime.
 
-use outrigger_replica::{ReadLevel, ReadToken};
+use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 
-use super::{MemberKind, MemberStatus, Node, PrimaryGuard, WriteError};
+use super::{
+    ChangeFeed, MemberKind, MemberStatus, Node, PrimaryGuard, WriteError, WriteOptions, Written,
+};
 use crate::error::Error;
 use crate::node_core::{Failure, NewGeneration};
 use crate::state_machine::ReplicatedState;
 
-/// Each of these blocks the thread, and has the errors of its async twin.
+/// A view of a [`Node`], a [`PrimaryGuard`] or a [`ChangeFeed`] whose methods block the thread.
+/// They have the names, the results and the errors of the async ones.
+///
+/// ```
+/// # use outrigger_node::{Node, NodeConfig, StateMachine};
+/// # fn run<S: StateMachine>(config: NodeConfig, command: S::Command)
+/// # -> Result<(), Box<dyn std::error::Error>> {
+/// let node = Node::<S>::open_blocking(config)?;
+/// let reply = node.blocking().write(command)?;
+/// # Ok(()) }
+/// ```
 ///
 /// # Panics
-/// If it is called in an async task.
+/// Every method panics if it is called in an async task.
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub struct Blocking<H>(H);
+
 impl<S: ReplicatedState> Node<S> {
-    /// As [`Node::init`].
-    pub fn init_blocking(&self) -> Result<(), Error> {
-        self.block_on(self.init())
-    }
-
-    /// As [`Node::write`].
-    pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.block_on(self.write(command))
-    }
-
-    /// As [`Node::write_with_token`].
-    pub fn write_with_token_blocking(
-        &self,
-        command: S::Command,
-    ) -> Result<(S::Reply, ReadToken), WriteError> {
-        self.block_on(self.write_with_token(command))
-    }
-
-    /// As [`Node::write_once_with_token`].
-    pub fn write_once_with_token_blocking(
-        &self,
-        session: u128,
-        sequence: u64,
-        command: S::Command,
-    ) -> Result<(S::Reply, ReadToken), WriteError> {
-        self.block_on(self.write_once_with_token(session, sequence, command))
-    }
-
-    /// As [`Node::write_once`].
-    pub fn write_once_blocking(
-        &self,
-        session: u128,
-        sequence: u64,
-        command: S::Command,
-    ) -> Result<S::Reply, WriteError> {
-        self.block_on(self.write_once(session, sequence, command))
-    }
-
-    /// As [`Node::read`].
-    pub fn read_blocking<T>(
-        &self,
-        level: ReadLevel,
-        look: impl FnOnce(&S::View) -> T,
-    ) -> Result<T, Error> {
-        self.block_on(self.read(level, look))
-    }
-
-    /// As [`Node::add_node`].
-    pub fn add_node_blocking(
-        &self,
-        address: impl Into<String>,
-        kind: MemberKind,
-    ) -> Result<(), WriteError> {
-        self.block_on(self.add_node(address, kind))
-    }
-
-    /// As [`Node::members`].
-    #[must_use]
-    pub fn members_blocking(&self) -> Vec<MemberStatus> {
-        self.block_on(self.members())
-    }
-
-    /// As [`Node::switch_over`].
-    pub fn switch_over_blocking(&self, address: &str) -> Result<(), Error> {
-        self.block_on(self.switch_over(address))
-    }
-
-    /// As [`Node::remove_node`].
-    pub fn remove_node_blocking(&self, address: impl Into<String>) -> Result<(), WriteError> {
-        self.block_on(self.remove_node(address))
-    }
-
-    /// As [`Node::force_primary`].
-    pub fn force_primary_blocking(
-        &self,
-        lost: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Result<NewGeneration, Error> {
-        self.block_on(self.force_primary(lost))
-    }
-
-    /// As [`Node::take_snapshot`].
-    pub fn take_snapshot_blocking(&self) -> Result<(), Error> {
-        self.block_on(self.take_snapshot())
-    }
-
-    /// As [`Node::changed`].
-    pub fn changed_blocking(&self, seen: Lsn) -> Result<Lsn, Error> {
-        self.block_on(self.changed(seen))
-    }
-
-    /// As [`Node::primary`].
-    pub fn primary_blocking(&self) -> Result<PrimaryGuard<S>, Error> {
-        self.block_on(self.primary())
-    }
-
-    /// As [`Node::failed`].
-    pub fn failed_blocking(&self) -> Failure {
-        self.block_on(self.failed())
-    }
-
-    /// As [`Node::shutdown`].
-    pub fn shutdown_blocking(self) -> Result<(), Error> {
-        // This handle keeps the node's runtime alive until the shutdown has ended.
-        self.block_on(self.clone().shutdown())
+    /// Returns the view of this node for threads without an async runtime.
+    pub const fn blocking(&self) -> Blocking<&Self> {
+        Blocking(self)
     }
 
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.shared.control.handle().block_on(future)
+    }
+}
+
+impl<S: ReplicatedState> Blocking<&Node<S>> {
+    /// As [`Node::init`].
+    pub fn init(self) -> Result<(), Error> {
+        self.0.block_on(self.0.init())
+    }
+
+    /// As [`Node::write`].
+    pub fn write(self, command: S::Command) -> Result<S::Reply, WriteError> {
+        self.0.block_on(self.0.write(command))
+    }
+
+    /// As [`Node::write_with`].
+    pub fn write_with(
+        self,
+        command: S::Command,
+        options: WriteOptions,
+    ) -> Result<Written<S::Reply>, WriteError> {
+        self.0.block_on(self.0.write_with(command, options))
+    }
+
+    /// As [`Node::read`].
+    pub fn read<T>(self, level: ReadLevel, look: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
+        self.0.block_on(self.0.read(level, look))
+    }
+
+    /// As [`Node::changed`].
+    pub fn changed(self, seen: Lsn) -> Result<Lsn, Error> {
+        self.0.block_on(self.0.changed(seen))
+    }
+
+    /// As [`Node::primary`].
+    pub fn primary(self) -> Result<PrimaryGuard<S>, Error> {
+        self.0.block_on(self.0.primary())
+    }
+
+    /// As [`Node::members`].
+    #[must_use]
+    pub fn members(self) -> Vec<MemberStatus> {
+        self.0.block_on(self.0.members())
+    }
+
+    /// As [`Node::add_node`].
+    pub fn add_node(self, address: impl Into<String>, kind: MemberKind) -> Result<(), WriteError> {
+        self.0.block_on(self.0.add_node(address, kind))
+    }
+
+    /// As [`Node::remove_node`].
+    pub fn remove_node(self, address: impl Into<String>) -> Result<(), WriteError> {
+        self.0.block_on(self.0.remove_node(address))
+    }
+
+    /// As [`Node::switch_over`].
+    pub fn switch_over(self, address: &str) -> Result<(), Error> {
+        self.0.block_on(self.0.switch_over(address))
+    }
+
+    /// As [`Node::force_primary`].
+    pub fn force_primary(
+        self,
+        lost: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<NewGeneration, Error> {
+        self.0.block_on(self.0.force_primary(lost))
+    }
+
+    /// As [`Node::take_snapshot`].
+    pub fn take_snapshot(self) -> Result<(), Error> {
+        self.0.block_on(self.0.take_snapshot())
+    }
+
+    /// As [`Node::create_restore_point`].
+    #[cfg(feature = "archive")]
+    pub fn create_restore_point(self, name: impl Into<String>) -> Result<(), Error> {
+        self.0.block_on(self.0.create_restore_point(name))
+    }
+
+    /// As [`Node::failed`].
+    pub fn failed(self) -> Failure {
+        self.0.block_on(self.0.failed())
+    }
+
+    /// As [`Node::shutdown`].
+    pub fn shutdown(self) -> Result<(), Error> {
+        self.0.block_on(self.0.clone().shutdown())
+    }
+}
+
+impl<S: ReplicatedState> PrimaryGuard<S> {
+    /// Returns the view of this guard for threads without an async runtime.
+    pub const fn blocking(&self) -> Blocking<&Self> {
+        Blocking(self)
+    }
+}
+
+impl<S: ReplicatedState> Blocking<&PrimaryGuard<S>> {
+    /// As [`PrimaryGuard::write`].
+    pub fn write(self, command: S::Command) -> Result<S::Reply, WriteError> {
+        self.0.node.block_on(self.0.write(command))
+    }
+
+    /// As [`PrimaryGuard::write_with`].
+    pub fn write_with(
+        self,
+        command: S::Command,
+        options: WriteOptions,
+    ) -> Result<Written<S::Reply>, WriteError> {
+        self.0.node.block_on(self.0.write_with(command, options))
+    }
+
+    /// As [`PrimaryGuard::ended`].
+    pub fn ended(self) {
+        self.0.node.block_on(self.0.ended());
+    }
+}
+
+impl<S: ReplicatedState> ChangeFeed<S> {
+    /// Returns the view of this feed for threads without an async runtime.
+    pub const fn blocking(&mut self) -> Blocking<&mut Self> {
+        Blocking(self)
+    }
+}
+
+impl<S: ReplicatedState> Blocking<&mut ChangeFeed<S>> {
+    /// As [`ChangeFeed::recv`].
+    pub fn recv(&mut self) -> Result<(Lsn, S::Command), Error> {
+        self.0.node.clone().block_on(self.0.recv())
     }
 }

@@ -31,7 +31,7 @@ const STALE_PAUSE: Duration = Duration::from_secs(1);
 /// As a [`Stream`] it yields the results of [`recv`](Self::recv), and ends after the first error.
 /// Like a clone of its node, a feed keeps the node open.
 pub struct ChangeFeed<S: ReplicatedState> {
-    node: Node<S>,
+    pub(super) node: Node<S>,
     batch: Batch<S::Command>,
     next_batch: Option<PendingBatch<S::Command>>,
     has_ended: bool,
@@ -57,7 +57,7 @@ impl<S: ReplicatedState> Node<S> {
     /// the beginning. To resume, on any node with data, pass the LSN of the last command received.
     ///
     /// A command arrives once this node has applied it, so no failover takes it back. A repeated
-    /// [`write_once`](Self::write_once) arrives once.
+    /// [named write](super::WriteOptions::once) arrives once.
     #[must_use]
     pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
         let next = Position { seen: from, block: Lsn::ZERO };
@@ -82,11 +82,6 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     /// No command is lost if the future is dropped.
     pub async fn recv(&mut self) -> Result<(Lsn, S::Command), Error> {
         std::future::poll_fn(|context| self.poll_recv(context)).await
-    }
-
-    /// As [`Self::recv`], for threads without a runtime. It panics in an async task.
-    pub fn recv_blocking(&mut self) -> Result<(Lsn, S::Command), Error> {
-        self.node.clone().block_on(self.recv())
     }
 
     fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Result<(Lsn, S::Command), Error>> {

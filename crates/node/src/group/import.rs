@@ -34,8 +34,9 @@ pub(super) fn stage<S: ReplicatedState>(
         return Err(Error::path(dir, "has a store from a start without `import`", advice));
     }
     remove_all(&staging(dir)).map_err(disk_error)?;
-    S::import(from, &staging(dir).join("store"), START, options)
-        .map_err(|error| Error::path(from, format_args!("cannot be imported: {error}"), ""))
+    S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
+        Error::path(from, format_args!("cannot be imported: {error}"), "").with_source(error)
+    })
 }
 
 /// Creates the replica of a founder from what [`stage`] has copied. Returns `false` if there is no

@@ -19,7 +19,7 @@ use super::admin::GroupState;
 use super::forwarded_write::Forwarding;
 use super::protocol::{NodeRequest, NodeResponse};
 use super::tests::{Counters, Group, add, wait_for_status};
-use super::{MemberKind, Node, NodeConfig, NodeRole};
+use super::{MemberKind, Node, NodeConfig, NodeRole, WriteOptions, Written};
 use crate::Staleness;
 use crate::state_machine::write::Attempt;
 use crate::state_machine::{ReplicatedState, StateMachine};
@@ -218,7 +218,7 @@ async fn a_forwarded_write_that_its_primary_never_answers_gets_its_reply_from_th
     let [first, second, third] = found::<Hanging>(|at| config(&group, 3, at)).await;
     let _first_hangs = hang(&first).await;
 
-    let (reply, token) = third.write_with_token(()).await.unwrap();
+    let Written { reply, token } = third.write_with((), WriteOptions::new()).await.unwrap();
     assert_eq!(reply, 2);
     assert_eq!(second.read(ReadLevel::Token(token), |it| it.count).await, Ok(2));
     assert_eq!(third.write(()).await, Ok(3), "the write took effect twice");
@@ -250,8 +250,8 @@ async fn a_primary_whose_inline_writer_hangs_in_apply_is_replaced() {
     let group = Group::new(3);
     let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
     let (_first_hangs, primary) = (hang(&first).await, first.primary().await.unwrap());
-    let (epoch, writer) = (primary.epoch(), first.clone());
-    std::thread::spawn(move || writer.block_on(primary.write_inline(())));
+    let epoch = primary.epoch();
+    std::thread::spawn(move || primary.blocking().write_with((), WriteOptions::new().inline()));
     wait_for_status(&second, |it| it.epoch > epoch).await;
     assert_eq!(second.write_once(1, 1, ()).await, Ok(3));
 }

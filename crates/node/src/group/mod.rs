@@ -71,11 +71,12 @@ mod tests;
 #[cfg(test)]
 mod transfer_tests;
 mod vote;
+mod write_options;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::{ReadLevel, ReadToken, RequestPort};
+use outrigger_replica::{ReadLevel, RequestPort};
 use outrigger_wal::Epoch;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -90,15 +91,17 @@ use crate::ErrorKind;
 use crate::error::Error;
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::TaskThread;
-use crate::state_machine::write::{Attempt, Execution, Write, encode_command};
-use crate::state_machine::{ReplicatedState, WriteName};
+use crate::state_machine::ReplicatedState;
+use crate::state_machine::write::{Attempt, Write, encode_command};
 
 #[cfg(feature = "archive")]
 pub use self::archive::Restore;
+pub use self::blocking::Blocking;
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
 pub use self::members::{MemberKind, MemberStatus};
 pub use self::primary_guard::PrimaryGuard;
+pub use self::write_options::{WriteOptions, Written};
 pub use crate::state_machine::write::WriteError;
 
 /// Pause before a write is tried again.
@@ -194,7 +197,7 @@ impl<S: ReplicatedState> Node<S> {
         blocking_task(move || Self::open_with_blocking(config, options)).await
     }
 
-    /// As [`Node::open`], for threads without a runtime.
+    /// As [`Node::open`], for threads without a runtime. They go on with [`Node::blocking`].
     ///
     /// # Errors
     /// As [`Node::open`].
@@ -276,53 +279,20 @@ impl<S: ReplicatedState> Node<S> {
     /// # Cancel safety
     /// If the future is dropped, the command may or may not take effect.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        Ok(self.write_with_token(command).await?.0)
+        Ok(self.write_with(command, WriteOptions::new()).await?.reply)
     }
 
-    /// As [`Node::write`], and also returns a token. A read with [`ReadLevel::Token`] sees this
-    /// write on any node with data, without asking the primary.
+    /// As [`Node::write`], with options. It also returns a token, with which any node reads this
+    /// write.
     ///
     /// # Errors
-    /// As [`Node::write`].
-    pub async fn write_with_token(
+    /// As [`Node::write`], and those that the [options](WriteOptions) name.
+    pub async fn write_with(
         &self,
         command: S::Command,
-    ) -> Result<(S::Reply, ReadToken), WriteError> {
-        self.shared.write(None, None, command, Execution::Background).await
-    }
-
-    /// As [`Node::write`], but the command takes effect at most once, however often this is
-    /// repeated, and on whichever node. A repeated write gets the reply of the first one.
-    ///
-    /// `session` must be unique; each of its commands needs another `sequence`, in ascending
-    /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
-    /// for each client, not for each command. Writes of a session that has ended have no effect,
-    /// unless 262,144 others have ended since.
-    ///
-    /// # Errors
-    /// As [`Node::write`], or [`WriteError::SessionEnded`].
-    pub async fn write_once(
-        &self,
-        session: u128,
-        sequence: u64,
-        command: S::Command,
-    ) -> Result<S::Reply, WriteError> {
-        Ok(self.write_once_with_token(session, sequence, command).await?.0)
-    }
-
-    /// As [`Node::write_once`], with a token as from [`Node::write_with_token`]. A repeated write
-    /// gets a later token.
-    ///
-    /// # Errors
-    /// As [`Node::write_once`].
-    pub async fn write_once_with_token(
-        &self,
-        session: u128,
-        sequence: u64,
-        command: S::Command,
-    ) -> Result<(S::Reply, ReadToken), WriteError> {
-        let name = WriteName { session, sequence };
-        self.shared.write(Some(name), None, command, Execution::Background).await
+        options: WriteOptions,
+    ) -> Result<Written<S::Reply>, WriteError> {
+        self.shared.write(command, options, None).await
     }
 
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
@@ -424,11 +394,10 @@ impl<S: ReplicatedState> Shared<S> {
     /// Writes here if this node is the primary, or else at the primary.
     async fn write(
         &self,
-        name: Option<WriteName>,
-        only_in: Option<Epoch>,
         command: S::Command,
-        execution: Execution,
-    ) -> Result<(S::Reply, ReadToken), WriteError> {
+        WriteOptions { name, execution }: WriteOptions,
+        only_in: Option<Epoch>,
+    ) -> Result<Written<S::Reply>, WriteError> {
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
         let command = encode_command(&command, self.local.config.max_command_bytes)?;
         let deadline = Instant::now() + self.local.config.write_timeout;
@@ -439,12 +408,16 @@ impl<S: ReplicatedState> Shared<S> {
                     let own = Write { command: &command, name, forwarded: None };
                     running.write(epoch, own, deadline, execution).await
                 }
+                _ if only_in.is_some() && may_be_written => {
+                    let reason = "the epoch of its guard has ended".to_owned();
+                    return Err(WriteError::InDoubt { reason });
+                }
                 _ if only_in.is_some() => return Err(WriteError::EpochEnded),
                 // Boxed, because this large future would otherwise be part of every write.
                 _ => Box::pin(self.forward_write(name, &command, deadline)).await,
             };
             let reason = match attempt {
-                Attempt::Replied(reply, token) => return Ok((reply, token)),
+                Attempt::Replied(reply, token) => return Ok(Written { reply, token }),
                 Attempt::Overloaded if !may_be_written => return Err(WriteError::Overloaded),
                 Attempt::Overloaded => "the primary is overloaded".to_owned(),
                 Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),

@@ -3,10 +3,9 @@
 use outrigger_wal::Epoch;
 use tokio::time::sleep;
 
-use super::{Node, NodeRole, RETRY_INTERVAL, WriteError};
+use super::{Node, NodeRole, RETRY_INTERVAL, WriteError, WriteOptions, Written};
 use crate::Error;
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::write::Execution;
 
 /// One epoch in which a node is the primary, from [`Node::primary`].
 ///
@@ -16,7 +15,7 @@ use crate::state_machine::write::Execution;
 ///
 /// Like a clone of its node, a guard keeps the node open. Dropping it changes no role.
 pub struct PrimaryGuard<S: ReplicatedState> {
-    node: Node<S>,
+    pub(super) node: Node<S>,
     epoch: Epoch,
 }
 
@@ -81,25 +80,19 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     /// # Errors
     /// As [`Node::write`], or [`WriteError::EpochEnded`], even if the node is the primary again.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        Ok(self.node.shared.write(None, Some(self.epoch), command, Execution::Background).await?.0)
+        Ok(self.write_with(command, WriteOptions::new()).await?.reply)
     }
 
-    /// As [`Self::write`], with less latency, for a task that has a thread to itself.
-    ///
-    /// If the command is small and the local disk is idle, the polling thread syncs the log and
-    /// calls `apply`, instead of waking the node's threads for that. So it blocks, and if the disk
-    /// or `apply` hangs, it does so beyond `write_timeout`; the node steps down all the same. It
-    /// does not block while it waits for mirrors. `apply` must not enter an async runtime, or need
-    /// a lock that the task holds.
+    /// As [`Node::write_with`], but the command is written in this epoch or not at all.
     ///
     /// # Errors
-    /// As [`Self::write`].
-    pub async fn write_inline(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        Ok(self.node.shared.write(None, Some(self.epoch), command, Execution::Inline).await?.0)
-    }
-
-    /// As [`Self::write`], for threads without a runtime. It panics in an async task.
-    pub fn write_blocking(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.node.block_on(self.write(command))
+    /// As [`Node::write_with`], or [`WriteError::EpochEnded`]. A named write that is waiting for its
+    /// commit when the epoch ends is in doubt, because it cannot be repeated in the next one.
+    pub async fn write_with(
+        &self,
+        command: S::Command,
+        options: WriteOptions,
+    ) -> Result<Written<S::Reply>, WriteError> {
+        self.node.shared.write(command, options, Some(self.epoch)).await
     }
 }

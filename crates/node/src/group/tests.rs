@@ -13,7 +13,9 @@ use tempfile::TempDir;
 
 use super::admin::GroupState;
 use super::identity_tests::copy_directory;
-use super::{Failure, MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError};
+use super::{
+    Failure, MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteError, WriteOptions,
+};
 use crate::state_machine::{ReplicatedState, StateMachine};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -27,6 +29,19 @@ impl StateMachine for Counters {
         let counter = self.0.entry(name).or_default();
         *counter = counter.checked_add(add).expect("overflow");
         *counter
+    }
+}
+
+impl<S: ReplicatedState> Node<S> {
+    /// Returns the reply of a named write, which most tests use to get through a failover.
+    pub(super) async fn write_once(
+        &self,
+        session: u128,
+        sequence: u64,
+        command: S::Command,
+    ) -> Result<S::Reply, WriteError> {
+        let options = WriteOptions::new().once(session, sequence);
+        Ok(self.write_with(command, options).await?.reply)
     }
 }
 
@@ -603,24 +618,25 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
             .unwrap()
     };
     let nodes = [0, 1, 2].map(open);
-    nodes[1].init_blocking().unwrap();
-    nodes[0].write_blocking(add("b")).unwrap();
+    nodes[1].blocking().init().unwrap();
+    nodes[0].blocking().write(add("b")).unwrap();
     let name = "a".repeat(20_000);
     let primary = &nodes[0].shared.running().unwrap().member.replica().clone();
     let pair = || primary.status().config.filter(|config| config.members().count() == 2);
     let (mut total, mut checked) = (0, 0);
     while checked < 50 {
         let before = pair();
-        total = nodes[0].write_once_blocking(1, total, add(&name)).unwrap();
+        let once = WriteOptions::new().once(1, total);
+        total = nodes[0].blocking().write_with(add(&name), once).unwrap().reply;
         if before.is_some() && before == pair() {
-            let seen = nodes[1].read_blocking(ReadLevel::Local, |state| state.0[&name]);
+            let seen = nodes[1].blocking().read(ReadLevel::Local, |state| state.0[&name]);
             assert_eq!(seen.unwrap(), total, "the mirror has applied an answered write");
             checked += 1;
         }
     }
-    nodes[0].take_snapshot_blocking().unwrap();
+    nodes[0].blocking().take_snapshot().unwrap();
     assert!(group.dir.path().join("0/store/snapshot").exists());
-    nodes.into_iter().rev().for_each(|node| node.shutdown_blocking().unwrap());
+    nodes.into_iter().rev().for_each(|node| node.blocking().shutdown().unwrap());
     let log = outrigger_wal::Wal::read_only(group.dir.path().join("0/wal"));
     let report = log.unwrap().verify().unwrap();
     assert!(report.bytes * 10 < report.plain_bytes, "{report:?}");

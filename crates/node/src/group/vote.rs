@@ -81,7 +81,7 @@ impl LocalVote {
             self.inbox.send(Input::VoteChanged(Box::new(after.clone())));
         }
         if let Err(error) = &changed {
-            self.inbox.send(Input::VoteFailed(Error::new(ErrorKind::System, error)));
+            self.inbox.send(Input::VoteFailed(Error::caused_by(ErrorKind::System, error.clone())));
         }
         changed.ok()
     }

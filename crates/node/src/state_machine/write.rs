@@ -22,13 +22,13 @@ pub enum WriteError {
         reason: String,
     },
     /// The write may have taken effect, or may still do so. Only a write with a name can be
-    /// repeated safely: see `write_once`.
+    /// repeated safely: see [`WriteOptions::once`](crate::WriteOptions::once).
     #[error("the write may have taken effect: {reason}")]
     InDoubt {
         /// Why its outcome is not known.
         reason: String,
     },
-    /// The session of a `write_once` has ended, because 4,096 others have written since its last
+    /// The session of a named write has ended, because 4,096 others have written since its last
     /// write. Repeating the write does not help, and whether an earlier attempt took effect can no
     /// longer be told. The client has to begin a new session.
     #[error(
@@ -112,7 +112,7 @@ pub(crate) struct Write<'a> {
 }
 
 /// Which thread syncs and applies a write.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Execution {
     Background,
     Inline,

@@ -17,6 +17,7 @@ use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::group::{Group, View, patiently};
+use crate::causes::with_causes;
 use crate::config::Config;
 use crate::log::{Mode, Order, Refusal, State};
 use crate::service::{self, Kind, Report, Request};
@@ -83,7 +84,7 @@ pub fn main() -> ExitCode {
     };
 
     // If standard error is closed, the exit code still tells the failure.
-    writeln!(stderr(), "outrigger-pg: {error:#}").ok();
+    writeln!(stderr(), "outrigger-pg: {}", with_causes(&error)).ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)
     } else if error.is::<Refusal>() {

@@ -28,6 +28,7 @@ pub(crate) use self::{
     requests::{Answer, Next, answer},
     sender::{TlsRequest, negotiate},
 };
+use crate::causes::with_causes;
 use crate::config::{Config, client_address};
 use crate::log::{Mode, State};
 use crate::protocol::Endpoint;
@@ -112,7 +113,7 @@ impl Service {
 
     /// Remembers a failure for the report, and logs it unless it repeats the previous one.
     fn note_failure(&self, subject: impl Display, error: &anyhow::Error) {
-        let reason = format!("{error:#}");
+        let reason = with_causes(error);
         let previous = self.failures.lock().insert(subject.to_string(), reason.clone());
         if previous.as_ref() != Some(&reason) {
             tracing::warn!("{subject}: {reason}");

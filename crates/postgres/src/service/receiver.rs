@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use futures_util::future::select_all;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
+use outrigger::WriteOptions;
 use outrigger::wal::Lsn;
 use tokio::time::{Instant, interval, sleep, timeout};
 
@@ -261,7 +262,7 @@ async fn relay(
 async fn append(primary: &Primary, command: Command, is_inline: bool) -> Result<Appended> {
     let began = Instant::now();
     let reply = if is_inline {
-        primary.write_inline(command).await?
+        primary.write_with(command, WriteOptions::new().inline()).await?.reply
     } else {
         primary.write(command).await?
     };

@@ -1,0 +1,70 @@
+//! What a caller can ask of a write, and what it gets back.
+
+use outrigger_replica::ReadToken;
+
+use crate::state_machine::WriteName;
+use crate::state_machine::write::Execution;
+
+/// The options of [`Node::write_with`](super::Node::write_with). They can be combined.
+///
+/// ```
+/// # use outrigger_node::{Node, StateMachine, WriteError, WriteOptions, Written};
+/// # async fn run<S: StateMachine>(node: Node<S>, command: S::Command) -> Result<(), WriteError> {
+/// # let (session, sequence) = (0x5eed, 1);
+/// let options = WriteOptions::new().once(session, sequence);
+/// let Written { reply, token, .. } = node.write_with(command, options).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug)]
+#[must_use]
+pub struct WriteOptions {
+    pub(super) name: Option<WriteName>,
+    pub(super) execution: Execution,
+}
+
+impl WriteOptions {
+    /// Returns the options of a plain [`write`](super::Node::write).
+    pub const fn new() -> Self {
+        Self { name: None, execution: Execution::Background }
+    }
+
+    /// Names the write, so that its command takes effect at most once, however often it is
+    /// repeated, and on whichever node. A repeated write gets the reply of the first one, and a
+    /// later token.
+    ///
+    /// `session` must be unique; each of its commands needs another `sequence`, in ascending
+    /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
+    /// for each client, not for each command. Writes of a session that has ended fail with
+    /// [`SessionEnded`](super::WriteError::SessionEnded), unless 262,144 others have ended since.
+    pub const fn once(self, session: u128, sequence: u64) -> Self {
+        Self { name: Some(WriteName { session, sequence }), ..self }
+    }
+
+    /// Lowers the latency on the primary, for a caller that has a thread to itself.
+    ///
+    /// If the command is small and the local disk is idle, the polling thread syncs the log and
+    /// calls `apply`, instead of waking the node's threads for that. So it blocks, and if the disk
+    /// or `apply` hangs, it does so beyond `write_timeout`; the node steps down all the same. It
+    /// does not block while it waits for mirrors. `apply` must not enter an async runtime, or need
+    /// a lock that the caller holds. A write that is forwarded ignores this option.
+    pub const fn inline(self) -> Self {
+        Self { execution: Execution::Inline, ..self }
+    }
+}
+
+impl Default for WriteOptions {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// A write that is committed and applied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Written<R> {
+    /// What the state machine has returned.
+    pub reply: R,
+    /// A read with [`ReadLevel::Token`](outrigger_replica::ReadLevel::Token) sees this write on any
+    /// node with data, without asking the primary.
+    pub token: ReadToken,
+}
