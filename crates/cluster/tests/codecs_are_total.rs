@@ -44,16 +44,18 @@ fn addresses() -> impl Strategy<Value = Vec<String>> {
 }
 
 fn a_config() -> impl Strategy<Value = ShardConfig> {
-    let replica = (an_instance(), addresses(), any::<(bool, bool)>(), a_durable_mark()).prop_map(
-        |(instance, addresses, (in_sync, excluded), durable)| ReplicaInfo {
-            instance,
-            addresses,
-            is_member: in_sync,
-            excluded,
-            kind: ReplicaKind::Full,
-            durable,
-        },
-    );
+    let replica = (an_instance(), addresses(), any::<(bool, bool, u32)>(), a_durable_mark())
+        .prop_map(|(instance, addresses, (in_sync, excluded, command_version), durable)| {
+            ReplicaInfo {
+                instance,
+                addresses,
+                is_member: in_sync,
+                excluded,
+                kind: ReplicaKind::Full,
+                durable,
+                command_version,
+            }
+        });
 
     let loss = (an_instance(), any::<u64>(), an_lsn())
         .prop_map(|(instance, epoch, end)| AcceptedLoss { instance, epoch, end });

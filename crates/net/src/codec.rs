@@ -18,6 +18,8 @@ const ADDRESSES: &str = "the number of addresses";
 const REPLICAS: &str = "the number of replicas";
 /// The smallest size of a replica.
 const REPLICA_BYTES: usize = 36;
+/// The bit of a replica that says that a version of its commands follows. Most have none.
+const HAS_COMMAND_VERSION: u8 = 0x80;
 
 /// The reason why bytes cannot be decoded, or a value cannot be encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -261,10 +263,10 @@ impl<'a> FieldReader<'a> {
         let instance = self.instance()?;
         let in_sync = self.flag()?;
 
-        // The lowest bit says whether the replica is excluded, and the others hold its kind.
+        // The lowest bit says whether the replica is excluded, and the next six hold its kind.
         let bits = self.u8()?;
         let excluded = bits & 1 == 1;
-        let kind = match bits >> 1 {
+        let kind = match (bits & !HAS_COMMAND_VERSION) >> 1 {
             0 => ReplicaKind::Full,
             1 => ReplicaKind::Replacement { of: self.instance()? },
             2 => ReplicaKind::Learner { vote: self.u64()? },
@@ -272,9 +274,23 @@ impl<'a> FieldReader<'a> {
             _ => return Err(CodecError::Malformed { what: "the kind of a replica is unknown" }),
         };
 
+        let has_version = bits & HAS_COMMAND_VERSION != 0;
+        let command_version = if has_version { self.u32()? } else { 0 };
+        if has_version && command_version == 0 {
+            return Err(CodecError::Malformed { what: "the command version of a replica is 0" });
+        }
+
         let durable = self.durable_mark()?;
         let addresses = self.addresses()?;
-        Ok(ReplicaInfo { instance, addresses, is_member: in_sync, excluded, kind, durable })
+        Ok(ReplicaInfo {
+            instance,
+            addresses,
+            is_member: in_sync,
+            excluded,
+            kind,
+            durable,
+            command_version,
+        })
     }
 
     fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
@@ -441,11 +457,16 @@ impl FieldWriter {
                 ReplicaKind::Learner { .. } => 2,
                 ReplicaKind::ReadReplica => 3,
             };
-            put.u8(kind << 1 | u8::from(replica.excluded));
+            let has_version = replica.command_version != 0;
+            let version_bit = if has_version { HAS_COMMAND_VERSION } else { 0 };
+            put.u8(version_bit | kind << 1 | u8::from(replica.excluded));
             match replica.kind {
                 ReplicaKind::Replacement { of } => put.u128(of.0),
                 ReplicaKind::Learner { vote } => put.u64(vote),
                 ReplicaKind::Full | ReplicaKind::ReadReplica => {}
+            }
+            if has_version {
+                put.u32(replica.command_version);
             }
             put.durable_mark(replica.durable);
             put.addresses(&replica.addresses);

@@ -98,6 +98,9 @@ pub struct ReplicaInfo {
     /// whose log it refers to. It is the replica's durable floor until its log follows a later
     /// epoch (S6).
     pub durable: DurableMark,
+    /// The version of the embedder's commands that the replica has last announced; 0 if there is
+    /// none. Replication only carries it.
+    pub command_version: u32,
 }
 
 /// Data loss that an administrator accepted: by promoting a replica that may lack commits (S10), or

@@ -207,6 +207,7 @@ mod tests {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         };
 
         let config = ShardConfig {

@@ -26,6 +26,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     let config = ShardConfig {

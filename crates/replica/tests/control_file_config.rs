@@ -15,6 +15,7 @@ fn config() -> ShardConfig {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 2, lsn: Lsn(4096) },
+        command_version: 0,
     };
 
     ShardConfig {

@@ -87,6 +87,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
     *register.config.lock() = Some(ShardConfig {
         version: ConfigVersion(1),

@@ -108,6 +108,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     let known = ShardConfig {

@@ -59,6 +59,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     *register.config.lock() = Some(ShardConfig {

@@ -27,6 +27,7 @@ fn primary_with_two_mirrors() -> World {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     });
 
     let config = ShardConfig { version: config.version.next(), replicas, ..config };

@@ -70,6 +70,7 @@ fn primary_without_mirror(
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     *register.config.lock() = Some(ShardConfig {

@@ -178,6 +178,7 @@ fn add_dead_member(primary: &Replica, register: &Register) {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     register.silent.store(true, Ordering::SeqCst);
@@ -202,6 +203,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
     *register.config.lock() = Some(ShardConfig {
         version: ConfigVersion(1),
@@ -266,6 +268,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         }],
         min_in_sync: MinInSync::One,
         accepted_loss: None,

@@ -59,6 +59,7 @@ fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Erro
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         }],
         min_in_sync: MinInSync::One,
         accepted_loss: None,

@@ -131,6 +131,7 @@ impl ReplicaPair {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         };
 
         self.register.record(ShardConfig {

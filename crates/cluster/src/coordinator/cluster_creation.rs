@@ -130,6 +130,7 @@ impl Coordinator {
                 durable: DurableMark::NONE,
                 excluded: false,
                 kind: ReplicaKind::Full,
+                command_version: 0,
             };
 
             let config = ShardConfig {

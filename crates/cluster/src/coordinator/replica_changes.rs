@@ -123,6 +123,7 @@ pub(super) fn new_replica(instance: InstanceId, addresses: &[String]) -> Replica
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     }
 }
 

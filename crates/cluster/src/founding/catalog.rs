@@ -188,6 +188,7 @@ fn replica_of(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
         excluded: !row.desired_state.should_run(),
         kind,
         durable: DurableMark::NONE,
+        command_version: 0,
     }
 }
 

@@ -78,6 +78,7 @@ pub(crate) fn config() -> ShardConfig {
             _ => ReplicaKind::Learner { vote: 7 },
         },
         durable: DurableMark { epoch: 2, lsn: Lsn(4096 * u64::from(n)) },
+        command_version: 0,
     };
 
     ShardConfig {

@@ -20,6 +20,7 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CommandPart {
     name: Option<WriteName>,
+    required_version: u32,
     forwarding: Option<Forwarding>,
     offset: usize,
     total: usize,
@@ -28,12 +29,15 @@ pub(super) struct CommandPart {
 
 /// Returns the requests that replace a write which is too large. The last one gets its answer.
 pub(super) fn split(request: &NodeRequest) -> Option<impl Iterator<Item = NodeRequest>> {
-    let NodeRequest::Write { name, forwarding, command } = request else { return None };
+    let NodeRequest::Write { name, required_version, forwarding, command } = request else {
+        return None;
+    };
     let total = command.len();
     let part = move |offset| {
         let bytes = command.slice(offset..total.min(offset + MAX_MESSAGE_BYTES));
         NodeRequest::WritePart(CommandPart {
             name: *name,
+            required_version: *required_version,
             forwarding: *forwarding,
             offset,
             total,
@@ -50,7 +54,7 @@ impl PartialCommands {
     /// Returns the write that this part completes. A part out of order discards its command.
     pub(super) fn add(
         &self,
-        CommandPart { name, forwarding, offset, total, bytes }: CommandPart,
+        CommandPart { name, required_version, forwarding, offset, total, bytes }: CommandPart,
         caller: &ClientHandle,
         tasks: &Handle,
     ) -> Option<NodeRequest> {
@@ -69,6 +73,6 @@ impl PartialCommands {
         }
         received.extend_from_slice(&bytes);
         let command = (received.len() == total).then(|| std::mem::take(received).freeze())?;
-        Some(NodeRequest::Write { name, forwarding, command })
+        Some(NodeRequest::Write { name, required_version, forwarding, command })
     }
 }

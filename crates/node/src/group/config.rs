@@ -90,6 +90,11 @@ pub struct NodeConfig {
     /// both a quarter of a log segment and 16 MiB. Default 1,000,000.
     #[serde(default = "max_command_bytes")]
     pub max_command_bytes: usize,
+    /// The newest version of your commands that this program can apply. Raise it in each release
+    /// that adds a command, and write that command with
+    /// [`WriteOptions::require_version`](super::WriteOptions::require_version). Default 0.
+    #[serde(default)]
+    pub command_version: u32,
     /// The settings of its replica. In a file, their keys stand beside the others.
     #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
     pub settings: ReplicaSettings,
@@ -213,6 +218,7 @@ impl NodeConfig {
             write_timeout: write_timeout(),
             max_pending_writes: max_pending_writes(),
             max_command_bytes: max_command_bytes(),
+            command_version: 0,
             settings: ReplicaSettings::default(),
             client_address: None,
             tls: None,
@@ -250,6 +256,7 @@ impl NodeConfig {
         with_write_timeout(write_timeout: Duration) => write_timeout;
         with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
         with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
+        with_command_version(command_version: u32) => command_version;
         with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
         with_segment_bytes(segment_bytes: u64) => segment_bytes;

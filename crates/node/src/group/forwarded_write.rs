@@ -37,6 +37,7 @@ impl<S: ReplicatedState> Shared<S> {
     pub(super) async fn forward_write(
         &self,
         name: Option<WriteName>,
+        required_version: u32,
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
@@ -44,7 +45,7 @@ impl<S: ReplicatedState> Shared<S> {
         let watch = if name.is_none() { self.watch_log() } else { None };
         let forwarding = watch.as_ref().map(LogWatch::forwarding);
         let command = Bytes::copy_from_slice(command);
-        let request = NodeRequest::Write { name, forwarding, command };
+        let request = NodeRequest::Write { name, required_version, forwarding, command };
 
         let answer = self.forwarder.forward(&self.local, &request, deadline);
         let Some(mut watch) = watch else { return attempt_of(answer.await) };
@@ -121,6 +122,9 @@ fn attempt_of<R: DeserializeOwned>(response: NodeResponse) -> Attempt<R> {
         NodeResponse::Overloaded => Attempt::Overloaded,
         NodeResponse::SessionEnded => Attempt::SessionEnded,
         NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
+        NodeResponse::OlderReplica { required, lowest } => {
+            Attempt::OlderReplica { required, lowest }
+        }
         NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
         NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
         _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),

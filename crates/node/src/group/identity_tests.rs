@@ -117,6 +117,7 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
     let (id, instance) = (node.status().borrow().group.unwrap(), node.shared.local.instance);
     let write = NodeRequest::Write {
         name: None,
+        required_version: 0,
         forwarding: None,
         command: encode_command(&add("a"), 100).unwrap().into(),
     };

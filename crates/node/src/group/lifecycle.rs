@@ -99,6 +99,7 @@ impl<S: ReplicatedState> Shared<S> {
             instance: self.local.instance,
             replica_group: self.local.group(),
             terms: config.founding_terms(),
+            command_version: config.command_version,
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
             takeover: config.takeover,

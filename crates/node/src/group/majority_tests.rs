@@ -235,7 +235,12 @@ async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch
     let send = async |last_epoch| {
         let reply = Hanging::replies(&running.store).reserve(None).id();
         let forwarding = Some(Forwarding { reply, last_epoch });
-        let request = NodeRequest::Write { name: None, forwarding, command: Bytes::new() };
+        let request = NodeRequest::Write {
+            name: None,
+            required_version: 0,
+            forwarding,
+            command: Bytes::new(),
+        };
         let deadline = Instant::now() + LIMIT;
         second.shared.forwarder.forward(&second.shared.local, &request, deadline).await
     };

@@ -28,6 +28,9 @@ pub struct MemberStatus {
     /// How much less it has applied than the member that has applied most, in bytes of log space;
     /// `None` if it holds no data or does not answer.
     pub lag_bytes: Option<u64>,
+    /// The [`command_version`](crate::NodeConfig::command_version) that it has announced last, even
+    /// if it does not answer; `None` if it holds no data.
+    pub command_version: Option<u32>,
     /// Why it has failed, cannot write or is not up to date, or what it waits for.
     pub trouble: Option<String>,
 }
@@ -42,13 +45,17 @@ impl<S: ReplicatedState> Node<S> {
         nodes.retain(|_, node| node.as_ref().is_ok_and(|node| node.group == group));
         let newest = nodes.values().flatten().max_by_key(|node| node.recency());
         let applied = nodes.values().flatten().map(|node| node.applied).max().unwrap_or(0);
+        let replicas = local.newest_value().map(|value| value.config.replicas).unwrap_or_default();
+
         let status = |address: String| {
+            let at_address = replicas.iter().filter(|it| it.addresses.contains(&address));
             let node = nodes.get(&address).and_then(|node| node.as_ref().ok());
             let in_sync = newest.and_then(|newest| newest.replicas.get(&address));
             MemberStatus {
                 role: node.map(|node| node.role),
                 is_in_sync: in_sync == Some(&true),
                 lag_bytes: in_sync.and(node).map(|node| applied - node.applied),
+                command_version: at_address.map(|replica| replica.command_version).min(),
                 trouble: node.and_then(|node| node.trouble.clone().or(node.waiting.clone())),
                 address,
             }

@@ -70,6 +70,8 @@ mod state_tests;
 mod tests;
 #[cfg(test)]
 mod transfer_tests;
+#[cfg(test)]
+mod upgrade_tests;
 mod vote;
 mod write_options;
 
@@ -395,7 +397,7 @@ impl<S: ReplicatedState> Shared<S> {
     async fn write(
         &self,
         command: S::Command,
-        WriteOptions { name, execution }: WriteOptions,
+        WriteOptions { name, required_version, execution }: WriteOptions,
         only_in: Option<Epoch>,
     ) -> Result<Written<S::Reply>, WriteError> {
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
@@ -406,7 +408,7 @@ impl<S: ReplicatedState> Shared<S> {
             let attempt = match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
                 Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
                     let own = Write { command: &command, name, forwarded: None };
-                    running.write(epoch, own, deadline, execution).await
+                    running.write(epoch, own, required_version, deadline, execution).await
                 }
                 _ if only_in.is_some() && may_be_written => {
                     let reason = "the epoch of its guard has ended".to_owned();
@@ -414,7 +416,7 @@ impl<S: ReplicatedState> Shared<S> {
                 }
                 _ if only_in.is_some() => return Err(WriteError::EpochEnded),
                 // Boxed, because this large future would otherwise be part of every write.
-                _ => Box::pin(self.forward_write(name, &command, deadline)).await,
+                _ => Box::pin(self.forward_write(name, required_version, &command, deadline)).await,
             };
             let reason = match attempt {
                 Attempt::Replied(reply, token) => return Ok(Written { reply, token }),
@@ -424,6 +426,12 @@ impl<S: ReplicatedState> Shared<S> {
                 Attempt::SessionEnded => return Err(WriteError::SessionEnded),
                 Attempt::InvalidCommand(reason) if !may_be_written => {
                     return Err(WriteError::InvalidCommand { reason });
+                }
+                Attempt::OlderReplica { required, lowest } if !may_be_written => {
+                    return Err(WriteError::OlderReplica { required, lowest });
+                }
+                Attempt::OlderReplica { lowest, .. } => {
+                    format!("a node has gone back to version {lowest} of the commands")
                 }
                 Attempt::NotWritten(reason) | Attempt::InvalidCommand(reason) => reason,
                 Attempt::InDoubt(reason) => {

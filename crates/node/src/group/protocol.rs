@@ -24,6 +24,7 @@ pub(super) enum NodeRequest {
     /// Write an encoded command, if the node is the primary.
     Write {
         name: Option<WriteName>,
+        required_version: u32,
         forwarding: Option<Forwarding>,
         command: Bytes,
     },
@@ -105,6 +106,11 @@ pub(super) enum NodeResponse {
     ReplyLost(String),
     /// The session of a named write has ended.
     SessionEnded,
+    /// The write requires a newer version of the commands than a replica has.
+    OlderReplica {
+        required: u32,
+        lowest: u32,
+    },
     /// The members, or their roles, are as requested.
     Changed,
     /// They cannot change in this way, or the command of a write cannot be decoded.

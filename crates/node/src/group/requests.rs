@@ -27,6 +27,7 @@ pub(super) trait NodeService: Send + Sync {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
+        required_version: u32,
         forwarding: Option<Forwarding>,
         command: Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
@@ -123,11 +124,14 @@ impl NodeRequests {
             NodeRequest::ForcePrimary(it) => self.pass_to_core(reply, Request::ForcePrimary(it)),
             NodeRequest::Seal(seal) => self.pass_to_core(reply, Request::Seal(seal)),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
-            NodeRequest::Write { name, forwarding, command } => {
+            NodeRequest::Write { name, required_version, forwarding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
                     return reply.send(&not_primary());
                 };
-                self.respond_later(reply, service.write_encoded(name, forwarding, command));
+                self.respond_later(
+                    reply,
+                    service.write_encoded(name, required_version, forwarding, command),
+                );
             }
             NodeRequest::WritePart(part) => {
                 match self.partial_commands.add(part, reply.caller(), &self.tasks) {

@@ -85,9 +85,20 @@ impl<S: ReplicatedState> Running<S> {
         &self,
         epoch: Epoch,
         command: Write<'_>,
+        required_version: u32,
         deadline: Instant,
         execution: Execution,
     ) -> Attempt<S::Reply> {
+        if required_version > 0 {
+            match self.member.local.status.borrow().command_version {
+                Some(lowest) if lowest >= required_version => {}
+                Some(lowest) => {
+                    return Attempt::OlderReplica { required: required_version, lowest };
+                }
+                None => return Attempt::NotWritten("the members are not known yet".to_owned()),
+            }
+        }
+
         // A write with a name can be repeated at once, which is sooner than its outcome is known.
         let if_deposed =
             if command.name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
@@ -107,6 +118,7 @@ impl<S: ReplicatedState> NodeService for Running<S> {
     fn write_encoded(
         self: Arc<Self>,
         name: Option<WriteName>,
+        required_version: u32,
         forwarding: Option<Forwarding>,
         command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
@@ -124,7 +136,10 @@ impl<S: ReplicatedState> NodeService for Running<S> {
 
             let forwarded = forwarding.map(|forwarding| forwarding.reply);
             let command = Write { command: &command, name, forwarded };
-            match self.write(epoch, command, deadline, Execution::Background).await {
+            match self
+                .write(epoch, command, required_version, deadline, Execution::Background)
+                .await
+            {
                 Attempt::Replied(reply, token) => match encode_message(&reply) {
                     Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
                         NodeResponse::Written(reply.into(), token.into())
@@ -139,6 +154,9 @@ impl<S: ReplicatedState> NodeService for Running<S> {
                 Attempt::Overloaded => NodeResponse::Overloaded,
                 Attempt::SessionEnded => NodeResponse::SessionEnded,
                 Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
+                Attempt::OlderReplica { required, lowest } => {
+                    NodeResponse::OlderReplica { required, lowest }
+                }
                 Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
                 Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
             }

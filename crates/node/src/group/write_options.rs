@@ -19,13 +19,14 @@ use crate::state_machine::write::Execution;
 #[must_use]
 pub struct WriteOptions {
     pub(super) name: Option<WriteName>,
+    pub(super) required_version: u32,
     pub(super) execution: Execution,
 }
 
 impl WriteOptions {
     /// Returns the options of a plain [`write`](super::Node::write).
     pub const fn new() -> Self {
-        Self { name: None, execution: Execution::Background }
+        Self { name: None, required_version: 0, execution: Execution::Background }
     }
 
     /// Names the write, so that its command takes effect at most once, however often it is
@@ -38,6 +39,14 @@ impl WriteOptions {
     /// [`SessionEnded`](super::WriteError::SessionEnded), unless 262,144 others have ended since.
     pub const fn once(self, session: u128, sequence: u64) -> Self {
         Self { name: Some(WriteName { session, sequence }), ..self }
+    }
+
+    /// Says that only a node with at least this
+    /// [`command_version`](super::NodeConfig::command_version) can apply the command. While any node
+    /// that holds the data has a lower one, the primary refuses the write with
+    /// [`OlderReplica`](super::WriteError::OlderReplica).
+    pub const fn require_version(self, version: u32) -> Self {
+        Self { required_version: version, ..self }
     }
 
     /// Lowers the latency on the primary, for a caller that has a thread to itself.

@@ -32,6 +32,8 @@ pub struct Description {
     /// `None` if the node is empty.
     pub(super) group: Option<u128>,
     pub(super) terms: FoundingTerms,
+    #[serde(default)]
+    pub(super) command_version: u32,
     /// Whether somebody is asking this node to found a group.
     pub(super) wants_founding: bool,
     /// Whether it reads the first state of a new group from an archive.
@@ -166,6 +168,7 @@ impl NodeCore {
             process: options.draws.process,
             group: self.group().map(|group| group.0),
             terms: options.terms.clone(),
+            command_version: options.command_version,
             wants_founding: options.init || is_asked_to_found,
             is_restoring: self.is_restoring(),
             is_primary: self.is_primary(),

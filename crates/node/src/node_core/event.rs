@@ -182,7 +182,8 @@ pub enum Request {
 pub enum MemberChange {
     /// Add the new node at this address.
     Add { address: String, kind: MemberKind },
-    /// Accept the node at this address, which is a member that lost its files or has moved.
+    /// Accept the node at this address, which is a member that lost its files, has moved, or has
+    /// another version of the commands.
     Rejoin { address: String },
     /// Remove the node at this address.
     Remove { address: String },

@@ -406,6 +406,7 @@ fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
             excluded: false,
             kind,
             durable: DurableMark::NONE,
+            command_version: node.command_version,
         }));
     }
 

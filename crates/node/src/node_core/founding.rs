@@ -162,6 +162,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         durable: DurableMark::NONE,
         excluded: false,
         kind: ReplicaKind::Full,
+        command_version: node.command_version,
     };
 
     // A witness exists so that a pair can go on without its mirror.

@@ -141,7 +141,12 @@ impl NodeCore {
 
         // A node that has moved must not run at its old address, too.
         let instance = InstanceId(node.instance);
-        let node = NodeIdentity { address: node.address, instance, voter };
+        let node = NodeIdentity {
+            address: node.address,
+            instance,
+            voter,
+            command_version: node.command_version,
+        };
         match value.voters.addresses(voter).and_then(<[String]>::first) {
             Some(old) if *old != node.address => {
                 self.change_mut(id)?.moved = Some(node);

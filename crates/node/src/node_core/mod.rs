@@ -16,6 +16,7 @@
 //! any phase -> BetweenGenerations -> Opening
 //! ```
 
+mod command_version;
 mod conditions;
 mod description;
 mod divergence;
@@ -86,6 +87,7 @@ pub struct NodeOptions {
     /// The group of the replica that the directory holds, if it holds one.
     pub replica_group: Option<ClusterId>,
     pub terms: FoundingTerms,
+    pub command_version: u32,
     /// Whether a write is answered only when the mirror has applied it.
     pub waits_for_apply: bool,
     /// Whether the node asks for a founding without a caller.
@@ -322,6 +324,7 @@ impl NodeCore {
                 Phase::Member | Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed => {}
             },
             Task::Absentee => {}
+            Task::Announcement => self.announce_command_version(answers),
             Task::Forcing => self.continue_forcing(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),

@@ -222,6 +222,7 @@ impl NodeCore {
         self.report_host();
         self.read_if_vote_is_ahead();
         self.watch_membership();
+        self.watch_command_version();
         self.watch_comparison();
         self.watch_rebuild_need();
 

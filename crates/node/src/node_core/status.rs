@@ -49,6 +49,10 @@ pub struct NodeStatus {
     /// The number of replicas on which a write has to be durable: a majority, or for a pair
     /// [`NodeConfig::min_in_sync`](crate::NodeConfig::min_in_sync).
     pub min_in_sync: usize,
+    /// The lowest [`command_version`](crate::NodeConfig::command_version) of all nodes that hold
+    /// the data, and so the highest that a write can require. A node that is down counts with the
+    /// one that it has announced last. `None` until this node has heard a majority.
+    pub command_version: Option<u32>,
     /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<Error>,
     /// Why the node's latest snapshot could not be read back. The node keeps serving, but
@@ -145,6 +149,7 @@ impl NodeCore {
             // The lead shrinks all the time, and each change of the status wakes its watchers.
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
             min_in_sync: config.map_or(0, ShardConfig::required_copies),
+            command_version: self.lowest_command_version(),
             disk_full: replica.and_then(|replica| replica.disk_full.clone()),
             snapshot_refused: replica.and_then(|replica| replica.snapshot_refused.clone()),
             diverged: match &self.phase {

@@ -25,6 +25,8 @@ pub(super) enum Task {
     Phase,
     /// A question to a node that may be of another generation. Nothing waits for the answer.
     Absentee,
+    /// The request to record this node's version of the commands.
+    Announcement,
     Forcing,
     ClientAddress,
     Comparison,

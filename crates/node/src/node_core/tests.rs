@@ -55,6 +55,7 @@ impl Member {
             instance,
             replica_group: Some(draws.group),
             terms: me.terms,
+            command_version: 0,
             waits_for_apply: false,
             init: false,
             takeover: Duration::from_secs(1),

@@ -47,6 +47,19 @@ pub enum WriteError {
         /// What the codec has reported.
         reason: String,
     },
+    /// The write [requires a version](crate::WriteOptions::require_version) of the commands that
+    /// some replica has not announced. Nothing was written. It can be repeated once
+    /// [`NodeStatus::command_version`](crate::NodeStatus::command_version) has reached that version.
+    #[error(
+        "nothing was written: the command requires version {required}, and a node of the group \
+         applies only version {lowest}; upgrade or remove that node"
+    )]
+    OlderReplica {
+        /// The version that the write requires.
+        required: u32,
+        /// The lowest version in the group.
+        lowest: u32,
+    },
     /// The command is too large, so it can never be written.
     #[error("the command has {bytes} bytes, more than the limit of {limit}")]
     TooLarge {
@@ -85,6 +98,10 @@ pub(crate) enum Attempt<R> {
     ReplyLost(String),
     SessionEnded,
     InvalidCommand(String),
+    OlderReplica {
+        required: u32,
+        lowest: u32,
+    },
     NotWritten(String),
     InDoubt(String),
 }
@@ -219,6 +236,9 @@ pub async fn write_locally<S: ReplicatedState>(
         Attempt::Overloaded => Err(WriteError::Overloaded),
         Attempt::SessionEnded => Err(WriteError::SessionEnded),
         Attempt::InvalidCommand(reason) => Err(WriteError::InvalidCommand { reason }),
+        Attempt::OlderReplica { required, lowest } => {
+            Err(WriteError::OlderReplica { required, lowest })
+        }
         Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
         Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {
             Err(WriteError::InDoubt { reason })

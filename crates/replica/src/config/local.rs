@@ -216,6 +216,7 @@ impl LocalCluster {
                         excluded: false,
                         kind: ReplicaKind::Full,
                         durable: DurableMark::NONE,
+                        command_version: 0,
                     }),
                 }
 

@@ -258,6 +258,7 @@ impl Register {
                         && current.excluded == new.excluded
                         && current.kind == new.kind
                         && current.addresses == new.addresses
+                        && current.command_version == new.command_version
                 })
         })
     }
@@ -734,6 +735,7 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         }],
         min_in_sync: MinInSync::One,
         accepted_loss: None,

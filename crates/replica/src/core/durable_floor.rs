@@ -155,6 +155,7 @@ mod tests {
             excluded: false,
             kind: ReplicaKind::Full,
             durable,
+            command_version: 0,
         };
 
         ShardConfig {

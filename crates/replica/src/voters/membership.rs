@@ -18,6 +18,8 @@ pub struct NodeIdentity {
     pub instance: InstanceId,
     /// The id of its vote. A node that lost its files has a new one.
     pub voter: VoterId,
+    /// The version of the embedder's commands that its program applies.
+    pub command_version: u32,
 }
 
 /// The next step of a change of the members.
@@ -132,6 +134,7 @@ pub fn admit_member(
         (Some(kind), Some(own)) => {
             own.addresses = addresses;
             own.kind = kind;
+            own.command_version = node.command_version;
         }
         (Some(kind), None) => new.replicas.push(ReplicaInfo {
             instance: node.instance,
@@ -140,6 +143,7 @@ pub fn admit_member(
             excluded: false,
             kind,
             durable: DurableMark::NONE,
+            command_version: node.command_version,
         }),
         (None, _) if added.is_some() => new.min_in_sync = setting.unwrap_or(MinInSync::One),
         (None, _) => {}
@@ -235,6 +239,7 @@ mod tests {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         };
 
         let config = ShardConfig {
@@ -256,7 +261,7 @@ mod tests {
     fn node(address: &str, instance: u128, voter: u64) -> NodeIdentity {
         let instance = InstanceId(instance);
         let voter = VoterId(voter);
-        NodeIdentity { address: address.to_owned(), instance, voter }
+        NodeIdentity { address: address.to_owned(), instance, voter, command_version: 0 }
     }
 
     fn admit(value: &RegisterValue, node: &NodeIdentity, added: Option<MemberKind>) -> MemberStep {

@@ -25,6 +25,7 @@ pub(crate) fn out_of_sync_replica(instance: InstanceId, durable: u64) -> Replica
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark { epoch: 0, lsn: Lsn(durable) },
+        command_version: 0,
     }
 }
 

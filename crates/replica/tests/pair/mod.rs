@@ -140,6 +140,7 @@ impl Pair {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         };
 
         let config = ShardConfig {

@@ -51,6 +51,7 @@ impl Register {
                 excluded: false,
                 kind: ReplicaKind::Full,
                 durable: DurableMark::NONE,
+                command_version: 0,
             }],
             min_in_sync: MinInSync::One,
             accepted_loss: None,

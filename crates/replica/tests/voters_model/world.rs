@@ -163,6 +163,7 @@ fn first() -> ShardConfig {
         durable: DurableMark::NONE,
         excluded: false,
         kind: ReplicaKind::Full,
+        command_version: 0,
     };
 
     ShardConfig {

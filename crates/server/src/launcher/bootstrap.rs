@@ -309,6 +309,7 @@ impl<'a> ClusterCreation<'a> {
             durable: DurableMark::NONE,
             excluded: false,
             kind: ReplicaKind::Full,
+            command_version: 0,
         };
 
         let mut replicas = vec![ReplicaInfo { is_member: true, ..replica(coordinator) }];

@@ -184,6 +184,7 @@ impl GroupSim {
             address: self.control.nodes[node].address.clone(),
             instance: instance(node),
             voter: self.latest_vote(node)?.id(),
+            command_version: self.control.nodes[node].command_version,
         };
 
         let is_learning =

@@ -73,6 +73,8 @@ pub(crate) struct NodesPlan {
     has_rollback: bool,
     /// Whether one node founds a generation beside the running others at the end of the run.
     has_split: bool,
+    /// Whether each start of a node is an upgrade or a rollback of its program.
+    has_upgrades: bool,
 }
 
 impl GroupPlan {
@@ -117,6 +119,7 @@ impl GroupPlan {
             damage_per_mille: rng.rate(500, 10..60),
             loss_per_mille: rng.rate(300, 5..40),
             has_split: rng.chance_per_mille(250),
+            has_upgrades: rng.chance_per_mille(300),
         };
         Self { world, nodes }
     }
@@ -380,7 +383,12 @@ impl GroupSim {
         }
 
         let status = core.status();
+        let replicas = self.shards[0].config.replicas.iter();
+        let replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
+        let lowest_version = replicas.map(|it| self.control.nodes[it].command_version).min();
+
         let is_well = status.role != NodeRole::Starting
+            && (status.command_version == lowest_version || !self.control.plan.has_upgrades)
             && status.waiting.is_none()
             && status.stale.is_none()
             && status.failed.is_none()

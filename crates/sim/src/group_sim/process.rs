@@ -41,6 +41,8 @@ pub(super) struct GroupNode {
     pub(super) is_deaf: bool,
     /// Counts its starts.
     life: u64,
+    /// That of its latest process.
+    pub(super) command_version: u32,
     pub(super) process: Option<NodeProcess>,
 }
 
@@ -85,6 +87,7 @@ impl GroupNode {
             has_other_release: false,
             is_deaf: false,
             life: 0,
+            command_version: 0,
             process: None,
         }
     }
@@ -274,6 +277,10 @@ impl GroupSim {
         let draws =
             Draws { process: self.rng.u128(), group: CLUSTER, voter: VoterId(self.rng.next_u64()) };
 
+        if self.control.plan.has_upgrades {
+            self.control.nodes[node].command_version = [0, 1, 2, 2][self.rng.index(4)];
+        }
+
         // The administrator keeps the peers up to date, which each node reads at its start.
         let nodes = &self.control.nodes;
         let terms = FoundingTerms {
@@ -291,6 +298,7 @@ impl GroupSim {
             instance: instance(node),
             replica_group: None,
             terms,
+            command_version: nodes[node].command_version,
             waits_for_apply: false,
             init: false,
             takeover: self.control.plan.takeover,

@@ -182,6 +182,7 @@ impl World {
             excluded: false,
             kind: ReplicaKind::Full,
             durable: DurableMark::NONE,
+            command_version: 0,
         });
 
         let config = ShardConfig {

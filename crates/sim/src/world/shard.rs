@@ -71,6 +71,7 @@ pub(crate) fn first_config(
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     });
 
     ShardConfig {

@@ -82,6 +82,7 @@ fn open_with_service(
         excluded: false,
         kind: ReplicaKind::Full,
         durable: DurableMark::NONE,
+        command_version: 0,
     };
 
     let config = ShardConfig {

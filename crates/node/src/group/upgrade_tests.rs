@@ -1,0 +1,100 @@
+//! Groups whose nodes run different releases of the embedder's program.
+//!
+//! One new command through an upgraded primary once stopped both of its mirrors.
+
+use outrigger_testkit::TIMEOUT;
+
+use super::tests::{Counters, Group, add, founding_config, wait_for_status};
+use super::{MemberKind, Node, WriteError, WriteOptions};
+
+const SECOND_VERSION: WriteOptions = WriteOptions::new().require_version(2);
+const REFUSED: Result<u64, WriteError> = Err(WriteError::OlderReplica { required: 2, lowest: 1 });
+
+/// Opens a node of a group that three nodes have founded.
+async fn open(group: &Group, replicas: usize, at: usize, version: u32) -> Node<Counters> {
+    let peers = &group.peers[..=at.max(2)];
+    let config = founding_config(group.dir.path().join(at.to_string()), &peers[at], peers)
+        .with_replicas(replicas)
+        .with_write_timeout(TIMEOUT)
+        .with_segment_bytes(8 << 20)
+        .with_max_command_bytes(2_000_000)
+        .with_command_version(version);
+    Node::open(config).await.unwrap()
+}
+
+async fn write_new_command(node: &Node<Counters>) -> Result<u64, WriteError> {
+    Ok(node.write_with(add("a"), SECOND_VERSION).await?.reply)
+}
+
+async fn wait_for_version(node: &Node<Counters>, version: u32) {
+    wait_for_status(node, |status| status.command_version == Some(version)).await;
+}
+
+#[tokio::test]
+async fn a_new_command_is_refused_while_any_replica_is_older_even_if_that_is_down() {
+    let group = Group::new(3);
+    let open = |at, version| open(&group, 3, at, version);
+    let (first, second, third) = tokio::join!(open(0, 2), open(1, 2), open(2, 1));
+    for node in [&first, &second, &third] {
+        assert_eq!(write_new_command(node).await, REFUSED);
+    }
+
+    let in_parts = second.write_with(add(&"a".repeat(1_500_000)), SECOND_VERSION).await;
+    assert_eq!(in_parts.map(|written| written.reply), REFUSED);
+
+    third.shutdown().await.unwrap();
+    assert_eq!(write_new_command(&second).await, REFUSED);
+    assert_eq!(second.write(add("a")).await, Ok(1));
+    let versions = Vec::from_iter(first.members().await.iter().map(|it| it.command_version));
+    assert_eq!(versions, [Some(2), Some(2), Some(1)]);
+
+    let third = open(2, 2).await;
+    wait_for_version(&first, 2).await;
+    wait_for_version(&second, 2).await;
+    assert_eq!(write_new_command(&third).await, Ok(2));
+
+    // After this restart, no process has ever heard of the first node.
+    for node in [third, second, first] {
+        node.shutdown().await.unwrap();
+    }
+    let (second, third) = tokio::join!(open(1, 2), open(2, 2));
+    assert_eq!(write_new_command(&second).await, Ok(3));
+
+    let _rolled_back = open(0, 1).await;
+    wait_for_version(&second, 1).await;
+    wait_for_version(&third, 1).await;
+    assert_eq!(write_new_command(&third).await, REFUSED);
+}
+
+#[tokio::test]
+async fn the_version_of_a_read_replica_counts_and_that_of_a_witness_does_not() {
+    let group = Group::new(4);
+    let open = |at, version| open(&group, 2, at, version);
+    let (first, _second, witness) = tokio::join!(open(0, 2), open(1, 2), open(2, 1));
+    assert_eq!(write_new_command(&witness).await, Ok(1));
+
+    let _reader = open(3, 1).await;
+    first.add_node(&group.peers[3], MemberKind::ReadReplica).await.unwrap();
+    assert_eq!(write_new_command(&first).await, REFUSED);
+
+    first.remove_node(&group.peers[3]).await.unwrap();
+    assert_eq!(write_new_command(&first).await, Ok(2));
+
+    first.add_node(&group.peers[2], MemberKind::Replica).await.unwrap();
+    assert_eq!(write_new_command(&first).await, REFUSED);
+}
+
+#[tokio::test]
+async fn a_primary_records_its_own_upgrade() {
+    let group = Group::new(1);
+    let config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let open = |version| Node::open(config.clone().with_replicas(1).with_command_version(version));
+
+    let old = open(1).await.unwrap();
+    assert_eq!(write_new_command(&old).await, REFUSED);
+    old.shutdown().await.unwrap();
+
+    let new = open(2).await.unwrap();
+    wait_for_version(&new, 2).await;
+    assert_eq!(write_new_command(&new).await, Ok(1));
+}
