@@ -104,7 +104,10 @@ pub use slot::{SlotError, SlotFormat};
 pub use store::PairStore;
 pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, StoreFiles, is_safe_name};
 pub use store::run::{MAX_LSN, batches};
-pub use store::{KeyRange, Pair, RunError, Snapshot, StateHash, StateStore, StoreError};
+pub use store::{
+    FingerprintJob, Fingerprinter, KeyRange, Pair, RunError, Snapshot, StateHash, StateStore,
+    StoreError,
+};
 pub use transfer::{
     BlockDigest, BlockRange, LogSource, OpenParams, RangeDigest, RangeHash, ReadDepth,
     ReplicaSource, ReplicaSummary, SessionInfo, StateForm, TransferRequest, TransferResponse,

@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    ConfigError, DualSlotFile, FileKind, KeyRange, MemorySlots, Pair, Rules, SlotStorage, Snapshot,
-    StateStore, StoreError, StoreFiles, batches,
+    ConfigError, DualSlotFile, FileKind, FingerprintJob, KeyRange, MemorySlots, Pair, Rules,
+    SlotStorage, Snapshot, StateStore, StoreError, StoreFiles, batches,
 };
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
@@ -203,6 +203,11 @@ impl StateStore for Catalog {
 
     fn applied(&self) -> Lsn {
         self.inner.read_recursive().applied
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let encoded = outrigger_net::rpc::encode(&self.inner.read().state).map_err(other)?;
+        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(encoded))))
     }
 
     fn advance(&self, to: Lsn) {

@@ -29,7 +29,9 @@ use bytes::Bytes;
 use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
-use outrigger_replica::{KeyRange, MAX_LSN, Pair, Snapshot, StateStore, StoreError, StoreFiles};
+use outrigger_replica::{
+    FingerprintJob, KeyRange, MAX_LSN, Pair, Snapshot, StateStore, StoreError, StoreFiles,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::free_bytes;
 use outrigger_wal::format::Record;
@@ -344,6 +346,10 @@ impl StateStore for LsmStore {
 
     fn applied(&self) -> Lsn {
         self.shared.tree.visible()
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(Some(FingerprintJob::of_entries(self.snapshot(&KeyRange::all())?)))
     }
 
     fn advance(&self, to: Lsn) {

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, batches};
+use outrigger_replica::{
+    FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, batches,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::RwLock;
@@ -106,6 +108,10 @@ impl StateStore for MemoryStore {
 
     fn applied(&self) -> Lsn {
         self.inner.read().live.applied
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(Some(FingerprintJob::of_entries(self.snapshot(&KeyRange::all())?)))
     }
 
     fn advance(&self, to: Lsn) {

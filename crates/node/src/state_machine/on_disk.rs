@@ -15,7 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, StoreFiles, batches};
+use outrigger_replica::{
+    FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, StoreFiles, batches,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::make_dir;
 use outrigger_wal::format::Record;
@@ -488,6 +490,11 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
 
     fn applied(&self) -> Lsn {
         Lsn(self.applied.load(Ordering::Acquire))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let pairs = self.machine.pairs(&KeyRange { from: FIRST_OWN_KEY.into(), to: None })?;
+        Ok(Some(FingerprintJob::of_entries(pairs)))
     }
 
     fn advance(&self, to: Lsn) {

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, Pair, Snapshot, StateStore, StoreError, batches};
+use outrigger_replica::{
+    FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, batches,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::{Mutex, RwLock};
@@ -221,6 +223,13 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
 
     fn applied(&self) -> Lsn {
         self.live.read().applied
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let machine = self.upkeep.run(|| self.read(S::clone))?;
+        Ok(Some(FingerprintJob::new(move |hasher| {
+            hasher.add(fingerprint(&machine).map_err(StoreError::other)?.to_le_bytes())
+        })))
     }
 
     fn advance(&self, to: Lsn) {

@@ -123,6 +123,9 @@ pub enum StoreError {
         /// What went wrong.
         cause: String,
     },
+    /// A [`FingerprintJob`](super::FingerprintJob) was stopped, because nobody needs its result.
+    #[error("the fingerprint was cancelled")]
+    Cancelled,
     /// An error of an embedder's own store.
     #[error("{cause}")]
     Other {

@@ -6,6 +6,7 @@
 mod error;
 mod export;
 pub(crate) mod files;
+mod fingerprint;
 #[cfg(feature = "testing")]
 mod pairs;
 pub(crate) mod run;
@@ -13,6 +14,7 @@ pub(crate) mod run;
 pub use error::{RunError, StoreError};
 pub(crate) use export::hash_pair;
 pub use export::{KeyRange, Pair, Snapshot, StateHash};
+pub use fingerprint::{FingerprintJob, Fingerprinter};
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
 
@@ -68,6 +70,22 @@ pub trait StateStore: Send + Sync {
     /// # Errors
     /// Fails if the store's disk fails, or has failed before.
     fn checkpoint(&self) -> Result<Lsn, StoreError>;
+
+    /// Captures the state at [`applied`](Self::applied), and returns the job that hashes it.
+    /// Replicas are compared by the result, so it must depend on the logical content alone: not on
+    /// the layout of files, on when checkpoints were made, or on the applied LSN.
+    ///
+    /// Records wait during this call, so it should be cheap. The job then runs on another thread
+    /// while they are applied. A replica runs one job at a time.
+    ///
+    /// With `None` the replica takes no part in this comparison, which is always safe. That is the
+    /// default, and also suits a store for which the moment is bad.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read. That is logged, and has the same effect as `None`.
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(None)
+    }
 
     /// Returns whether work of the store's own, such as a snapshot, may be holding up
     /// [`StateStore::apply`]. The primary of a group then has much longer before it steps down.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::StoreFiles;
-use super::{KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+use super::{FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, run};
 
 /// The only file of a checkpoint or a snapshot.
 const FILE: &str = "pairs";
@@ -176,6 +176,11 @@ impl StateStore for PairStore {
 
     fn applied(&self) -> Lsn {
         self.0.lock().live.applied
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let pairs = self.0.lock().live.pairs.clone();
+        Ok(Some(FingerprintJob::of_entries(pairs.into_iter().map(Ok))))
     }
 
     fn advance(&self, to: Lsn) {
