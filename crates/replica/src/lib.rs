@@ -81,9 +81,9 @@ pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
 pub use core::Timer;
 pub use core::{
     Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
-    Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, PauseAt, ReplicaCore, RetainReason,
-    Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
-    SyncLevel, slot_time_left,
+    Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, ReplicaCore, RetainReason, Role,
+    SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest, SyncLevel,
+    slot_time_left,
 };
 pub use log_recovery::recover_log;
 pub use panic::{Panic, catch_panic};
@@ -96,8 +96,9 @@ pub use rules::{Rule, Rules};
 pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
 pub use runtime::{
     AcceptedVersion, BaseBackupNeed, ClientService, CommitOutcome, ConfigSink, ConfigStore,
-    InvalidToken, Join, LogReport, PendingCommit, ReadLevel, ReadToken, Replay, Replica,
-    ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status, UnrepairedRange,
+    Fingerprint, FingerprintRound, InvalidToken, Join, LogReport, PendingCommit, ReadLevel,
+    ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status,
+    UnrepairedRange,
 };
 pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]

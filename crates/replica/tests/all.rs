@@ -10,6 +10,7 @@ mod conformance_faults;
 mod control_file_config;
 mod dual_slot_files;
 mod epoch_proposals;
+mod fingerprints;
 mod generations_model;
 mod invalid_positions;
 mod linearizable;

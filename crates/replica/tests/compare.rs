@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    Comparison, ComparisonAction, ComparisonReport, Difference, KeyRange, PairStore, StateStore,
-    TransferResponse,
+    CompareError, Comparison, ComparisonAction, ComparisonReport, Difference, Fingerprint,
+    FingerprintRound, PairStore, ReplicaSummary, StateStore, TransferRequest, TransferResponse,
 };
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::Block;
+use outrigger_wal::format::{Block, Record, RecordFlag};
 
 use crate::rebuild_support::{Primary, SEGMENT, Wire, apply, replica_of};
 
@@ -32,21 +32,13 @@ fn run(comparison: Comparison, replicas: [&mut Primary; 2], starts: [Lsn; 2]) ->
 
     for _ in 0..10_000 {
         let asks = match comparison.next() {
-            ComparisonAction::Done => {
-                assert!(
-                    replicas.iter().all(|replica| !replica.is_paused),
-                    "a store is still paused"
-                );
-                return comparison.report().clone();
-            }
+            ComparisonAction::Done => return comparison.report().clone(),
             ComparisonAction::Wait(_) => continue,
             ComparisonAction::Send(asks) => asks,
         };
 
         let answers = [0, 1].map(|at| {
             let body = wires[at].carry(replicas[at], asks[at].clone()?);
-            // Only one of the two has the time to work ahead.
-            while at == 0 && wires[at].source.prefetch() {}
             Some(TransferResponse::decode(&body).unwrap())
         });
         comparison.handle_responses(answers).unwrap();
@@ -99,8 +91,9 @@ fn replicas_of_one_log_compare_equal() {
     // The first block of the log was created before there was a log to seal it.
     assert!(report.stored_bytes >= stored && report.blocks >= one.blocks.len() as u64);
 
-    let state = one.store.hash(&KeyRange::all()).unwrap();
-    assert_eq!((report.state_at, report.state_hash), (Some(state.at), Some(state.hash)));
+    let fingerprint = one.store.fingerprint().unwrap().unwrap().run().unwrap();
+    assert_eq!(report.state_at, Some(one.store.applied()));
+    assert_eq!(report.fingerprint, Some(fingerprint));
 
     // One log begins later.
     let report = run(Comparison::new(), [&mut one, &mut other], [Lsn::ZERO, Lsn(2 * SEGMENT)]);
@@ -167,27 +160,73 @@ fn an_unreadable_block_is_reported_with_its_replica() {
 }
 
 #[test]
-fn a_differing_row_is_named_when_the_logs_are_equal() {
+fn a_differing_row_is_found_when_the_logs_are_equal() {
     let mut common = filled();
     let mut one = twin(&mut common, 2);
     let mut other = twin(&mut common, 2);
-    let end = other.store.applied();
-    let store = Arc::new(PairStore::default());
-    let pairs = other.store.snapshot(&KeyRange::all()).unwrap();
-    let mut pairs = pairs.map(|pair| {
-        pair.map(|(key, value)| match key.ends_with(b"row-00031") {
-            true => (key, Bytes::from_static(b"rotten")),
-            false => (key, value),
-        })
-    });
-    store.restore(end, &mut pairs).unwrap();
-    other.store = store;
+
+    let lsn = other.store.applied();
+    let end = lsn.saturating_add(100);
+    let body = PairStore::record("row-00031", "rotten");
+    other.store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body }]).unwrap();
+    one.store.advance(end);
 
     let report = compare(&mut one, &mut other);
-    let Some(difference @ Difference::State { .. }) = &report.difference else {
-        panic!("{report:?}")
-    };
+    assert!(
+        matches!(report.difference, Some(Difference::State { at, .. }) if at == end),
+        "{report:?}"
+    );
+}
 
-    let words = difference.describe(["the primary", "the mirror"]);
-    assert!(words.contains("the key \"row-00031\" has a different value on each"), "{words}");
+/// Returns a comparison that waits for the fingerprints at LSN 10.
+fn awaiting_fingerprints() -> Comparison {
+    let mut comparison = Comparison::new();
+    let summary = || Some(TransferResponse::Summary(ReplicaSummary::default()));
+    comparison.handle_responses([summary(), summary()]).unwrap();
+    let requested = TransferResponse::FingerprintsRequested(Lsn(10));
+    comparison.handle_responses([Some(requested), None]).unwrap();
+    comparison
+}
+
+fn round(applied: u64, at: u64, own: Fingerprint) -> TransferResponse {
+    let round = FingerprintRound { at: Lsn(at), own, ..FingerprintRound::default() };
+    TransferResponse::Fingerprint { applied: Lsn(applied), round }
+}
+
+fn answer(
+    comparison: &mut Comparison,
+    mirror: TransferResponse,
+) -> Result<ComparisonAction, CompareError> {
+    comparison.handle_responses([Some(round(20, 10, Fingerprint::Taken(1))), Some(mirror)])?;
+    Ok(comparison.next())
+}
+
+#[test]
+fn a_comparison_waits_for_a_slow_mirror_and_repeats_a_round_that_it_has_missed() {
+    let mut comparison = awaiting_fingerprints();
+    for (mirror, is_stalled) in [
+        (round(5, 3, Fingerprint::Taken(2)), false),
+        (round(5, 3, Fingerprint::Taken(2)), true),
+        (round(20, 7, Fingerprint::Running), false),
+        (round(20, 7, Fingerprint::Running), false),
+    ] {
+        assert!(matches!(answer(&mut comparison, mirror), Ok(ComparisonAction::Wait(_))));
+        assert_eq!(comparison.is_stalled(), is_stalled);
+    }
+
+    let again = ComparisonAction::Send([Some(TransferRequest::RequestFingerprints), None]);
+    assert_eq!(answer(&mut comparison, round(20, 7, Fingerprint::Taken(2))), Ok(again));
+}
+
+#[test]
+fn a_state_without_a_fingerprint_is_not_compared_and_an_unreadable_one_is_an_error() {
+    let mut comparison = awaiting_fingerprints();
+    let action = answer(&mut comparison, round(20, 10, Fingerprint::Declined));
+    assert_eq!(action, Ok(ComparisonAction::Done));
+    assert_eq!(comparison.report().state_at, None);
+    assert_eq!(comparison.report().difference, None);
+
+    let failed = round(20, 10, Fingerprint::Failed("checksum".to_owned()));
+    let action = answer(&mut awaiting_fingerprints(), failed);
+    assert_eq!(action, Err(CompareError::Fingerprint("checksum".to_owned())));
 }

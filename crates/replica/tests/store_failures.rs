@@ -11,14 +11,16 @@ use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, Event, Identity, KeyRange, Pair, PairStore, Replica, ReplicaError,
-    ReplicaOptions, Role, Snapshot, StateStore, Status, StoreError,
+    CommitOutcome, ConfigStore, Event, Fingerprint, FingerprintJob, Identity, KeyRange,
+    LocalCluster, Pair, PairStore, Replica, ReplicaError, ReplicaOptions, Role, Snapshot,
+    StateStore, Status, StoreError,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, ShardId};
 use parking_lot::{Condvar, Mutex};
 
+use crate::fingerprints::fingerprint_at;
 use crate::register::Register;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,9 +35,12 @@ enum Gate {
     PanicInApply,
     PanicInCheckpoint,
     UnreadableCheckpoint,
+    PanicInFingerprint,
+    EndlessFingerprint,
 }
 
 /// A store that blocks while the gate is shut, reports a full disk, or fails.
+#[derive(Default)]
 struct GatedStore {
     inner: PairStore,
     gate: Mutex<Gate>,
@@ -82,6 +87,19 @@ impl StateStore for GatedStore {
 
     fn applied(&self) -> Lsn {
         self.inner.applied()
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(match *self.gate.lock() {
+            Gate::PanicInFingerprint => Some(FingerprintJob::new(|_| panic!("a defect"))),
+            Gate::EndlessFingerprint => Some(FingerprintJob::new(|fingerprint| {
+                loop {
+                    fingerprint.add("row")?;
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+            })),
+            _ => None,
+        })
     }
 
     fn advance(&self, to: Lsn) {
@@ -148,16 +166,7 @@ fn open_with(
     };
     Replica::init(home, identity).expect("the instance is created");
 
-    let store = Arc::new(GatedStore {
-        inner: PairStore::default(),
-        gate: Mutex::default(),
-        only_for: OnceLock::new(),
-        waits: AtomicBool::new(false),
-        has_slow_checkpoints: AtomicBool::new(false),
-        is_in_checkpoint: AtomicBool::new(false),
-        changed: Condvar::new(),
-    });
-
+    let store = Arc::new(GatedStore::default());
     let mut options = ReplicaOptions::new(home, "127.0.0.1:0");
     options.checkpoint_bytes = checkpoint_bytes;
     let state: Arc<dyn StateStore> = store.clone();
@@ -485,4 +494,28 @@ async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
         assert_eq!((outcome.is_ok(), a.close().is_ok()), (is_retried, is_retried));
         assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
     }
+}
+
+#[test]
+fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = LocalCluster::new().unwrap();
+    let store = Arc::new(GatedStore::default());
+    let replica = cluster.open(&dir.path().join("a"), store.clone()).unwrap();
+    assert!(cluster.wait_in_sync(&replica, 1));
+    let request = || replica.request_fingerprints().unwrap();
+    assert_eq!(fingerprint_at(&replica, request()), Fingerprint::Declined);
+
+    store.set(Gate::PanicInFingerprint);
+    assert!(matches!(fingerprint_at(&replica, request()), Fingerprint::Failed(_)));
+
+    store.set(Gate::EndlessFingerprint);
+    let endless = request();
+    let missed = request();
+    assert!(replica.wait_until(TIMEOUT, |status| status.applied >= missed));
+
+    replica.close().unwrap();
+    let round = replica.fingerprint_rounds().borrow().clone();
+    assert_eq!(round.at, endless);
+    assert_eq!(round.own, Fingerprint::Failed(StoreError::Cancelled.to_string()));
 }

@@ -47,10 +47,16 @@ fn replicas_are_equal_under_load_and_corruption_is_repaired() {
             result.err
         );
         assert!(found["log_bytes"].as_u64().unwrap() > 3_000_000, "{found}");
-        assert!(found["state_bytes"].as_u64().unwrap() > 3_000_000, "{found}");
-        assert!(found["state_hash"].is_string() && found["running_hash"].is_string(), "{found}");
+        assert!(found["fingerprint"].is_string() && found["running_hash"].is_string(), "{found}");
     }
     assert_eq!(load.finish().code, Some(0));
+
+    // The fingerprint depends on the rows, and not on the LSN.
+    let fingerprint = || json(&compare(&cluster))["compared"][0]["fingerprint"].clone();
+    let before = fingerprint();
+    assert_eq!(fingerprint(), before);
+    cluster.ask(&cluster.wide_rows(40_000..40_020)).ok();
+    assert_ne!(fingerprint(), before);
 
     for replica in [MIRROR, PRIMARY] {
         flip_bit(&cluster.path(replica), 1);

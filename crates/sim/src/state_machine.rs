@@ -39,7 +39,7 @@ use outrigger_node::{
     ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
     copy_through_snapshot,
 };
-use outrigger_replica::{Register, StoreError};
+use outrigger_replica::{Register, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use tempfile::TempDir;
@@ -311,7 +311,8 @@ impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
     }
 
     fn digest(&self) -> Result<u64, String> {
-        self.store.state_hash().map_err(|error| error.to_string())
+        let job = self.store.fingerprint().map_err(|error| error.to_string())?;
+        job.ok_or("the state has no fingerprint")?.run().map_err(|error| error.to_string())
     }
 
     fn copy(&self) -> Opened<OnDisk<M>> {

@@ -194,7 +194,8 @@ impl Appender {
     /// As [`Appender::append`]. The size limit applies to the whole batch, and an empty batch is an
     /// error.
     pub fn append_batch(&self, records: &[&[u8]]) -> Result<LsnRange, Error> {
-        let (range, _) = self.append_in(None, FlushHint::OnFirstAppend, records)?;
+        let (range, _) =
+            self.append_in(None, FlushHint::OnFirstAppend, records, RecordFlag::Record)?;
         Ok(range)
     }
 
@@ -205,7 +206,7 @@ impl Appender {
         &self,
         records: &[&[u8]],
     ) -> Result<(LsnRange, bool), Error> {
-        self.append_in(None, FlushHint::OnFirstAppend, records)
+        self.append_in(None, FlushHint::OnFirstAppend, records, RecordFlag::Record)
     }
 
     /// As [`Appender::append_batch_in`], for a caller that calls [`Appender::claim_flush`] before
@@ -219,7 +220,20 @@ impl Appender {
         epoch: AppendEpoch,
         records: &[&[u8]],
     ) -> Result<(LsnRange, bool), Error> {
-        self.append_in(Some(epoch), FlushHint::WhenBlockFull, records)
+        self.append_in(Some(epoch), FlushHint::WhenBlockFull, records, RecordFlag::Record)
+    }
+
+    /// As [`Appender::append_batch_in_with_hint`], for one [void](RecordFlag::Void) record. Readers
+    /// skip it, so only code that decodes blocks itself sees the body.
+    ///
+    /// # Errors
+    /// As [`Appender::append_batch_in`].
+    pub fn append_void_in_with_hint(
+        &self,
+        epoch: AppendEpoch,
+        body: &[u8],
+    ) -> Result<(LsnRange, bool), Error> {
+        self.append_in(Some(epoch), FlushHint::WhenBlockFull, &[body], RecordFlag::Void)
     }
 
     /// Returns `true` if the log could write pending records and the caller must poll it. Call this
@@ -246,7 +260,8 @@ impl Appender {
         epoch: AppendEpoch,
         records: &[&[u8]],
     ) -> Result<LsnRange, Error> {
-        let (range, _) = self.append_in(Some(epoch), FlushHint::OnFirstAppend, records)?;
+        let (range, _) =
+            self.append_in(Some(epoch), FlushHint::OnFirstAppend, records, RecordFlag::Record)?;
         Ok(range)
     }
 
@@ -255,6 +270,7 @@ impl Appender {
         epoch: Option<AppendEpoch>,
         hint: FlushHint,
         records: &[&[u8]],
+        last_flag: RecordFlag,
     ) -> Result<(LsnRange, bool), Error> {
         let Some((last, others)) = records.split_last() else {
             return Err(Error::Config {
@@ -297,7 +313,7 @@ impl Appender {
             let (at, _) = inner.open_block.push(record, RecordFlag::BatchContinues);
             start.get_or_insert(at);
         }
-        let (at, end) = inner.open_block.push(last, RecordFlag::Record);
+        let (at, end) = inner.open_block.push(last, last_flag);
         let start = start.unwrap_or(at);
         let appended = LsnRange {
             start: block.saturating_add(u64::from(start)),

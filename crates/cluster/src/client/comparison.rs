@@ -49,10 +49,7 @@ pub async fn compare_replicas(
                 ];
                 comparison.handle_responses(responses).map_err(Error::refused)?;
 
-                let awaits_snapshot = requests
-                    .iter()
-                    .any(|request| matches!(request, Some(TransferRequest::TakeSnapshot(_))));
-                if !awaits_snapshot {
+                if !comparison.is_stalled() {
                     last_progress = Instant::now();
                 }
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_core::Stream;
-use outrigger_replica::{PauseAt, ReadLevel, Replica};
+use outrigger_replica::{ReadLevel, Replica};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -62,10 +62,6 @@ fn replica(node: &Node<Journal>) -> Replica {
     node.shared.running().unwrap().member.replica().clone()
 }
 
-fn pause_apply(node: &Node<Journal>) {
-    replica(node).pause_apply(PauseAt::Here, Duration::from_secs(120));
-}
-
 async fn count(node: &Node<Journal>, level: ReadLevel) -> Result<usize, ErrorKind> {
     node.read(level, |journal| journal.0.len()).await.map_err(|error| error.kind())
 }
@@ -104,7 +100,7 @@ async fn a_mirror_that_lags_answers_only_local_reads_until_it_has_the_write() {
     let group = Group::new(3);
     let [_first, second, third] = start(&group, |it| it).await;
     assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
-    pause_apply(&third);
+    let stall = replica(&third).stall_store();
     let Written { token, .. } = second.write_with(EMPTY, WriteOptions::new()).await.unwrap();
     let resume = async {
         // The other reads have time to return too early.
@@ -112,7 +108,7 @@ async fn a_mirror_that_lags_answers_only_local_reads_until_it_has_the_write() {
             assert_eq!(count(&second, ReadLevel::Linearizable).await, Ok(1));
         }
         assert_eq!(count(&third, ReadLevel::Local).await, Ok(0));
-        replica(&third).resume_apply();
+        drop(stall);
     };
     let (latest, own) = (ReadLevel::Linearizable, ReadLevel::Token(token));
     let seen = tokio::join!(count(&third, latest), count(&third, own), resume);
@@ -246,10 +242,10 @@ async fn a_guard_writes_in_no_other_epoch_even_if_its_node_is_the_primary_again(
 async fn an_overloaded_primary_refuses_writes_through_any_node_until_it_has_room() {
     let group = Group::new(3);
     let [first, second, _third] = start(&group, |it| it.with_max_pending_writes(1)).await;
-    pause_apply(&first);
+    let stall = replica(&first).stall_store();
     let mut pending = pin!(first.write(EMPTY));
     assert!(is_pending(pending.as_mut()).await);
-    replica(&first).resume_apply();
+    drop(stall);
     for node in [&first, &second] {
         assert_eq!(node.write(EMPTY).await, Err(WriteError::Overloaded));
     }

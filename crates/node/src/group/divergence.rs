@@ -1,36 +1,44 @@
 //! The tasks that begin a comparison of the states on the primary, and tell the core of its result.
-//! They end with their store.
+//! They end with their replica.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use outrigger_replica::{Fingerprint, FingerprintRound};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::member::Member;
 use crate::node_core::Input;
-use crate::state_machine::comparison::{Comparison, Round, Step};
 
 /// The pause after a round, as a multiple of its cost. A large state on disk has cheap and frequent
 /// snapshots, and would otherwise be read all the time.
 const PAUSE_FACTOR: u32 = 50;
-/// How long the first record of a round may take to be applied.
+/// How long the mark that begins a round may take to be applied.
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 
-pub(super) fn watch(comparison: &Comparison, member: &Arc<Member>, tasks: &Handle) {
+pub(super) fn watch(member: &Arc<Member>, tasks: &Handle) {
     let inbox = member.local.inbox.clone();
-    let mut rounds = comparison.rounds();
+    let divergence = Arc::clone(&member.divergence);
+    let mut rounds = member.replica().fingerprint_rounds();
     tasks.spawn(async move {
         while rounds.changed().await.is_ok() {
-            inbox.send(Input::ReplicaChanged);
+            let round = rounds.borrow_and_update().clone();
+            let divergence = Arc::clone(&divergence);
+            let record = move || divergence.update(|findings| findings.on_round(round));
+            if spawn_blocking(record).await.is_ok() {
+                inbox.send(Input::ReplicaChanged);
+            }
         }
     });
 
+    let mut due = member.replica().fingerprints_due();
+    let mut rounds = member.replica().fingerprint_rounds();
     let member = Arc::downgrade(member);
-    let (mut snapshots, mut rounds) = (comparison.snapshots(), comparison.rounds());
     tasks.spawn(async move {
-        while snapshots.changed().await.is_ok() {
+        while due.changed().await.is_ok() {
             if let Some(cost) = lead_round(&member, &mut rounds).await {
                 sleep(cost * PAUSE_FACTOR).await;
             }
@@ -38,22 +46,28 @@ pub(super) fn watch(comparison: &Comparison, member: &Arc<Member>, tasks: &Handl
     });
 }
 
-/// Leads a round if this node is the primary, and returns how long its own hash took.
+/// Leads a round if this node is the primary, and returns how long its own fingerprints take.
 async fn lead_round(
     member: &Weak<Member>,
-    rounds: &mut watch::Receiver<Round>,
+    rounds: &mut watch::Receiver<FingerprintRound>,
 ) -> Option<Duration> {
     let replica = || Some(member.upgrade()?.replica().clone());
-    if replica()?.status().config?.replicas.len() < 2 && rounds.borrow().differs_at.is_none() {
+    let is_alone = replica()?.status().config?.replicas.len() < 2;
+    if is_alone && member.upgrade()?.divergence.findings().differs_at.is_none() {
         return None;
     }
-    rounds.wait_for(|round| !round.is_hashing).await.ok()?;
-    let at = replica()?.append(Step::Hash.encode().ok()?).ok()?.end();
+
+    let is_over = |round: &FingerprintRound| round.own != Fingerprint::Running;
+    rounds.wait_for(is_over).await.ok()?;
+    let at = replica()?.request_fingerprints().ok()?;
+
     // Waiting for the commit would keep the replica of a dropped node open. So this waits for the
-    // round itself, and gives up in the end, because the record is lost if the primary changes.
+    // round itself, and gives up in the end, because the mark is lost if the primary changes.
     timeout(BEGIN_LIMIT, rounds.wait_for(|round| round.at >= at)).await.ok()?.ok()?;
-    let round = rounds.wait_for(|round| !round.is_hashing).await.ok()?.clone();
-    let expect = Step::Expect { at: round.at.0, hash: round.hash? };
-    drop(replica()?.append(expect.encode().ok()?));
+    let round = rounds.wait_for(is_over).await.ok()?.clone();
+
+    if let Some(fingerprint) = round.own.value() {
+        replica()?.announce_fingerprint(round.at, fingerprint).ok()?;
+    }
     Some(round.cost)
 }

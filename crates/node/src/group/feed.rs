@@ -18,7 +18,6 @@ use outrigger_wal::format::{Block, BlockError, RecordFlag};
 
 use super::running::Running;
 use super::{Node, blocking_task};
-use crate::state_machine::comparison::is_comparison;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
 
@@ -164,7 +163,7 @@ fn read_batch<S: ReplicatedState>(
     for block in applied_blocks(running, at)? {
         for record in block.records().map_err(|error| unreadable(at, error))? {
             let record = record.map_err(|error| unreadable(at, error))?;
-            if record.flag != RecordFlag::Void && record.end > seen && !is_comparison(&record) {
+            if record.flag != RecordFlag::Void && record.end > seen {
                 records.push(record);
             }
         }

@@ -9,8 +9,8 @@ use outrigger_wal::Lsn;
 use super::state_tests::{config, open_all};
 use super::tests::{Counters, Group, add, wait_for_status};
 use super::{Node, NodeConfig, NodeRole};
+use crate::state_machine::OnDisk;
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
-use crate::state_machine::{OnDisk, ReplicatedState};
 use crate::{ErrorKind, WaitingFor};
 
 fn data_dir(group: &Group, at: usize) -> PathBuf {
@@ -51,7 +51,8 @@ async fn a_primary_that_differs_from_a_majority_is_rebuilt_and_the_others_are_no
 async fn an_outvoted_state_does_not_open_again_after_a_restart() {
     let group = Group::new(3);
     let nodes = open_all::<Counters>(|at| (config(&group, at), ())).await;
-    Counters::comparison(&nodes[2].shared.running().unwrap().store).mark_outvoted(Lsn(1));
+    let divergence = nodes[2].shared.local.member().unwrap().divergence.clone();
+    divergence.update(|findings| findings.mark_outvoted(Lsn(1)));
     for node in nodes.into_iter().rev() {
         node.shutdown().await.unwrap();
     }

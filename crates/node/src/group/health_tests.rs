@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{PauseAt, ReadLevel, Replica};
+use outrigger_replica::{ReadLevel, Replica};
 use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
 
@@ -40,13 +40,13 @@ async fn a_mirror_that_applies_nothing_says_so_in_its_status_its_feed_and_its_re
     let group = Group::new(3);
     let nodes = start(&group).await;
     nodes[2].changed(Lsn::ZERO).await.unwrap();
-    replica(&nodes[2]).pause_apply(PauseAt::Here, LONG);
+    let stall = replica(&nodes[2]).stall_store();
     nodes[0].write(add("a")).await.unwrap();
 
     assert_reported(&group, &nodes, Staleness::Lagging).await;
     assert_eq!(nodes[1].status().borrow().stale, None);
 
-    replica(&nodes[2]).resume_apply();
+    drop(stall);
     wait_for_status(&nodes[2], |status| status.stale.is_none()).await;
 }
 
@@ -87,9 +87,10 @@ async fn a_write_whose_primary_steps_down_returns_its_outcome() {
     // The primary commits the writes, but cannot apply them, and so has no replies.
     let primary = replica(&nodes[0]);
     let epoch = primary.serving_epoch().unwrap();
-    let paused_at = primary.pause_apply(PauseAt::Here, LONG);
+    let stall = primary.stall_store();
+    let stalled_at = primary.status().commit;
     let depose = async {
-        eventually_async("a write is committed", async || primary.status().commit > paused_at)
+        eventually_async("a write is committed", async || primary.status().commit > stalled_at)
             .await;
         primary.set_host_fault(Some(outrigger_replica::HostFault::DiskUnwritable));
         wait_for_status(&nodes[1], |it| it.epoch > epoch.number).await;
@@ -97,7 +98,7 @@ async fn a_write_whose_primary_steps_down_returns_its_outcome() {
 
         // The forwarded write has to outlast the patience with a primary that is silent.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        primary.resume_apply();
+        drop(stall);
     };
 
     let (local, forwarded, ()) =

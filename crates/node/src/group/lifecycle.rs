@@ -132,8 +132,9 @@ impl<S: ReplicatedState> Shared<S> {
                 })
             }
             FileJob::UpholdState { at } => {
-                let running = self.running()?;
-                blocking_task(move || S::comparison(&running.store).uphold(at)).await;
+                let divergence = Arc::clone(&self.running()?.member.divergence);
+                blocking_task(move || divergence.update(|findings| findings.uphold(at))).await;
+                self.local.inbox.send(Input::ReplicaChanged);
                 Ok(())
             }
         };
@@ -355,7 +356,7 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
 
 fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: Option<Lsn>) {
     if let Some(at) = outvoted_at {
-        S::comparison(&running.store).mark_outvoted(at);
+        running.member.divergence.update(|findings| findings.mark_outvoted(at));
     }
 
     // A replica gives up its port before its last checkpoint, and the vote is out of reach until

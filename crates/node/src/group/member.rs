@@ -12,8 +12,8 @@ use outrigger_replica::{
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
+use super::divergence_file::{DivergenceFile, Findings};
 use super::inbox::Inbox;
 use super::local_node::LocalNode;
 use super::requests::NodeRequests;
@@ -21,13 +21,12 @@ use crate::error::{Error, ErrorKind};
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::comparison::Round;
 
 pub(super) struct Member {
     pub(super) local: Arc<LocalNode>,
     pub(super) host: ReplicaHost,
     config_store: Arc<CoreAsConfigStore>,
-    rounds: watch::Receiver<Round>,
+    pub(super) divergence: Arc<DivergenceFile>,
     /// Returns the time of the latest command, while the store is open.
     latest_time: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
 }
@@ -44,12 +43,12 @@ impl Member {
             inbox: local.inbox.clone(),
             sink: Mutex::default(),
         });
+        let divergence = Arc::new(DivergenceFile::open(&locked.store_dir()));
         let host = open_host(&local, locked, Arc::clone(store) as _, &config_store, requests)?;
 
-        let rounds = S::comparison(store).rounds();
         let store = Arc::downgrade(store);
         let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
-        let member = Arc::new(Self { local, host, config_store, rounds, latest_time });
+        let member = Arc::new(Self { local, host, config_store, divergence, latest_time });
         member.local.set_member(Arc::downgrade(&member));
         Ok(member)
     }
@@ -70,7 +69,7 @@ impl Member {
     /// Returns what the replica shows, and why it has failed if it has.
     pub(super) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
-        let round = self.rounds.borrow().clone();
+        let Findings { round, differs_at, .. } = self.divergence.findings();
         let lead =
             (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
 
@@ -98,8 +97,8 @@ impl Member {
             asked_ago: self.local.asked_at.lock().elapsed(),
             is_store_busy: self.host.store().is_some_and(|store| store.is_busy()),
             time_ahead: lead.unwrap_or_default(),
-            state_hash: round.hash.map(|hash| StateHash { at: round.at, hash }),
-            differs_at: round.differs_at,
+            state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash }),
+            differs_at,
         };
 
         let cause = status.failure_cause.unwrap_or(FailureCause::Other);
@@ -139,7 +138,15 @@ impl Member {
     /// stays open.
     pub(super) fn close(&self) -> Result<(), Error> {
         self.local.set_member(Weak::new());
+        self.divergence.close();
         self.host.close()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // ORDER: before the host unlocks the directory.
+        self.divergence.close();
     }
 }
 

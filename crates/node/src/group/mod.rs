@@ -34,6 +34,7 @@ mod config;
 mod control;
 mod directory;
 mod divergence;
+mod divergence_file;
 mod feed;
 #[cfg(test)]
 mod footprint_tests;
@@ -96,7 +97,6 @@ use crate::process::TaskThread;
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::write::{Attempt, Write, encode_command};
 
-#[cfg(feature = "archive")]
 pub use self::archive::Restore;
 pub use self::blocking::Blocking;
 pub use self::config::NodeConfig;
@@ -105,6 +105,8 @@ pub use self::members::{MemberKind, MemberStatus};
 pub use self::primary_guard::PrimaryGuard;
 pub use self::write_options::{WriteOptions, Written};
 pub use crate::state_machine::write::WriteError;
+#[cfg(feature = "archive")]
+pub(crate) use divergence_file::DIVERGED_FILE;
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -17,9 +17,7 @@ use super::tests::{Counters, Group, add, founding_config, wait_for_in_sync, wait
 use super::{Failure, MemberKind, Node, NodeRole, NodeStatus, Restore, WriteError};
 use crate::WaitingFor;
 use crate::state_machine::on_disk_tests::{Accounts, Command};
-use crate::state_machine::{
-    Comparison, MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies,
-};
+use crate::state_machine::{MachineStore, OnDisk, OnDiskStore, ReplicatedState, Replies};
 
 #[tokio::test]
 async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
@@ -149,10 +147,6 @@ impl ReplicatedState for Gated {
 
     fn import(from: &Path, dir: &Path, at: Lsn, (): &()) -> Result<(), StoreError> {
         OnDisk::<Accounts>::import(from, dir, at, &())
-    }
-
-    fn comparison(store: &Self::Store) -> &Comparison {
-        OnDisk::<Accounts>::comparison(store)
     }
 
     fn read<T>(store: &Self::Store, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {

@@ -11,6 +11,7 @@ use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::divergence_file::DivergenceFile;
 use super::forwarded_write::Forwarding;
 use super::local_node::LocalNode;
 use super::member::Member;
@@ -52,7 +53,7 @@ impl<S: ReplicatedState> Running<S> {
         let member = Member::open::<S>(local, locked, &store, &requests)?;
 
         let commit_seconds = super::metrics::commit_seconds(member.replica());
-        super::divergence::watch(S::comparison(&store), &member, tasks);
+        super::divergence::watch(&member, tasks);
         let running =
             Arc::new(Self { member, store, caught_up: AtomicBool::new(false), commit_seconds });
         let service = Arc::downgrade(&running);
@@ -63,7 +64,7 @@ impl<S: ReplicatedState> Running<S> {
     /// Opens a store, unless a majority has outvoted its state.
     pub(super) fn open_store(dir: &Path, options: &Arc<S::Options>) -> Result<S::Store, Error> {
         let store = S::open_store(dir, options).map_err(|error| Error::at(dir, error))?;
-        match S::comparison(&store).outvoted_at() {
+        match DivergenceFile::open(dir).findings().outvoted_at() {
             Some(at) => {
                 let divergence = Divergence::FromMajority { at };
                 Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)))

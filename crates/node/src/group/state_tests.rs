@@ -50,14 +50,20 @@ pub(super) async fn open_all<S: ReplicatedState>(
 async fn compare<S: ReplicatedState>(group: &Group, nodes: &[Node<S>]) -> Vec<bool> {
     let running = Vec::from_iter(nodes.iter().map(|node| node.shared.running().unwrap()));
     let now: Lsn = running.iter().map(|it| it.member.replica().status().commit).max().unwrap();
-    for (node, running) in nodes.iter().zip(&running) {
+    // The primary comes last: its snapshot begins the round, which a store may decline during its own.
+    for (node, running) in nodes.iter().zip(&running).rev() {
         running.member.replica().applied(now).await.unwrap();
         node.take_snapshot().await.unwrap();
     }
     for (node, running) in nodes.iter().zip(&running) {
-        let mut rounds = S::comparison(&running.store).rounds();
-        let judged = rounds.wait_for(|it| it.at > now && it.hash.and(it.expected).is_some());
-        let differs_at = tokio::time::timeout(LIMIT, judged).await.unwrap().unwrap().differs_at;
+        let divergence = &running.member.divergence;
+        outrigger_testkit::eventually_async("the round is judged", async || {
+            let round = divergence.findings().round;
+            round.at > now && round.own.value().and(round.announced).is_some()
+        })
+        .await;
+
+        let differs_at = divergence.findings().differs_at;
         let found = differs_at.map(|at| Divergence::FromPrimary { at });
         wait_for_status(node, |it| it.diverged == found).await;
     }
@@ -88,7 +94,7 @@ async fn replicas_report_different_states_but_not_different_orders_of_a_hash_map
     assert_eq!(compare(&group, &nodes).await, [false, true, true]);
     nodes[0].write_once(1, 2, false).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false; 3]);
-    // The records of a comparison lie between these two.
+    // The marks of a comparison lie between these two.
     let mut feed = nodes[1].subscribe(Lsn::ZERO);
     assert!(feed.recv().await.unwrap().1 && !feed.recv().await.unwrap().1);
 }

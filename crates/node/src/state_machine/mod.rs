@@ -1,6 +1,5 @@
 //! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
 
-pub(crate) mod comparison;
 mod context;
 pub(crate) mod encoding;
 pub(crate) mod entry;
@@ -35,7 +34,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use crate::sessions::WriteName;
-pub use comparison::Comparison;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
 pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
@@ -110,10 +108,6 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn import(from: &Path, dir: &Path, at: Lsn, options: &Self::Options) -> Result<(), StoreError>;
 
-    /// Returns the store's part in the comparison of replicas.
-    #[doc(hidden)]
-    fn comparison(store: &Self::Store) -> &Comparison;
-
     /// Calls `look` with the current state, which contains committed commands only.
     ///
     /// # Errors
@@ -146,10 +140,6 @@ impl<S: StateMachine> ReplicatedState for S {
         MachineStore::<S>::import(from, dir, at)
     }
 
-    fn comparison(store: &MachineStore<S>) -> &Comparison {
-        &store.comparison
-    }
-
     fn read<T>(store: &MachineStore<S>, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
         store.read(look)
     }
@@ -176,10 +166,6 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
 
     fn import(from: &Path, dir: &Path, at: Lsn, options: &M::Options) -> Result<(), StoreError> {
         OnDiskStore::<M>::import(from, dir, at, options)
-    }
-
-    fn comparison(store: &OnDiskStore<M>) -> &Comparison {
-        &store.comparison
     }
 
     fn read<T>(store: &OnDiskStore<M>, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {

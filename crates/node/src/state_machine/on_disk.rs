@@ -26,7 +26,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::comparison::{Comparison, HashJob, is_comparison};
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
@@ -130,8 +129,6 @@ pub struct OnDisk<M>(PhantomData<fn() -> M>);
 
 /// A [`StateStore`] that drives an [`OnDiskStateMachine`] from the log.
 pub struct OnDiskStore<M: OnDiskStateMachine> {
-    // ORDER: dropped first, because its thread reads from the machine.
-    pub(super) comparison: Comparison,
     machine: M,
     dir: PathBuf,
     options: Arc<M::Options>,
@@ -180,7 +177,6 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let history = load_history(&machine)?;
         let at = Lsn(applied);
         Ok(Self {
-            comparison: Comparison::open(dir),
             machine,
             dir: dir.to_owned(),
             options: Arc::clone(options),
@@ -256,39 +252,6 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
 
         copy.verify(&mut |_| true)?;
         Ok(copy)
-    }
-
-    /// Returns the hash by which replicas are compared.
-    ///
-    /// # Errors
-    /// The state cannot be read.
-    pub fn state_hash(&self) -> Result<u64, StoreError> {
-        self.hash_job()?(&|| true)
-    }
-
-    fn hash_job(&self) -> Result<HashJob, StoreError> {
-        let pairs = self.machine.pairs(&KeyRange { from: FIRST_OWN_KEY.into(), to: None })?;
-        Ok(Box::new(|keep_going| Ok(PairsHash::of(pairs.take_while(|_| keep_going()))?.0)))
-    }
-
-    /// Ends the transaction at each step of a comparison, because only commits can be read.
-    fn apply_and_compare(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
-        for part in run.split_inclusive(is_comparison) {
-            let (commands, step) = match part {
-                [commands @ .., last] if is_comparison(last) => (commands, Some(last)),
-                commands => (commands, None),
-            };
-
-            self.apply_run(live, commands)?;
-            if let Some(step) = step
-                && step.end > live.applied
-            {
-                self.comparison.apply(step, || self.hash_job())?;
-                live.applied = step.end;
-                self.applied.store(step.end.0, Ordering::Release);
-            }
-        }
-        Ok(())
     }
 
     fn apply_run(&self, live: &mut Live, run: &[Record]) -> Result<(), StoreError> {
@@ -474,7 +437,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut live = self.live.lock();
         live.check_intact()?;
-        let Err(error) = self.apply_and_compare(&mut live, run) else { return Ok(()) };
+        let Err(error) = self.apply_run(&mut live, run) else { return Ok(()) };
 
         if let StoreError::DiskFull { .. } = error {
             // The transaction is undone, but the history has its changes.
@@ -516,7 +479,6 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
 
         self.upkeep.run(|| self.machine.sync())?;
         self.checkpointed.fetch_max(applied.0, Ordering::AcqRel);
-        self.comparison.on_snapshot();
         Ok(applied)
     }
 

@@ -16,7 +16,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::StateMachine;
-use super::comparison::{Comparison, HashJob, is_comparison};
 use super::encoding::{decode_state, encode_state};
 use super::fingerprint::fingerprint;
 use super::history::History;
@@ -84,7 +83,6 @@ impl<S: Clone> Live<S> {
 pub struct MachineStore<S: StateMachine> {
     live: RwLock<Live<S>>,
     file: SnapshotFile,
-    pub(super) comparison: Comparison,
     /// LSN of the durable snapshot. The thread that applies commands reads it, so it needs no lock.
     checkpointed: AtomicU64,
     /// Locked while a snapshot is written.
@@ -109,7 +107,6 @@ impl<S: StateMachine> MachineStore<S> {
         Ok(Self {
             live: RwLock::new(Live::new(state, applied)),
             file,
-            comparison: Comparison::open(dir),
             checkpointed: AtomicU64::new(applied.0),
             snapshotting: Mutex::default(),
             exported: Mutex::default(),
@@ -170,10 +167,6 @@ impl<S: StateMachine> MachineStore<S> {
     }
 }
 
-fn hash_job(machine: impl StateMachine) -> HashJob {
-    Box::new(move |_| fingerprint(&machine).map_err(StoreError::other))
-}
-
 /// Returns the key of an exported pair.
 fn pair_key(number: u32) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
@@ -199,14 +192,6 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
-                if is_comparison(record) {
-                    let job = || Ok(hash_job(self.upkeep.run(|| S::clone(&machine))));
-                    if let Err(error) = self.comparison.apply(record, job) {
-                        return Err(live.failed.insert(error).clone());
-                    }
-                    continue;
-                }
-
                 match live.history.apply(record, |command| Ok(machine.apply(command))) {
                     Ok((head, reply)) => self.replies.hand_out(&head, record.end, reply),
                     Err(error) => return Err(live.failed.insert(error).clone()),
@@ -255,7 +240,6 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         self.exported.lock().take_if(|(at, _)| *at != applied);
         self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body))?;
         self.checkpointed.store(applied.0, Ordering::Release);
-        self.comparison.on_snapshot();
         Ok(applied)
     }
 

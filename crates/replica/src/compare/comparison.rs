@@ -5,26 +5,20 @@
 //! equal. Equal means:
 //! - the running hashes at the common LSN are the same,
 //! - the stored bytes of every block that both have are the same,
-//! - the states at one LSN are the same.
+//! - the fingerprints of the states at one LSN are the same, if the stores have any.
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use outrigger_wal::{Lsn, RunningHash};
 
 use super::CompareError;
 use super::difference::Difference;
-use super::pairs::first_difference;
-use crate::core::PauseAt;
-use crate::transfer::{
-    BlockDigest, RangeDigest, ReadDepth, ReplicaSummary, TransferRequest, TransferResponse,
-};
+use crate::runtime::{Fingerprint, FingerprintRound};
+use crate::transfer::{BlockDigest, ReadDepth, ReplicaSummary, TransferRequest, TransferResponse};
 
-/// How long a store pauses at most, in case nobody takes its snapshot.
-const PAUSE_MILLIS: u32 = 2_000;
-/// Interval between two requests for a snapshot, while a store has not reached the LSN yet.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How often the stores may miss their common LSN because one of them moved on.
+/// Interval between two requests for fingerprints that are not ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How many rounds may be missed by a replica that is busy with another one.
 const MAX_MISSES: u32 = 20;
 
 /// The next step of the caller.
@@ -53,12 +47,11 @@ pub struct ComparisonReport {
     pub blocks: u64,
     /// Size of these blocks, in bytes.
     pub stored_bytes: u64,
-    /// LSN of both snapshots, once both are taken.
+    /// LSN at which the states were compared; `None` if they were not, as when a store has no
+    /// fingerprint.
     pub state_at: Option<Lsn>,
-    /// Size of the equal pairs, in bytes.
-    pub state_bytes: u64,
-    /// Hash of both states, if they are equal.
-    pub state_hash: Option<u128>,
+    /// Fingerprint of both states, if they are equal.
+    pub fingerprint: Option<u64>,
     /// The first difference; `None` if there is none.
     pub difference: Option<Difference>,
 }
@@ -69,6 +62,7 @@ pub struct Comparison {
     summaries: [ReplicaSummary; 2],
     phase: Phase,
     must_wait: bool,
+    is_stalled: bool,
     misses: u32,
     logs_only: bool,
     report: ComparisonReport,
@@ -88,29 +82,12 @@ enum Phase {
         at: Lsn,
         depth: ReadDepth,
     },
-    /// Pauses the store of the second replica.
-    PauseSecond,
-    /// Pauses the store of the first replica at the end of its log.
-    PauseFirst,
-    /// Lets the store of the second replica continue up to that LSN.
-    AlignSecond {
+    RequestFingerprints,
+    /// Waits for the round at `at`, or a later one.
+    Fingerprints {
         at: Lsn,
-    },
-    Snapshots {
-        at: Lsn,
-        sessions: [Option<u64>; 2],
-    },
-    RangeDigests {
-        at: Lsn,
-        sessions: [u64; 2],
-        window: u32,
-    },
-    DifferingRange {
-        at: Lsn,
-        sessions: [u64; 2],
-        window: u32,
-        digests: Box<[RangeDigest; 2]>,
-        parts: [BytesMut; 2],
+        /// How far both stores had applied at the previous responses.
+        applied: Lsn,
     },
     Done,
 }
@@ -122,14 +99,14 @@ impl Default for Comparison {
 }
 
 impl Comparison {
-    /// Creates a comparison of the logs and the states. If one of the replicas is a primary, it
-    /// should be the first.
+    /// Creates a comparison of the logs and the states. The first replica must be the primary.
     #[must_use]
     pub fn new() -> Self {
         Self {
             summaries: [ReplicaSummary::default(); 2],
             phase: Phase::Summaries,
             must_wait: false,
+            is_stalled: false,
             misses: 0,
             logs_only: false,
             report: ComparisonReport::default(),
@@ -147,6 +124,14 @@ impl Comparison {
     #[must_use]
     pub const fn report(&self) -> &ComparisonReport {
         &self.report
+    }
+
+    /// Returns whether the latest responses showed no progress: a store has yet to reach the LSN
+    /// of the fingerprints, and has not moved. The caller decides how long that may last. Hashing
+    /// counts as progress, because a large state may take any time.
+    #[must_use]
+    pub const fn is_stalled(&self) -> bool {
+        self.is_stalled
     }
 
     /// Returns the next step of the caller.
@@ -174,27 +159,8 @@ impl Comparison {
             Phase::Scan { at, depth } => {
                 both(TransferRequest::BlockDigests { from: *at, to: self.report.to, depth: *depth })
             }
-            Phase::PauseSecond => [None, Some(pause_apply(PauseAt::Here))],
-            Phase::PauseFirst => [Some(pause_apply(PauseAt::End)), None],
-            Phase::AlignSecond { at } => [None, Some(pause_apply(PauseAt::At(*at)))],
-            Phase::Snapshots { at, sessions } => sessions.map(|session| match session {
-                None => Some(TransferRequest::TakeSnapshot(*at)),
-                Some(_) => None,
-            }),
-            Phase::RangeDigests { sessions, window, .. } => sessions
-                .map(|session| Some(TransferRequest::ListRanges { session, window: *window })),
-            Phase::DifferingRange { sessions, window, digests, parts, .. } => {
-                let next_part = |replica: usize| {
-                    let offset = parts[replica].len() as u64;
-                    if offset >= digests[replica].bytes {
-                        return None;
-                    }
-
-                    let session = sessions[replica];
-                    Some(TransferRequest::ReadChunk { session, window: *window, index: 0, offset })
-                };
-                [next_part(0), next_part(1)]
-            }
+            Phase::RequestFingerprints => [Some(TransferRequest::RequestFingerprints), None],
+            Phase::Fingerprints { .. } => both(TransferRequest::Fingerprint),
             Phase::Done => return ComparisonAction::Done,
         })
     }
@@ -251,49 +217,19 @@ impl Comparison {
             ) => {
                 self.compare_digests(first, second)?;
             }
-            (phase @ Phase::PauseSecond, [None, Some(TransferResponse::ApplyPaused(_))]) => {
-                *phase = Phase::PauseFirst
-            }
-            (phase @ Phase::PauseFirst, [Some(TransferResponse::ApplyPaused(at)), None]) => {
-                *phase = Phase::AlignSecond { at };
-            }
-            (Phase::AlignSecond { at: asked }, [None, Some(TransferResponse::ApplyPaused(at))]) => {
-                if at == *asked {
-                    self.phase = Phase::Snapshots { at, sessions: [None; 2] };
-                } else {
-                    self.retry_alignment()?;
-                }
-            }
-            (Phase::Snapshots { .. }, answers) => self.collect_snapshots(answers)?,
             (
-                Phase::RangeDigests { .. },
-                [
-                    Some(TransferResponse::Ranges {
-                        ranges: first, state_hash: first_hash, ..
-                    }),
-                    Some(TransferResponse::Ranges {
-                        ranges: second, state_hash: second_hash, ..
-                    }),
-                ],
+                Phase::RequestFingerprints,
+                [Some(TransferResponse::FingerprintsRequested(at)), None],
             ) => {
-                let ranges = [first, second].concat().try_into().map_err(|_| unexpected)?;
-                self.compare_ranges(ranges, [first_hash, second_hash]);
+                self.phase = Phase::Fingerprints { at, applied: Lsn::ZERO };
             }
-            (Phase::DifferingRange { parts, .. }, answers) => {
-                for (part, answer) in parts.iter_mut().zip(answers) {
-                    match answer {
-                        None => {}
-                        Some(TransferResponse::ChunkPart { offset, bytes, .. })
-                            if offset == part.len() as u64 && !bytes.is_empty() =>
-                        {
-                            part.extend_from_slice(&bytes);
-                        }
-                        Some(_) => return Err(unexpected),
-                    }
-                }
-
-                self.compare_pairs();
-            }
+            (
+                Phase::Fingerprints { .. },
+                [
+                    Some(TransferResponse::Fingerprint { applied: first_applied, round: first }),
+                    Some(TransferResponse::Fingerprint { applied: second_applied, round: second }),
+                ],
+            ) => self.compare_rounds(first_applied.min(second_applied), [first, second])?,
             _ => return Err(unexpected),
         }
 
@@ -327,7 +263,7 @@ impl Comparison {
             Phase::Done
         } else {
             // One log begins where the other one ends, so only the states can be compared.
-            Phase::PauseSecond
+            Phase::RequestFingerprints
         };
     }
 
@@ -456,93 +392,54 @@ impl Comparison {
             ReadDepth::Headers => {
                 Phase::Scan { at: self.report.from, depth: ReadDepth::FullBlocks }
             }
-            ReadDepth::FullBlocks => Phase::PauseSecond,
+            ReadDepth::FullBlocks => Phase::RequestFingerprints,
         };
     }
 
-    fn retry_alignment(&mut self) -> Result<(), CompareError> {
-        self.misses = self.misses.saturating_add(1);
-        if self.misses > MAX_MISSES {
-            return Err(CompareError::NoCommonState);
-        }
-        self.phase = Phase::PauseSecond;
-        Ok(())
-    }
-
-    fn collect_snapshots(
+    /// Handles the latest rounds of two replicas that have both applied up to `applied`.
+    fn compare_rounds(
         &mut self,
-        answers: [Option<TransferResponse>; 2],
+        applied: Lsn,
+        [first, second]: [FingerprintRound; 2],
     ) -> Result<(), CompareError> {
-        let Phase::Snapshots { at, sessions } = &mut self.phase else { return Ok(()) };
-        let mut is_past = false;
-        for (session, answer) in sessions.iter_mut().zip(answers) {
-            match answer {
-                None => {}
-                Some(TransferResponse::SnapshotTaken(name)) => *session = Some(name),
-                Some(TransferResponse::OtherState(to)) => is_past |= to > *at,
-                Some(other) => return Err(CompareError::UnexpectedResponse(format!("{other:?}"))),
+        let Phase::Fingerprints { at, applied: applied_before } = self.phase else { return Ok(()) };
+
+        // A later round, which somebody else has begun, serves as well as ours.
+        let at = at.max(first.at).max(second.at);
+        let is_running = first.own == Fingerprint::Running || second.own == Fingerprint::Running;
+        self.is_stalled = !is_running && applied < at && applied == applied_before;
+        if is_running || applied < at {
+            self.phase = Phase::Fingerprints { at, applied };
+            self.must_wait = true;
+            return Ok(());
+        }
+
+        if first.at != at || second.at != at {
+            self.misses = self.misses.saturating_add(1);
+            if self.misses > MAX_MISSES {
+                return Err(CompareError::NoCommonState);
             }
+            self.phase = Phase::RequestFingerprints;
+            return Ok(());
         }
 
-        if is_past {
-            return self.retry_alignment();
-        }
-
-        match *sessions {
-            [Some(first), Some(second)] => {
-                let at = *at;
+        match [first.own, second.own] {
+            [Fingerprint::Failed(cause), _] | [_, Fingerprint::Failed(cause)] => {
+                return Err(CompareError::Fingerprint(cause));
+            }
+            [Fingerprint::Taken(first), Fingerprint::Taken(second)] => {
                 self.report.state_at = Some(at);
-                self.phase = Phase::RangeDigests { at, sessions: [first, second], window: 1 };
+                if first == second {
+                    self.report.fingerprint = Some(first);
+                } else {
+                    self.report.difference =
+                        Some(Difference::State { at, fingerprints: [first, second] });
+                }
             }
-            _ => self.must_wait = true,
+            _ => {}
         }
+
+        self.phase = Phase::Done;
         Ok(())
     }
-
-    fn compare_ranges(&mut self, listed: [RangeDigest; 2], state_hashes: [Option<u128>; 2]) {
-        let Phase::RangeDigests { at, sessions, window } = &mut self.phase else { return };
-        let [first, second] = &listed;
-        if first != second {
-            self.phase = Phase::DifferingRange {
-                at: *at,
-                sessions: *sessions,
-                window: *window,
-                digests: Box::new(listed),
-                parts: [BytesMut::new(), BytesMut::new()],
-            };
-
-            // An empty range has no pairs to request.
-            return self.compare_pairs();
-        }
-
-        *window = window.saturating_add(1);
-        self.report.state_bytes = self.report.state_bytes.saturating_add(first.bytes);
-        if let [Some(hash), Some(_)] = state_hashes {
-            self.report.state_hash = Some(hash);
-            self.phase = Phase::Done;
-        }
-    }
-
-    /// Compares the pairs of the first range that differs, once all of them have arrived.
-    fn compare_pairs(&mut self) {
-        let Phase::DifferingRange { at, digests, parts, .. } = &self.phase else { return };
-        let [first, second] = &**digests;
-        let [first_pairs, second_pairs] = parts;
-        if (first_pairs.len() as u64) < first.bytes || (second_pairs.len() as u64) < second.bytes {
-            return;
-        }
-
-        let first_pairs = Bytes::copy_from_slice(first_pairs);
-        let second_pairs = Bytes::copy_from_slice(second_pairs);
-
-        // The hashes differ, so the pairs differ as well.
-        let found = first_difference([(first, &first_pairs), (second, &second_pairs)]);
-        let (key, present) = found.unwrap_or((first.range.from.clone(), [true; 2]));
-        let at = *at;
-        self.finish_with(Difference::State { at, key, present });
-    }
-}
-
-fn pause_apply(at: PauseAt) -> TransferRequest {
-    TransferRequest::PauseApply { at, max_millis: PAUSE_MILLIS }
 }

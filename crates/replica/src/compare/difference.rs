@@ -1,6 +1,5 @@
 //! The first difference between two replicas, with a description.
 
-use bytes::Bytes;
 use outrigger_wal::{LogId, Lsn};
 
 use crate::transfer::BlockDigest;
@@ -37,10 +36,8 @@ pub enum Difference {
     State {
         /// LSN of the states.
         at: Lsn,
-        /// The first different key, in its exported form.
-        key: Bytes,
-        /// Whether each replica has the key.
-        present: [bool; 2],
+        /// The fingerprints of the states.
+        fingerprints: [u64; 2],
     },
 }
 
@@ -67,18 +64,10 @@ impl Difference {
                 "the block at LSN {at} is corrupt on {}: {cause}",
                 if *replica == 0 { first } else { second }
             ),
-            Self::State { at, key, present } => {
-                let what = match present {
-                    [true, true] => "has a different value on each".to_owned(),
-                    [true, false] => format!("exists only on {first}"),
-                    _ => format!("exists only on {second}"),
-                };
-
-                format!(
-                    "the logs are equal, but the states at LSN {at} differ: the key \"{}\" {what}",
-                    key.escape_ascii()
-                )
-            }
+            Self::State { at, fingerprints: [first_fingerprint, second_fingerprint] } => format!(
+                "the logs are equal, but the states at LSN {at} differ: the fingerprint is \
+                 {first_fingerprint:016x} on {first}, {second_fingerprint:016x} on {second}"
+            ),
         }
     }
 }

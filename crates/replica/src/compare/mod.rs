@@ -2,16 +2,17 @@
 //! differ.
 //!
 //! The running hashes at a common LSN cover the whole history. Then the stored bytes of all blocks
-//! are compared that both replicas still have. Finally the states are compared at one applied LSN.
+//! are compared that both replicas still have. Finally the primary begins a round of fingerprints,
+//! and the results of both replicas are compared.
+//!
 //! If the logs diverge, a search over the first blocks of segments finds the segment, and a scan of
 //! it finds the block.
 //!
-//! A comparison changes nothing. A store pauses while its snapshot is taken, and commits continue.
+//! A comparison adds a mark to the log and changes nothing else. Commits and applying continue.
 //! To remove a difference, see [`crate::repair`] and [`crate::rebuild`].
 
 mod comparison;
 mod difference;
-mod pairs;
 
 pub use comparison::{Comparison, ComparisonAction, ComparisonReport};
 pub use difference::Difference;
@@ -26,10 +27,12 @@ pub enum CompareError {
     /// A replica sent an unexpected response.
     #[error("a replica sent an unexpected response: {0}; does it run another release?")]
     UnexpectedResponse(String),
-    /// The two stores could not be paused at the same LSN.
+    /// A replica could not read its state, for this reason.
+    #[error("a replica cannot take a fingerprint of its state: {0}")]
+    Fingerprint(String),
+    /// One of the replicas has missed each round of fingerprints.
     #[error(
-        "could not take snapshots of both replicas at the same LSN, because their states \
-         change too fast; try again under less load"
+        "the replicas took no fingerprints at the same LSN, because other comparisons keep them busy"
     )]
     NoCommonState,
 }

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
+use outrigger_wal::Lsn;
 use outrigger_wal::format::Block;
-use outrigger_wal::{Lsn, Micros};
 
 /// Progress of applying.
 #[derive(Debug)]
@@ -17,14 +17,12 @@ pub(super) struct ApplyQueue {
     in_flight_bytes: u64,
     /// Whether the next blocks are being read from a file.
     is_reading: bool,
-    /// Nothing beyond this LSN is applied before this time.
-    pause: Option<(Lsn, Micros)>,
 }
 
 impl ApplyQueue {
     pub(super) const fn new(next: Lsn, applied: Lsn) -> Self {
         let in_flight = VecDeque::new();
-        Self { next, applied, in_flight, in_flight_bytes: 0, is_reading: false, pause: None }
+        Self { next, applied, in_flight, in_flight_bytes: 0, is_reading: false }
     }
 
     pub(super) const fn applied(&self) -> Lsn {
@@ -44,25 +42,6 @@ impl ApplyQueue {
             }
             self.in_flight.pop_front();
             self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
-        }
-    }
-
-    /// Pauses at `at` until this time. Returns the LSN at which the store stops.
-    pub(super) fn pause(&mut self, at: Lsn, until: Micros) -> Lsn {
-        let at = at.max(self.next);
-        self.pause = Some((at, until));
-        at
-    }
-
-    pub(super) const fn resume(&mut self) {
-        self.pause = None;
-    }
-
-    /// Returns the LSN up to which blocks may be applied now.
-    pub(super) fn limit(&self, now: Micros, committed: Lsn) -> Lsn {
-        match self.pause {
-            Some((at, until)) if now < until => committed.min(at),
-            _ => committed,
         }
     }
 
@@ -109,19 +88,6 @@ impl ApplyQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_pause_ends_in_time_and_never_lies_before_the_store() {
-        let mut queue = ApplyQueue::new(Lsn(50), Lsn(40));
-        assert_eq!(queue.pause(Lsn(10), Micros(5)), Lsn(50));
-        assert_eq!(queue.limit(Micros(4), Lsn(90)), Lsn(50));
-        assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(90));
-
-        queue.pause(Lsn(60), Micros(9));
-        assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(60));
-        queue.resume();
-        assert_eq!(queue.limit(Micros(5), Lsn(90)), Lsn(90));
-    }
 
     #[test]
     fn nothing_is_submitted_during_a_read_or_beyond_the_limit() {

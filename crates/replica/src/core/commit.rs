@@ -18,17 +18,6 @@ use crate::rules::Rule;
 /// Approximate size of one run of blocks for the store, in stored bytes.
 const APPLY_BYTES: u64 = 256 << 10;
 
-/// Where applying pauses, so that the store's state can be read at a known LSN.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
-pub enum PauseAt {
-    /// At its current position.
-    Here,
-    /// At the current end of the log.
-    End,
-    /// At this block boundary, or at its current position if that is further on.
-    At(Lsn),
-}
-
 impl ReplicaCore {
     /// Advances the commit LSN. It never decreases and never advances beyond what is durable here.
     pub(super) fn advance_commit(&mut self, out: &mut Vec<Action>) {
@@ -67,28 +56,9 @@ impl ReplicaCore {
         }
     }
 
-    /// Stops applying records beyond `at`, for `max_pause` or until [`ReplicaCore::resume_apply`].
-    /// Returns the LSN at which the store stops.
-    ///
-    /// Commits continue. Writers that wait for [`SyncLevel::Applied`](super::SyncLevel::Applied)
-    /// wait until applying resumes.
-    pub fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn {
-        let at = match at {
-            PauseAt::Here => Lsn::ZERO,
-            PauseAt::End => self.log.end(),
-            PauseAt::At(at) => at,
-        };
-        self.apply_queue.pause(at, self.now.plus(max_pause))
-    }
-
-    /// Ends the pause with the next step.
-    pub const fn resume_apply(&mut self) {
-        self.apply_queue.resume();
-    }
-
     /// Returns the LSN up to which records may be applied now.
     pub(super) fn apply_limit(&self) -> Lsn {
-        self.apply_queue.limit(self.now, self.commit.min(self.log.durable()))
+        self.commit.min(self.log.durable())
     }
 
     /// Hands committed blocks to the store, up to its limit.

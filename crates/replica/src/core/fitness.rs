@@ -127,14 +127,14 @@ impl ReplicaCore {
         let durable = self.log.durable();
         let applied = self.apply_queue.applied();
 
-        // A log or a store that is paused on purpose does not hang.
+        // A log that is paused on purpose does not hang.
         let is_disk_behind = peers.successors(config).any(|peer| peer.observed_durable() > durable)
             && !self.are_writes_paused();
         let has_applied_more = |peer: &Peer| {
             peer.connection().is_some_and(|connection| connection.applied() > applied)
         };
-        let is_store_behind = peers.successors(config).any(has_applied_more)
-            && self.apply_queue.limit(now, self.commit) > applied;
+        let is_store_behind =
+            peers.successors(config).any(has_applied_more) && self.commit > applied;
 
         let is_host_faulty = match self.host_fault {
             // Without a disk it may never get as far as streaming to a mirror.

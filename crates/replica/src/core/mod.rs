@@ -83,7 +83,6 @@ use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
-pub use commit::PauseAt;
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
 pub use fitness::{Fitness, HostFault};

@@ -22,6 +22,7 @@ mod corruption;
 mod disk_space;
 mod driver;
 mod error;
+mod fingerprints;
 mod metrics;
 mod open;
 mod reads;
@@ -44,7 +45,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 use crate::control::{ControlFile, Identity};
 use crate::core::{
     BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, HostFault,
-    Input, PauseAt, RetainReason, Role, StreamStatus,
+    Input, RetainReason, Role, StreamStatus,
 };
 use crate::store::{StateStore, StoreError};
 
@@ -54,6 +55,7 @@ pub use self::config_store::{ConfigSink, ConfigStore, LogReport};
 pub use self::connections::ClientService;
 pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
+pub use self::fingerprints::{Fingerprint, FingerprintRound};
 pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;
@@ -555,7 +557,7 @@ impl Replica {
     /// Those of [`StateStore::checkpoint`].
     pub fn checkpoint(&self, store: &dyn StateStore) -> Result<(), StoreError> {
         match store.checkpoint() {
-            Ok(_) => self.shared.on_checkpoint(store.checkpointed()),
+            Ok(_) => self.shared.on_requested_checkpoint(store.checkpointed()),
             Err(error @ StoreError::UnreadableSnapshot { .. }) => {
                 self.shared.on_checkpoint_refused(&error);
                 return Err(error);
@@ -585,18 +587,6 @@ impl Replica {
     /// Counts bytes that were sent to a replica outside its stream, for [`Join::wire_bytes`].
     pub(crate) fn count_sent(&self, replica: InstanceId, bytes: u64) {
         self.shared.links.count_sent(replica, bytes);
-    }
-
-    /// Stops applying records beyond `at`, for `max_pause` or until [`Replica::resume_apply`].
-    /// Returns the LSN at which the store stops. This makes the states of two replicas comparable
-    /// at one LSN.
-    pub fn pause_apply(&self, at: PauseAt, max_pause: Duration) -> Lsn {
-        self.shared.pause_apply(at, max_pause)
-    }
-
-    /// Resumes applying records.
-    pub fn resume_apply(&self) {
-        self.shared.resume_apply();
     }
 
     /// Returns access to the log's files for background work, one operation at a time.

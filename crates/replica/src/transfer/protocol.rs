@@ -11,9 +11,8 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, Shard
 use serde::{Deserialize, Serialize};
 
 use super::RangeDigest;
-use crate::core::PauseAt;
 use crate::generation::PrimaryHistory;
-use crate::runtime::UnrepairedRange;
+use crate::runtime::{FingerprintRound, UnrepairedRange};
 
 /// Maximum size of the raw bytes of a response. A longer range or block is sent in parts.
 pub(crate) const PART_BYTES: usize = 256 << 10;
@@ -44,16 +43,10 @@ pub enum TransferRequest {
         session: Option<u64>,
         range: BlockRange,
     },
-    /// Pauses the store, so that two replicas can take a snapshot at the same LSN.
-    PauseApply {
-        /// Where it pauses.
-        at: PauseAt,
-        /// Maximum duration of the pause, in milliseconds.
-        max_millis: u32,
-    },
-    /// Opens a session for a comparison if the state is at exactly this LSN, and ends the pause of
-    /// the store. Each window of the session has one range.
-    TakeSnapshot(Lsn),
+    /// Makes a primary begin a round of fingerprints.
+    RequestFingerprints,
+    /// Returns its latest round of fingerprints.
+    Fingerprint,
     /// Opens a session for a base backup: takes a snapshot and retains the log from there on.
     OpenBackup(OpenParams),
     /// Returns the next ranges of a snapshot, with their hashes.
@@ -106,12 +99,15 @@ pub enum TransferResponse {
         /// Current start of the log.
         start: Lsn,
     },
-    /// The store pauses at this LSN.
-    ApplyPaused(Lsn),
-    /// The state is at this LSN instead of the requested one.
-    OtherState(Lsn),
-    /// The session of a comparison is open, and has this id.
-    SnapshotTaken(u64),
+    /// The replicas take their fingerprints at this LSN.
+    FingerprintsRequested(Lsn),
+    /// Its latest round of fingerprints.
+    Fingerprint {
+        /// The replica had acted on all requests up to this LSN when `round` was read.
+        applied: Lsn,
+        /// The round.
+        round: FingerprintRound,
+    },
     /// The session of a base backup is open.
     BackupOpened(Box<SessionInfo>),
     /// Consecutive ranges.

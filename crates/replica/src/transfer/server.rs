@@ -27,8 +27,6 @@ use crate::store::{KeyRange, StoreError};
 
 /// Snapshots for base backups at the same time. Further replicas have to wait.
 const MAX_BACKUPS: usize = 2;
-/// Snapshots for comparisons. Nobody releases them, so a further one displaces the most idle.
-const MAX_COMPARISONS: usize = 4;
 /// How long a snapshot outlives its connection, so that the client can continue on another one.
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
@@ -36,7 +34,6 @@ const LOG_RETENTION: Duration = Duration::from_secs(1_800);
 /// Approximate size of a window of a base backup, in bytes. The next one is prepared in advance.
 const WINDOW_BYTES: u64 = 4 << 20;
 const MIN_CHUNK_BYTES: u64 = 4096;
-const COMPARED_RANGE_BYTES: usize = 1 << 20;
 
 /// A response, or the refusal that takes its place.
 type Answer<T = TransferResponse> = Result<T, TransferResponse>;
@@ -64,7 +61,6 @@ struct Session {
     failed: Option<StoreError>,
     /// The next window, as far as it was prepared before the request for it.
     prefetched: ChunkWindow,
-    last_request: Micros,
     client: Client,
 }
 
@@ -73,13 +69,6 @@ struct Session {
 enum Client {
     Connected(ConnectionId),
     GoneSince(Micros),
-}
-
-/// When, and on which connection, a request has arrived.
-#[derive(Clone, Copy)]
-struct Arrival {
-    at: Micros,
-    connection: ConnectionId,
 }
 
 impl std::fmt::Debug for TransferServer {
@@ -113,8 +102,8 @@ impl TransferServer {
     ) -> TransferResponse {
         self.expire(now, source);
 
-        let arrival = Arrival { at: now, connection };
-        let response = self.try_answer(arrival, source, request).unwrap_or_else(|refusal| refusal);
+        let response =
+            self.try_answer(connection, source, request).unwrap_or_else(|refusal| refusal);
         if let Some(target) = self.backup_target(request) {
             let bytes: u64 = response.raw_bytes().iter().map(|bytes| bytes.len() as u64).sum();
             source.count_sent(target, bytes);
@@ -175,7 +164,7 @@ impl TransferServer {
 
     fn try_answer(
         &mut self,
-        arrival: Arrival,
+        connection: ConnectionId,
         source: &mut dyn TransferSource,
         request: &TransferRequest,
     ) -> Answer {
@@ -193,24 +182,28 @@ impl TransferServer {
             }
             TransferRequest::ReadBlocks { session, range } => {
                 if let Some(session) = session {
-                    self.session(arrival, session)?;
+                    self.session(connection, session)?;
                 }
                 read_blocks(source, range)
             }
-            TransferRequest::PauseApply { at, max_millis } => {
-                let max_pause = Duration::from_millis(max_millis.into());
-                TransferResponse::ApplyPaused(source.pause_apply(at, max_pause))
+            TransferRequest::RequestFingerprints => {
+                let at = source.request_fingerprints().map_err(TransferResponse::refused)?;
+                TransferResponse::FingerprintsRequested(at)
             }
-            TransferRequest::TakeSnapshot(at) => self.open_comparison(arrival, source, at)?,
-            TransferRequest::OpenBackup(params) => self.open_backup(arrival, source, &params)?,
+            TransferRequest::Fingerprint => {
+                // ORDER: the LSN is read first, or a round that begins in between would look missed.
+                let applied = source.summary().applied;
+                TransferResponse::Fingerprint { applied, round: source.fingerprint_round() }
+            }
+            TransferRequest::OpenBackup(params) => self.open_backup(connection, source, &params)?,
             TransferRequest::ListRanges { session, window } => {
-                self.session(arrival, session)?.list_ranges(window)?
+                self.session(connection, session)?.list_ranges(window)?
             }
             TransferRequest::ReadChunk { session, window, index, offset } => {
-                self.session(arrival, session)?.read_chunk(window, index, offset)
+                self.session(connection, session)?.read_chunk(window, index, offset)
             }
             TransferRequest::ReleaseSnapshot { session } => {
-                let session = self.session(arrival, session)?;
+                let session = self.session(connection, session)?;
                 session.ranges = None;
                 session.current = ChunkWindow::default();
                 session.prefetched = ChunkWindow::default();
@@ -219,17 +212,16 @@ impl TransferServer {
         })
     }
 
-    fn session(&mut self, arrival: Arrival, id: u64) -> Answer<&mut Session> {
+    fn session(&mut self, connection: ConnectionId, id: u64) -> Answer<&mut Session> {
         let gone = || TransferResponse::SessionGone("this session has ended".to_owned());
         let session = self.sessions.get_mut(&id).ok_or_else(gone)?;
-        session.last_request = arrival.at;
-        session.client = Client::Connected(arrival.connection);
+        session.client = Client::Connected(connection);
         Ok(session)
     }
 
     fn add_session(
         &mut self,
-        arrival: Arrival,
+        connection: ConnectionId,
         target: Option<InstanceId>,
         ranges: Box<dyn ChunkSource>,
         chunk_bytes: usize,
@@ -244,41 +236,15 @@ impl TransferServer {
             state_hash: None,
             failed: None,
             prefetched: ChunkWindow::default(),
-            last_request: arrival.at,
-            client: Client::Connected(arrival.connection),
+            client: Client::Connected(connection),
         };
         self.sessions.insert(self.next_session, session);
         self.next_session
     }
 
-    fn open_comparison(
-        &mut self,
-        arrival: Arrival,
-        source: &mut dyn TransferSource,
-        at: Lsn,
-    ) -> Answer {
-        let state = source.store().snapshot(&KeyRange::all()).map_err(TransferResponse::refused)?;
-        if state.at() != at {
-            return Err(TransferResponse::OtherState(state.at()));
-        }
-
-        source.resume_apply();
-        let comparisons = self.sessions.iter().filter(|(_, session)| session.target.is_none());
-        if comparisons.clone().count() >= MAX_COMPARISONS
-            && let Some((_, id)) =
-                comparisons.map(|(id, session)| (session.last_request, *id)).min()
-        {
-            self.sessions.remove(&id);
-        }
-
-        let ranges = Box::new(SnapshotChunker::new(state));
-        let session = self.add_session(arrival, None, ranges, COMPARED_RANGE_BYTES);
-        Ok(TransferResponse::SnapshotTaken(session))
-    }
-
     fn open_backup(
         &mut self,
-        arrival: Arrival,
+        connection: ConnectionId,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
@@ -292,7 +258,7 @@ impl TransferServer {
 
         // A new base backup replaces an earlier one of the same instance.
         self.sessions.retain(|_, session| session.target != Some(params.target));
-        let opened = self.start_backup(arrival, source, params);
+        let opened = self.start_backup(connection, source, params);
         if opened.is_err() {
             source.retain_log(params.target, None);
         }
@@ -301,7 +267,7 @@ impl TransferServer {
 
     fn start_backup(
         &mut self,
-        arrival: Arrival,
+        connection: ConnectionId,
         source: &mut dyn TransferSource,
         params: &OpenParams,
     ) -> Answer {
@@ -348,7 +314,7 @@ impl TransferServer {
         let chunk_bytes = usize::try_from(chunk_bytes).unwrap_or(PART_BYTES);
         tracing::info!(%target, %at, "started a base backup");
         Ok(TransferResponse::BackupOpened(Box::new(SessionInfo {
-            session: self.add_session(arrival, Some(target), ranges, chunk_bytes),
+            session: self.add_session(connection, Some(target), ranges, chunk_bytes),
             state_lsn: at,
             log_start: from,
             log_end,

@@ -1,15 +1,14 @@
 //! What the service needs of the replica that it reads.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk};
 use outrigger_wal::{InstanceId, Lsn};
 
 use super::ReplicaSummary;
-use crate::core::{BackupGrant, BackupRefused, PauseAt, RetainReason, Role};
-use crate::runtime::{Replica, UnrepairedRange};
+use crate::core::{BackupGrant, BackupRefused, RetainReason, Role};
+use crate::runtime::{FingerprintRound, Replica, ReplicaError, UnrepairedRange};
 use crate::store::StateStore;
 
 /// The log of a replica, which is all that a repair reads.
@@ -29,12 +28,14 @@ pub trait TransferSource: LogSource {
     /// Returns the corrupt ranges of the log that are not repaired yet.
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange>;
 
-    /// Pauses the store until [`Self::resume_apply`], or for at most `max_pause`. Returns the LSN
-    /// at which it pauses.
-    fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn;
+    /// Begins a round of fingerprints, and returns its LSN.
+    ///
+    /// # Errors
+    /// Those of [`Replica::request_fingerprints`].
+    fn request_fingerprints(&mut self) -> Result<Lsn, ReplicaError>;
 
-    /// Ends the pause of the store.
-    fn resume_apply(&mut self);
+    /// Returns the latest round of fingerprints.
+    fn fingerprint_round(&self) -> FingerprintRound;
 
     /// Grants a base backup to this instance, and describes the committed log.
     ///
@@ -90,12 +91,12 @@ impl TransferSource for ReplicaSource {
         self.replica.corrupt_ranges()
     }
 
-    fn pause_apply(&mut self, at: PauseAt, max_pause: Duration) -> Lsn {
-        self.replica.pause_apply(at, max_pause)
+    fn request_fingerprints(&mut self) -> Result<Lsn, ReplicaError> {
+        self.replica.request_fingerprints()
     }
 
-    fn resume_apply(&mut self) {
-        self.replica.resume_apply();
+    fn fingerprint_round(&self) -> FingerprintRound {
+        self.replica.fingerprint_rounds().borrow().clone()
     }
 
     fn grant(&mut self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {

@@ -16,16 +16,16 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupGrant, BackupRefused, ControlFile, Identity, KeyRange, LogSource, Pair, PairStore,
-    PauseAt, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, RestoreSink,
-    Rules, Staging, StateForm, StateStore, StoreError, TransferRequest, TransferResponse,
-    TransferServer, TransferSource, UnrepairedRange, recover_log,
+    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, KeyRange,
+    LogSource, Pair, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget,
+    ReplicaError, ReplicaSummary, RestoreSink, Rules, Staging, StateForm, StateStore, StoreError,
+    TransferRequest, TransferResponse, TransferServer, TransferSource, UnrepairedRange,
+    recover_log,
 };
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
@@ -68,7 +68,6 @@ pub struct Primary {
     pub refuses: Option<BackupRefused>,
     /// Start of the log, as it is reported.
     pub start: Lsn,
-    pub is_paused: bool,
     pub version: ConfigVersion,
 }
 
@@ -98,7 +97,6 @@ impl Primary {
             given: BTreeMap::new(),
             refuses: None,
             start: Lsn::ZERO,
-            is_paused: false,
             version: ConfigVersion(5),
         };
         primary.pump();
@@ -188,17 +186,14 @@ impl TransferSource for Primary {
         Vec::new()
     }
 
-    fn pause_apply(&mut self, at: PauseAt, _: Duration) -> Lsn {
-        self.is_paused = true;
-        match at {
-            PauseAt::Here => self.store.applied(),
-            PauseAt::End => self.log.end(),
-            PauseAt::At(at) => at,
-        }
+    /// The stores of these tests stand still while they are compared, so they need no mark.
+    fn request_fingerprints(&mut self) -> Result<Lsn, ReplicaError> {
+        Ok(self.store.applied())
     }
 
-    fn resume_apply(&mut self) {
-        self.is_paused = false;
+    fn fingerprint_round(&self) -> FingerprintRound {
+        let own = Fingerprint::Taken(self.store.fingerprint().unwrap().unwrap().run().unwrap());
+        FingerprintRound { at: self.store.applied(), own, ..FingerprintRound::default() }
     }
 
     fn retain_log(&mut self, replica: InstanceId, from: Option<Lsn>) -> Lsn {

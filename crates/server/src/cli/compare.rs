@@ -1,6 +1,6 @@
 //! `outrigger compare`: checks that the replicas of a shard are equal, while the cluster runs.
 //!
-//! Nothing is changed. The exit code is 1 if a difference was found or a replica could not be
+//! No data is changed. The exit code is 1 if a difference was found or a replica could not be
 //! compared. [`outrigger_replica::compare`] describes how replicas are compared.
 
 use clap::Args;
@@ -25,8 +25,7 @@ const COMPARED: &[Label] = &[
     ("Running hash", "running_hash"),
     ("Bytes", "log_bytes"),
     ("State at", "state_lsn"),
-    ("Bytes", "state_bytes"),
-    ("Hash", "state_hash"),
+    ("Fingerprint", "fingerprint"),
     ("Result", "result"),
 ];
 
@@ -64,6 +63,7 @@ impl Compare {
                         .await;
 
                 let result = match &report {
+                    Ok(ComparisonReport { difference: None, state_at: None, .. }) => "logs equal",
                     Ok(ComparisonReport { difference: None, .. }) => "equal",
                     Ok(ComparisonReport { difference: Some(difference), .. }) => {
                         let difference = difference.describe([&names[0], &names[1]]);
@@ -124,9 +124,8 @@ fn row(
         cell(&|report| Some(report.hash.to_string().into())),
         cell(&|report| Some(report.stored_bytes.into())),
         cell(&|report| report.state_at.map(Cell::Lsn)),
-        cell(&|report| report.state_at.map(|_| report.state_bytes.into())),
-        cell(&|report| report.state_hash.map(|hash| format!("{hash:032x}").into())),
+        cell(&|report| report.fingerprint.map(|hash| format!("{hash:016x}").into())),
         result.into(),
     ])
-    .bad_if(result != "equal")
+    .bad_if(report.is_none_or(|report| report.difference.is_some()))
 }

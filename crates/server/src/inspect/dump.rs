@@ -45,7 +45,7 @@ pub(super) struct RecordLine {
     end: u64,
     len: usize,
     crc32: u32,
-    /// The space was reserved but never filled.
+    /// The space holds no record of the user.
     #[serde(skip_serializing_if = "is_false")]
     void: bool,
     /// The next record belongs to the same atomic batch.

@@ -18,7 +18,7 @@ use crate::lsn::Lsn;
 pub enum RecordFlag {
     /// A record; the last one of a batch if it follows [`RecordFlag::BatchContinues`].
     Record = 1,
-    /// Space that was reserved and never filled; readers skip it. Never within a batch.
+    /// Space that holds no record of the user; readers skip it. Never within a batch.
     Void = 2,
     /// A record of an atomic batch that continues with the next record.
     BatchContinues = 3,

@@ -3,11 +3,9 @@
 //! Every shard that may have received the write is asked. Once the write is reported refused, no
 //! shard accepts a late duplicate. A router that missed the move can neither settle nor write.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use outrigger_net::rpc::{PendingResponse, Service};
-use outrigger_replica::{PauseAt, SyncLevel};
+use outrigger_replica::SyncLevel;
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};
 use super::super::RouterOptions;
@@ -159,7 +157,7 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
     assert!(matches!(cluster.request(&connection, &write(1, "kept")), Answer::LevelReached { .. }));
 
     // The release record is in the log and not applied.
-    replica.pause_apply(PauseAt::Here, Duration::from_secs(60));
+    let stall = replica.stall_store();
     let change_ownership = |buckets| {
         let change = OwnershipChange::Release { map_version: 2, token: MoveToken::default() };
         connection
@@ -176,7 +174,7 @@ fn no_write_is_accepted_after_its_bucket_is_released() {
     assert_eq!(reply(change_ownership(Vec::new())), MigrationReply::Done);
     assert_eq!(cluster.request(&connection, &write(2, "lost")), Answer::Moved { map_version: 0 });
 
-    replica.resume_apply();
+    drop(stall);
     assert_eq!(reply(release), MigrationReply::Done);
     assert_eq!(cluster.stored()[0][&key], "kept");
 }

@@ -121,7 +121,7 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
         let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
 
         match result {
-            Ok(at) => shared.on_checkpoint(at),
+            Ok(at) => shared.on_requested_checkpoint(at),
             Err(error @ StoreError::UnreadableSnapshot { .. }) => {
                 shared.on_checkpoint_refused(&error)
             }

@@ -5,14 +5,18 @@
 //!
 //! The store receives records in LSN order and batches as a whole. If its disk is full, the thread
 //! waits for free space. Any other error or a panic of the store fails the replica.
-//! `checkpoint_thread` writes the checkpoints.
+//! `checkpoint_thread` writes the checkpoints, and `fingerprint_thread` acts on the marks.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
 //! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
 //! worker, and blocks are taken together with it, so they stay in order.
 
 mod checkpoint_thread;
+mod fingerprint_thread;
+mod mark;
 mod replay;
+#[cfg(feature = "testing")]
+mod stall;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -22,11 +26,14 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Block;
 use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
 
 use self::checkpoint_thread::Checkpointer;
+use self::fingerprint_thread::FingerprintThread;
+pub(super) use self::mark::Mark;
 pub use self::replay::Replay;
-use super::ReplicaError;
 use super::driver::{Blocks, Shared};
+use super::{FingerprintRound, ReplicaError};
 use crate::core::FailureCause;
 use crate::panic;
 use crate::store::{StateStore, StoreError};
@@ -111,6 +118,7 @@ impl Queue {
 
 /// Handle to the apply thread.
 pub(super) struct Applier {
+    pub(super) rounds: watch::Receiver<FingerprintRound>,
     queue: Arc<Queue>,
     thread: Mutex<Option<JoinHandle<Result<(), ReplicaError>>>>,
 }
@@ -130,12 +138,15 @@ impl Applier {
         let checkpointer =
             Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
         let checkpointer = Arc::new(checkpointer);
+        let fingerprints = Arc::new(FingerprintThread::default());
+        let rounds = fingerprints.rounds();
         let work = move || {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
                     shared: Arc::clone(&shared_cell),
                     replay: Replay::new(),
+                    fingerprints: Arc::clone(&fingerprints),
                     checkpointer: Arc::clone(&checkpointer),
                     checkpoint_bytes,
                     last_checkpoint: store.checkpointed(),
@@ -157,7 +168,8 @@ impl Applier {
             }
 
             // ORDER: a failure is reported first, because a checkpoint may take long. Whoever closes
-            // the replica may open it again at once, so that thread has to let go of it too.
+            // the replica may open it again at once, so those threads have to let go of it too.
+            fingerprints.stop();
             let result = result.and(checkpointer.join());
 
             // ORDER: the store is released before the directory that contains it.
@@ -166,7 +178,7 @@ impl Applier {
             result
         };
         let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(work)?;
-        Ok(Self { queue, thread: Mutex::new(Some(thread)) })
+        Ok(Self { rounds, queue, thread: Mutex::new(Some(thread)) })
     }
 
     /// Queues blocks. The thread takes them once it is woken. If it has exited, it has already
@@ -265,6 +277,7 @@ struct Worker {
     store: Arc<dyn StateStore>,
     shared: Arc<OnceLock<Weak<Shared>>>,
     replay: Replay,
+    fingerprints: Arc<FingerprintThread>,
     checkpointer: Arc<Checkpointer>,
     checkpoint_bytes: u64,
     last_checkpoint: Lsn,
@@ -300,6 +313,7 @@ impl Worker {
             }
         }
 
+        self.fingerprints.stop();
         self.checkpointer.join()?;
         match self.store.checkpoint() {
             // Without the checkpoint, the next start replays more log.
@@ -311,7 +325,8 @@ impl Worker {
     fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
         let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
         let began = Instant::now();
-        self.replay.apply(&*self.store, blocks)?;
+        let on_mark = |mark, end| self.fingerprints.on_mark(&*self.store, mark, end);
+        self.replay.apply_with_marks(&*self.store, blocks, on_mark)?;
 
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
@@ -326,6 +341,7 @@ impl Worker {
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;
             shared.on_checkpoint(checkpointed);
+            shared.suggest_fingerprints(checkpointed, self.checkpoint_bytes);
         }
         Ok(())
     }

@@ -4,8 +4,10 @@
 //! contain whole batches, and have no void records. `runtime::apply_thread` passes committed
 //! blocks.
 
+use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 
+use super::mark::Mark;
 use crate::panic;
 use crate::store::{StateStore, StoreError};
 
@@ -40,6 +42,17 @@ impl Replay {
     /// Returns the store's error, or [`StoreError::Corrupt`] if the records of a block cannot be
     /// read. A panic of the store is an error that names the LSN.
     pub fn apply(&mut self, store: &dyn StateStore, blocks: &[Block]) -> Result<(), StoreError> {
+        self.apply_with_marks(store, blocks, |_, _| {})
+    }
+
+    /// As [`Replay::apply`], and passes each mark and its end to `on_mark`, at the moment when that
+    /// is the store's applied LSN.
+    pub(super) fn apply_with_marks(
+        &mut self,
+        store: &dyn StateStore,
+        blocks: &[Block],
+        mut on_mark: impl FnMut(Mark, Lsn),
+    ) -> Result<(), StoreError> {
         self.records.clear();
         for block in blocks {
             let inside = block.records().map_err(|error| corrupt_block(block, &error))?;
@@ -47,6 +60,15 @@ impl Replay {
                 let record = record.map_err(|error| corrupt_block(block, &error))?;
                 if record.flag != RecordFlag::Void {
                     self.records.push(record);
+                } else if let Some(mark) = Mark::decode(&record.body) {
+                    // No void lies within a batch, so the run ends with one.
+                    self.apply_run(store)?;
+
+                    // Replay may start before the state of the store.
+                    if store.applied() < record.end {
+                        store.advance(record.end);
+                        on_mark(mark, record.end);
+                    }
                 }
             }
 

@@ -143,6 +143,7 @@ pub(super) struct Shared {
     changed: Condvar,
     /// The same signal for tasks.
     pub(super) changes: watch::Sender<()>,
+    pub(super) fingerprints_due: watch::Sender<Lsn>,
     pub(super) callbacks: Callbacks,
     pub(super) links: Connections,
     pub(super) applier: Applier,
@@ -216,6 +217,7 @@ impl Shared {
             status: Mutex::new(status),
             changed: Condvar::new(),
             changes: watch::Sender::new(()),
+            fingerprints_due: watch::Sender::new(applied),
             callbacks: Callbacks::new(config_store),
             links,
             applier,
@@ -604,6 +606,19 @@ impl Shared {
     pub(super) fn on_checkpoint(self: &Arc<Self>, at: Lsn) {
         self.status.lock().checkpoint_refused = None;
         self.push(Input::Checkpointed(at));
+    }
+
+    pub(super) fn on_requested_checkpoint(self: &Arc<Self>, at: Lsn) {
+        self.on_checkpoint(at);
+        self.suggest_fingerprints(at, 0);
+    }
+
+    /// Reports that a round is due, unless the last one was due less than `min_bytes` of log ago.
+    pub(super) fn suggest_fingerprints(&self, at: Lsn, min_bytes: u64) {
+        let last = *self.fingerprints_due.borrow();
+        if at.since(last) >= min_bytes {
+            self.fingerprints_due.send_replace(at);
+        }
     }
 
     pub(super) fn on_checkpoint_refused(&self, error: &crate::store::StoreError) {

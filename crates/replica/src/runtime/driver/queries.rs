@@ -9,7 +9,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn};
 use super::{DriverState, Shared};
 use crate::commit_status::{CommitStatus, commit_status};
 use crate::core::{
-    BackupGrant, BackupRefused, Input, PauseAt, RetainReason, StreamStatus, SwitchoverRequest,
+    BackupGrant, BackupRefused, Input, RetainReason, StreamStatus, SwitchoverRequest,
 };
 use crate::runtime::ReplicaError;
 
@@ -68,19 +68,6 @@ impl Shared {
         from: Option<Lsn>,
     ) -> Lsn {
         self.with_state(|state| state.core.retain_log(reason, from))
-    }
-
-    pub(in crate::runtime) fn pause_apply(
-        self: &Arc<Self>,
-        at: PauseAt,
-        max_pause: Duration,
-    ) -> Lsn {
-        self.with_state(|state| state.core.pause_apply(at, max_pause))
-    }
-
-    pub(in crate::runtime) fn resume_apply(self: &Arc<Self>) {
-        self.with_state(|state| state.core.resume_apply());
-        self.push(Input::Tick);
     }
 
     /// Returns access to the log's files for background work.

@@ -1,0 +1,120 @@
+//! What comparisons have found about a node's state, and the file that keeps it over a restart.
+
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::FingerprintRound;
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::{remove_all, write_private};
+use parking_lot::Mutex;
+
+/// It lies in the store's directory, so that a rebuild replaces it together with the state.
+pub(crate) const DIVERGED_FILE: &str = "outrigger-diverged";
+/// The word before the LSN in that file, if a majority has another state.
+const OUTVOTED: &str = "outvoted ";
+
+pub(super) struct DivergenceFile {
+    /// `None` once the directory may belong to another state. This lock also orders the changes of
+    /// `findings`, whose readers must not wait for the disk.
+    path: Mutex<Option<PathBuf>>,
+    findings: Mutex<Findings>,
+}
+
+impl DivergenceFile {
+    pub(super) fn open(store_dir: &Path) -> Self {
+        let path = store_dir.join(DIVERGED_FILE);
+        // The file exists only after a divergence, which the next comparison would find again.
+        let findings = std::fs::read_to_string(&path).map(|text| Findings::parse(&text));
+        Self { path: Mutex::new(Some(path)), findings: Mutex::new(findings.unwrap_or_default()) }
+    }
+
+    pub(super) fn findings(&self) -> Findings {
+        self.findings.lock().clone()
+    }
+
+    /// Changes the findings, which may wait for the disk.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Findings)) {
+        let path = self.path.lock();
+        let Some(path) = &*path else { return };
+
+        let mut findings = self.findings();
+        let recorded = findings.text();
+        change(&mut findings);
+
+        let saved = match findings.text() {
+            text if text == recorded => Ok(()),
+            Some(text) => write_private(path, &text),
+            None => remove_all(path),
+        };
+        if let Err(error) = saved {
+            tracing::warn!(
+                %error,
+                "the result of a comparison cannot be recorded, so after a restart the node \
+                 reports an earlier one until the next comparison"
+            );
+        }
+        *self.findings.lock() = findings;
+    }
+
+    /// Waits for a change that is being saved, and ignores all later ones.
+    pub(super) fn close(&self) {
+        *self.path.lock() = None;
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Findings {
+    pub(super) round: FingerprintRound,
+    /// Where the last complete round has found a difference from the primary's state.
+    pub(super) differs_at: Option<Lsn>,
+    /// Whether a majority has another state there. No later round changes that.
+    is_outvoted: bool,
+    /// The latest round in which a majority had this state, whatever the primary had.
+    upheld_at: Option<Lsn>,
+}
+
+impl Findings {
+    fn parse(text: &str) -> Self {
+        let at = text.trim_start_matches(OUTVOTED).trim().parse().unwrap_or(0);
+        let is_outvoted = text.starts_with(OUTVOTED);
+        Self { differs_at: Some(Lsn(at)), is_outvoted, ..Self::default() }
+    }
+
+    pub(super) fn on_round(&mut self, round: FingerprintRound) {
+        self.round = round;
+        self.judge();
+    }
+
+    /// Records that a majority had this state at this LSN.
+    pub(super) fn uphold(&mut self, at: Lsn) {
+        self.upheld_at = Some(at);
+        self.judge();
+    }
+
+    /// Records that a majority had another state at this LSN.
+    pub(super) const fn mark_outvoted(&mut self, at: Lsn) {
+        self.differs_at = Some(at);
+        self.is_outvoted = true;
+    }
+
+    fn judge(&mut self) {
+        let at = self.round.at;
+        if !self.is_outvoted
+            && let Some(own) = self.round.own.value()
+            && let Some(announced) = self.round.announced
+        {
+            let is_right = own == announced || self.upheld_at == Some(at);
+            self.differs_at = if is_right { None } else { Some(at) };
+        }
+    }
+
+    /// Returns where the state was found to differ from a majority's. It must not be used again.
+    pub(super) fn outvoted_at(&self) -> Option<Lsn> {
+        self.differs_at.filter(|_| self.is_outvoted)
+    }
+
+    /// Returns the contents of the file, if there has to be one.
+    fn text(&self) -> Option<String> {
+        let prefix = if self.is_outvoted { OUTVOTED } else { "" };
+        self.differs_at.map(|at| format!("{prefix}{}\n", at.0))
+    }
+}

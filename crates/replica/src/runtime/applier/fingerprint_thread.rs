@@ -1,0 +1,99 @@
+//! Thread that computes a fingerprint of the store while records are applied.
+//!
+//! One job runs at a time, so a replica that is still busy at a mark misses that round. A job that
+//! fails or panics does not fail the replica, because nothing depends on a comparison.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+use outrigger_wal::Lsn;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::mark::Mark;
+use crate::panic::catch_panic;
+use crate::runtime::{Fingerprint, FingerprintRound};
+use crate::store::{FingerprintJob, StateStore, StoreError};
+
+#[derive(Default)]
+pub(super) struct FingerprintThread {
+    round: watch::Sender<FingerprintRound>,
+    is_cancelled: Arc<AtomicBool>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl FingerprintThread {
+    pub(super) fn rounds(&self) -> watch::Receiver<FingerprintRound> {
+        self.round.subscribe()
+    }
+
+    /// Acts on a mark that ends at `end`, which is the applied LSN of the store.
+    pub(super) fn on_mark(&self, store: &dyn StateStore, mark: Mark, end: Lsn) {
+        let latest = self.round.borrow().clone();
+        match mark {
+            Mark::Request if latest.own != Fingerprint::Running => self.begin_round(store, end),
+            Mark::Result { at, fingerprint } if at == latest.at => {
+                self.round.send_modify(|round| round.announced = Some(fingerprint));
+            }
+            _ => {}
+        }
+    }
+
+    /// Cancels the job, and waits until it has released its view of the state.
+    pub(super) fn stop(&self) {
+        self.is_cancelled.store(true, Ordering::Release);
+        if let Some(thread) = self.thread.lock().take() {
+            // The thread catches the panics of its job.
+            thread.join().ok();
+        }
+    }
+
+    fn begin_round(&self, store: &dyn StateStore, at: Lsn) {
+        self.round.send_modify(|round| {
+            round.at = at;
+            round.own = Fingerprint::Running;
+            round.announced = None;
+        });
+
+        let began = Instant::now();
+        let outcome = match without_panic(|| store.fingerprint()) {
+            Ok(Some(job)) => match self.spawn(job, began) {
+                Ok(()) => return,
+                Err(error) => failed(&StoreError::other(error)),
+            },
+            Ok(None) => Fingerprint::Declined,
+            Err(error) => failed(&error),
+        };
+        self.round.send_modify(|round| round.own = outcome);
+    }
+
+    fn spawn(&self, job: FingerprintJob, began: Instant) -> std::io::Result<()> {
+        let round = self.round.clone();
+        let is_cancelled = Arc::clone(&self.is_cancelled);
+        let work = move || {
+            let result = without_panic(|| job.run_until(&|| is_cancelled.load(Ordering::Acquire)));
+            let outcome = result.map_or_else(|error| failed(&error), Fingerprint::Taken);
+            round.send_modify(|round| {
+                round.own = outcome;
+                round.cost = began.elapsed();
+            });
+        };
+
+        let thread = std::thread::Builder::new().name("fingerprint".to_owned()).spawn(work)?;
+        *self.thread.lock() = Some(thread);
+        Ok(())
+    }
+}
+
+fn without_panic<T>(work: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    catch_panic(work).map_err(|text| StoreError::other(format_args!("it panicked: {text}")))?
+}
+
+fn failed(error: &StoreError) -> Fingerprint {
+    if *error != StoreError::Cancelled {
+        tracing::warn!(%error, "the state cannot be hashed, so it is not compared this time");
+    }
+    Fingerprint::Failed(error.to_string())
+}

@@ -1,0 +1,58 @@
+//! Marks: the places in the log at which replicas compare their states.
+//!
+//! A mark is the body of a void record. Every reader of a log skips those, and no record of a user
+//! has that flag, so marks and records cannot be mistaken for each other whatever their bytes.
+
+use outrigger_wal::Lsn;
+
+const REQUEST: &[u8] = b"fingerprint?";
+const RESULT: &[u8] = b"fingerprint=";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::runtime) enum Mark {
+    /// Every replica takes a fingerprint of its state at the end of this mark.
+    Request,
+    /// The primary's fingerprint for the request that ends at `at`.
+    Result { at: Lsn, fingerprint: u64 },
+}
+
+impl Mark {
+    /// Returns `None` for a void record with any other body, which the format allows.
+    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+        if body == REQUEST {
+            return Some(Self::Request);
+        }
+
+        let (at, fingerprint) = body.strip_prefix(RESULT)?.split_first_chunk()?;
+        Some(Self::Result {
+            at: Lsn(u64::from_le_bytes(*at)),
+            fingerprint: u64::from_le_bytes(fingerprint.try_into().ok()?),
+        })
+    }
+
+    pub(in crate::runtime) fn encode(self) -> Vec<u8> {
+        match self {
+            Self::Request => REQUEST.to_vec(),
+            Self::Result { at, fingerprint } => {
+                [RESULT, &at.0.to_le_bytes(), &fingerprint.to_le_bytes()].concat()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_bytes_of_a_mark_are_one() {
+        for mark in [Mark::Request, Mark::Result { at: Lsn(4096), fingerprint: u64::MAX - 1 }] {
+            let mut body = mark.encode();
+            assert_eq!(Mark::decode(&body), Some(mark));
+            assert!((0..body.len()).all(|len| Mark::decode(&body[..len]).is_none()));
+
+            body.push(0);
+            assert_eq!(Mark::decode(&body), None);
+        }
+    }
+}
