@@ -1,58 +1,103 @@
 //! Conformance suite for state stores, for authors of a store of their own.
 //!
-//! A [`StoreFactory`] creates stores, and reopens them after a clean close or a crash. [`run`] puts
-//! them through all [`checks`], and reports which ones failed and why. Except for the interleaving
-//! of readers, the suite is deterministic. Each check uses new stores.
+//! A [`Harness`] opens a store in a directory, and crashes it. [`run`] puts such stores through all
+//! [`checks`], and reports which ones failed and why. Except for the interleaving of threads, the
+//! suite is deterministic. Each check uses new stores.
 //!
-//! For a store on disk, [`StoreFactory::crash`] should lose what was not synced. At the least it
-//! must drop the store without closing it.
+//! ```
+//! use std::path::Path;
+//!
+//! use outrigger_replica::conformance::{self, Harness};
+//! use outrigger_replica::{PairStore, StoreError};
+//!
+//! struct Pairs;
+//!
+//! impl Harness for Pairs {
+//!     type Store = PairStore;
+//!
+//!     fn open(&self, dir: &Path) -> Result<PairStore, StoreError> {
+//!         PairStore::open(dir)
+//!     }
+//!
+//!     fn crash(&self, store: PairStore, dir: &Path) -> Result<PairStore, StoreError> {
+//!         // This store writes nothing when it is dropped.
+//!         self.reopen(store, dir)
+//!     }
+//!
+//!     fn record(&self, key: u64, value: u64) -> bytes::Bytes {
+//!         PairStore::record(key.to_be_bytes(), value.to_be_bytes())
+//!     }
+//! }
+//!
+//! let scratch = tempfile::tempdir()?;
+//! let report = conformance::run(&Pairs, scratch.path());
+//! assert!(report.is_conformant(), "{report}");
+//! # Ok::<(), std::io::Error>(())
+//! ```
 
 mod durability;
+mod lab;
+mod snapshots;
 mod state;
 mod test_log;
 
 use std::fmt;
-use std::sync::Arc;
+use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::store::files::StoreFiles;
+use self::lab::Lab;
 use crate::store::{StateStore, StoreError};
 
-/// A store under test.
-#[derive(Clone)]
-pub struct TestStore {
-    /// The factory's own number for the store.
-    pub id: u64,
-    /// The store.
-    pub state: Arc<dyn StateStore>,
-}
+/// What the suite needs to know about a kind of store. Several stores are open at the same time.
+pub trait Harness: Sync {
+    /// The store under test.
+    type Store: StateStore;
 
-/// Creates and reopens stores. Several of them may be in use at the same time.
-pub trait StoreFactory {
-    /// Creates an empty store.
+    /// Opens the store in a directory that is empty, that a store has used before, or that holds
+    /// the files of a snapshot.
     ///
     /// # Errors
-    /// Fails if the store cannot be created.
-    fn create(&mut self) -> Result<TestStore, StoreError>;
+    /// Fails if the store cannot be opened.
+    fn open(&self, dir: &Path) -> Result<Self::Store, StoreError>;
 
-    /// Closes the store and opens it again. The suite has no other reference to it.
-    fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError>;
-
-    /// Simulates a crash of the store, and opens it again. The suite has no other reference to it.
-    fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError>;
-
-    /// Puts the files of a store ([`StateStore::files`]) into an empty directory, and opens a store
-    /// there. Needed only for stores that offer files.
+    /// Simulates a crash of the store in `dir`, and opens it again. Ideally that loses whatever was
+    /// not synced. At the least it must undo what the store writes when it is dropped, for example
+    /// by reading its files before and writing them back afterwards.
     ///
     /// # Errors
-    /// Fails if the store cannot be opened. The default always fails.
-    fn open_files(&mut self, _files: StoreFiles) -> Result<TestStore, StoreError> {
-        Err(StoreError::Other { cause: "the factory does not implement `open_files`".to_owned() })
+    /// Fails if the store cannot be opened.
+    fn crash(&self, store: Self::Store, dir: &Path) -> Result<Self::Store, StoreError>;
+
+    /// Returns the body of a record that sets the item with number `key`, such as a row or a page,
+    /// to `value`, whatever it was before. Keys are below 10.
+    fn record(&self, key: u64, value: u64) -> Bytes;
+
+    /// Closes the store in `dir`, and opens it again. The default closes it by dropping it.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be opened.
+    fn reopen(&self, store: Self::Store, dir: &Path) -> Result<Self::Store, StoreError> {
+        drop(store);
+        self.open(dir)
     }
 
-    /// Returns the body of a record that sets the key with number `key` to `value`.
-    fn body(&self, key: u64, value: u64) -> Bytes;
+    /// Returns a hash of all items, as one reader of the store sees them. This is also called while
+    /// another thread applies records.
+    ///
+    /// The default is the store's [fingerprint](StateStore::fingerprint). Implement this for a
+    /// store that has none, or that cannot capture one while records are applied.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    fn observe(&self, store: &Self::Store) -> Result<u64, StoreError> {
+        match store.fingerprint()? {
+            Some(job) => job.run(),
+            None => Err(StoreError::other(
+                "the store has given no fingerprint, so its harness must implement `observe`",
+            )),
+        }
+    }
 }
 
 /// Description of a failed check.
@@ -96,35 +141,38 @@ macro_rules! ensure_eq {
 }
 use ensure_eq;
 
-type Run = fn(&mut dyn StoreFactory) -> Result<(), Failure>;
+type Run<H> = fn(&Lab<'_, H>) -> Result<(), Failure>;
 
 /// A rule of the contract, and the check for it.
-#[derive(Clone, Copy)]
-pub struct Check {
+pub struct Check<H> {
     name: &'static str,
-    run: Run,
+    run: Run<H>,
 }
 
-impl Check {
+impl<H: Harness> Check<H> {
+    const fn new(name: &'static str, run: Run<H>) -> Self {
+        Self { name, run }
+    }
+
     /// Returns the rule, as a name in plain words.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Runs the check on stores of this factory.
+    /// Runs the check, with its stores in a new directory of its name below `scratch`.
     ///
     /// # Errors
     /// Returns how the store breaks the rule.
-    pub fn run(&self, factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-        (self.run)(factory)
+    pub fn run(&self, harness: &H, scratch: &Path) -> Result<(), Failure> {
+        (self.run)(&Lab::new(harness, scratch.join(self.name))?)
     }
 }
 
 /// Returns all checks, in the order in which they run.
 #[must_use]
-pub fn checks() -> Vec<Check> {
-    state::CHECKS.iter().chain(durability::CHECKS).map(|&(name, run)| Check { name, run }).collect()
+pub fn checks<H: Harness>() -> Vec<Check<H>> {
+    [state::checks(), durability::checks(), snapshots::checks()].into_iter().flatten().collect()
 }
 
 /// The result of the suite.
@@ -154,11 +202,12 @@ impl fmt::Display for Report {
     }
 }
 
-/// Runs all checks on stores of this factory.
-pub fn run(factory: &mut dyn StoreFactory) -> Report {
+/// Runs all checks. Their stores are left below the empty directory `scratch`, for the caller to
+/// inspect or remove.
+pub fn run<H: Harness>(harness: &H, scratch: &Path) -> Report {
     let mut report = Report::default();
     for check in checks() {
-        match check.run(factory) {
+        match check.run(harness, scratch) {
             Ok(()) => report.passed.push(check.name),
             Err(failure) => report.failed.push((check.name, failure)),
         }

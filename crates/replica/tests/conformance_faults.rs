@@ -1,13 +1,16 @@
 //! The conformance suite detects faults: for each of its checks there is a store that breaks just
 //! that rule.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_replica::conformance::{self, StoreFactory, TestStore};
-use outrigger_replica::{KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError, StoreFiles};
+use outrigger_replica::conformance::{self, Harness};
+use outrigger_replica::{
+    FileSource, FingerprintJob, PairStore, Snapshot, StateStore, StoreError, StoreFile,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -19,15 +22,17 @@ const FAULTS: &[(Fault, &str)] = &[
     (Fault::TakesAnyRun, "a_run_that_breaks_the_contract_is_refused_whole"),
     (Fault::IgnoresAdvance, "advancing_moves_the_applied_lsn_and_nothing_else"),
     (Fault::CountsRuns, "stores_fed_alike_are_equal_however_the_log_is_cut"),
-    (Fault::ReadsSnapshotsLate, "a_snapshot_is_unmoved_by_what_is_applied_later"),
-    (Fault::IgnoresRanges, "pairs_come_in_key_order_and_ranges_add_up"),
+    (Fault::CapturesLate, "a_fingerprint_is_of_the_state_that_was_captured"),
+    (Fault::HashesItsCheckpoint, "a_fingerprint_is_of_the_state_that_was_captured"),
+    (Fault::HashesNothing, "a_fingerprint_is_of_the_state_that_was_captured"),
     (Fault::KeepsWhatWasNotDurable, "a_crash_falls_back_to_exactly_the_checkpoint"),
     (Fault::LosesTheCheckpoint, "a_crash_falls_back_to_exactly_the_checkpoint"),
     (Fault::LosesTheCheckpoint, "a_checkpoint_beside_applying_is_exactly_a_prefix"),
     (Fault::LosesTheCheckpoint, "a_clean_reopening_finds_the_checkpoint"),
-    (Fault::RestoresAllButOne, "a_restored_store_equals_the_one_that_was_exported"),
-    (Fault::KeepsHalfARestore, "an_interrupted_restore_leaves_nothing"),
-    (Fault::ChangesExportedFiles, "exported_files_open_elsewhere_as_the_same_state"),
+    (Fault::OmitsAFile, "a_snapshot_opens_elsewhere_as_the_state_at_its_lsn"),
+    (Fault::OffersAnOldSnapshot, "a_snapshot_opens_elsewhere_as_the_state_at_its_lsn"),
+    (Fault::OffersLiveFiles, "a_snapshot_is_unmoved_by_later_records_and_checkpoints"),
+    (Fault::OmitsAFile, "a_snapshot_beside_applying_is_a_prefix"),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,33 +44,28 @@ enum Fault {
     TakesAnyRun,
     IgnoresAdvance,
     CountsRuns,
-    ReadsSnapshotsLate,
-    IgnoresRanges,
+    CapturesLate,
+    HashesItsCheckpoint,
+    HashesNothing,
     KeepsWhatWasNotDurable,
     LosesTheCheckpoint,
-    RestoresAllButOne,
-    KeepsHalfARestore,
-    ChangesExportedFiles,
+    OmitsAFile,
+    OffersAnOldSnapshot,
+    OffersLiveFiles,
+    /// This is no fault.
+    HasNoFingerprint,
 }
 
 struct BrokenStore {
     fault: Fault,
     inner: Arc<PairStore>,
+    dir: PathBuf,
     /// Always one record behind.
     lagging: PairStore,
     runs: AtomicU64,
 }
 
 impl BrokenStore {
-    fn new(fault: Fault, inner: PairStore) -> Self {
-        Self {
-            fault,
-            inner: Arc::new(inner),
-            lagging: PairStore::default(),
-            runs: AtomicU64::new(0),
-        }
-    }
-
     /// Returns the run as this store applies it.
     fn garble(&self, run: &[Record]) -> Vec<Record> {
         let mut run = run.to_vec();
@@ -132,99 +132,89 @@ impl StateStore for BrokenStore {
         self.inner.checkpointed()
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        match self.fault {
-            Fault::ShowsHalfABatch => self.lagging.snapshot(range),
-            Fault::IgnoresRanges => self.inner.snapshot(&KeyRange::all()),
-            Fault::ReadsSnapshotsLate => {
-                let inner = Arc::clone(&self.inner);
-                let range = range.clone();
-                let late = std::iter::once_with(move || inner.snapshot(&range));
-                Ok(Snapshot::new(self.inner.applied(), late.flatten().flatten()))
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let inner = Arc::clone(&self.inner);
+        Ok(match self.fault {
+            Fault::HasNoFingerprint => None,
+            Fault::HashesNothing => Some(FingerprintJob::new(|_| Ok(()))),
+            Fault::CapturesLate => {
+                Some(FingerprintJob::new(move |hasher| hasher.add(hash(&inner)?.to_le_bytes())))
             }
-            _ => self.inner.snapshot(range),
-        }
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut failed = Ok(());
-        let mut taken: Vec<Pair> = Vec::new();
-        for pair in pairs {
-            match pair {
-                Ok(pair) => taken.push(pair),
-                Err(error) => failed = Err(error),
+            Fault::HashesItsCheckpoint => {
+                let value = hash(&inner)? ^ inner.checkpointed().0;
+                Some(FingerprintJob::new(move |hasher| hasher.add(value.to_le_bytes())))
             }
-        }
+            _ => inner.fingerprint()?,
+        })
+    }
 
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        let at = self.checkpointed();
         match self.fault {
-            Fault::RestoresAllButOne => drop(taken.pop()),
-            Fault::KeepsHalfARestore => {}
-            _ => failed.clone()?,
+            Fault::OmitsAFile => Ok(Snapshot::new(at, Vec::new(), ())),
+            Fault::OffersAnOldSnapshot => PairStore::default().snapshot(),
+            Fault::OffersLiveFiles => {
+                let files =
+                    std::fs::read_dir(&self.dir).unwrap().flatten().map(|entry| StoreFile {
+                        name: entry.file_name().into_string().unwrap(),
+                        source: FileSource::OnDisk { path: entry.path(), hash: None },
+                    });
+                Ok(Snapshot::new(at, files.collect(), ()))
+            }
+            _ => self.inner.snapshot(),
+        }
+    }
+}
+
+fn hash(store: &PairStore) -> Result<u64, StoreError> {
+    store.fingerprint()?.unwrap().run()
+}
+
+impl Harness for Fault {
+    type Store = BrokenStore;
+
+    fn open(&self, dir: &Path) -> Result<BrokenStore, StoreError> {
+        let inner = match self {
+            Self::LosesTheCheckpoint => PairStore::default(),
+            _ => PairStore::open(dir)?,
+        };
+        Ok(BrokenStore {
+            fault: *self,
+            inner: Arc::new(inner),
+            dir: dir.to_owned(),
+            lagging: PairStore::default(),
+            runs: AtomicU64::new(0),
+        })
+    }
+
+    fn crash(&self, store: BrokenStore, dir: &Path) -> Result<BrokenStore, StoreError> {
+        let at = store.checkpointed();
+        if *self != Self::KeepsWhatWasNotDurable || at == Lsn::ZERO {
+            return self.reopen(store, dir);
         }
 
-        self.inner.restore(at, &mut taken.into_iter().map(Ok))?;
-        failed
+        // The latest pairs, under the LSN of the checkpoint.
+        let found = PairStore::default();
+        for (lsn, (key, value)) in (0..).zip(store.inner.pairs()) {
+            let body = PairStore::record(key, value);
+            found.apply(&[Record {
+                lsn: Lsn(lsn),
+                end: Lsn(lsn + 1),
+                flag: RecordFlag::Record,
+                body,
+            }])?;
+        }
+        found.advance(at);
+        found.checkpoint()?;
+        Ok(BrokenStore { inner: Arc::new(found), ..store })
     }
 
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
-        let exported = StoreFiles::new(self.inner.applied(), Vec::new(), ());
-        Ok((self.fault == Fault::ChangesExportedFiles).then_some(exported))
-    }
-}
-
-struct BrokenFactory {
-    fault: Fault,
-    stores: BTreeMap<u64, Arc<BrokenStore>>,
-}
-
-impl BrokenFactory {
-    fn hand_out(&mut self, id: u64, inner: PairStore) -> TestStore {
-        let store = Arc::new(BrokenStore::new(self.fault, inner));
-        self.stores.insert(id, Arc::clone(&store));
-        TestStore { id, state: store }
-    }
-}
-
-impl StoreFactory for BrokenFactory {
-    fn body(&self, key: u64, value: u64) -> Bytes {
+    fn record(&self, key: u64, value: u64) -> Bytes {
         PairStore::record(key.to_be_bytes(), value.to_be_bytes())
     }
 
-    fn create(&mut self) -> Result<TestStore, StoreError> {
-        let id = self.stores.len() as u64;
-        Ok(self.hand_out(id, PairStore::default()))
-    }
-
-    fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        self.crash(subject)
-    }
-
-    fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        let before = Arc::clone(&self.stores[&subject.id].inner);
-        let found = match self.fault {
-            Fault::LosesTheCheckpoint => PairStore::default(),
-            Fault::KeepsWhatWasNotDurable => {
-                let found = PairStore::default();
-                let mut pairs = before.snapshot(&KeyRange::all())?;
-                found.restore(before.checkpointed(), &mut pairs)?;
-                found
-            }
-            _ => before.after_crash(),
-        };
-        Ok(self.hand_out(subject.id, found))
-    }
-
-    /// The files contain the state that the store has by now, instead of the exported one.
-    fn open_files(&mut self, files: StoreFiles) -> Result<TestStore, StoreError> {
-        let id = self.stores.len() as u64;
-        let found = PairStore::default();
-        let exporter = &self.stores[&(id - 1)].inner;
-        found.restore(files.at(), &mut exporter.snapshot(&KeyRange::all())?)?;
-        Ok(self.hand_out(id, found))
+    fn observe(&self, store: &BrokenStore) -> Result<u64, StoreError> {
+        hash(if *self == Self::ShowsHalfABatch { &store.lagging } else { &store.inner })
     }
 }
 
@@ -233,8 +223,8 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
     let checks = conformance::checks();
     for (fault, name) in FAULTS {
         let check = checks.iter().find(|check| check.name() == *name).unwrap();
-        let mut factory = BrokenFactory { fault: *fault, stores: BTreeMap::new() };
-        assert!(check.run(&mut factory).is_err(), "{name} misses a store that {fault:?}");
+        let scratch = tempfile::tempdir().unwrap();
+        assert!(check.run(fault, scratch.path()).is_err(), "{name} misses a store that {fault:?}");
     }
 
     let covered: BTreeSet<_> = FAULTS.iter().map(|(_, name)| *name).collect();
@@ -243,8 +233,10 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
 }
 
 #[test]
-fn the_store_of_pairs_conforms() {
-    let report =
-        conformance::run(&mut BrokenFactory { fault: Fault::None, stores: BTreeMap::new() });
-    assert!(report.is_conformant(), "{report}");
+fn the_store_of_pairs_conforms_with_and_without_a_fingerprint() {
+    for harness in [Fault::None, Fault::HasNoFingerprint] {
+        let scratch = tempfile::tempdir().unwrap();
+        let report = conformance::run(&harness, scratch.path());
+        assert!(report.is_conformant(), "{harness:?}: {report}");
+    }
 }

@@ -4,13 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::conformance::{self, StoreFactory, TestStore};
+use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{KeyRange, Pair, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
-use tempfile::TempDir;
 
 use super::entry::Stamp;
 use super::{OnDiskStateMachine, OnDiskStore, Pairs, WriteName, WriteReply};
@@ -149,60 +148,36 @@ fn write(
     Ok(ticket.take())
 }
 
-/// The first store encodes commands.
-struct Factory(Vec<TempDir>, OnDiskStore<Accounts>);
+/// Has the replies with which it encodes commands.
+struct AccountStores(super::Replies<u64>);
 
-impl Factory {
-    fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let encoder = OnDiskStore::open(dir.path(), &Arc::default()).unwrap();
-        Self(vec![dir], encoder)
+impl Harness for AccountStores {
+    type Store = OnDiskStore<Accounts>;
+
+    fn open(&self, dir: &Path) -> Result<Self::Store, StoreError> {
+        OnDiskStore::open(dir, &Arc::default())
     }
 
-    fn open(&self, id: u64) -> Result<TestStore, StoreError> {
-        let dir = self.0[usize::try_from(id).unwrap()].path();
-        let state = Arc::new(OnDiskStore::<Accounts>::open(dir, &Arc::default())?);
-        Ok(TestStore { id, state })
-    }
-}
-
-impl StoreFactory for Factory {
-    fn create(&mut self) -> Result<TestStore, StoreError> {
-        self.0.push(tempfile::tempdir().unwrap());
-        self.open(self.0.len() as u64 - 1)
+    fn crash(&self, store: Self::Store, dir: &Path) -> Result<Self::Store, StoreError> {
+        // The file as it is while the database has not been closed.
+        let path = dir.join("accounts");
+        let bytes = std::fs::read(&path).unwrap();
+        drop(store);
+        std::fs::write(path, bytes).unwrap();
+        self.open(dir)
     }
 
-    fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        let id = subject.id;
-        drop(subject);
-        self.open(id)
-    }
-
-    /// Continues with a copy of the file of a database that was not closed.
-    fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        let from = self.0[usize::try_from(subject.id).unwrap()].path().join("accounts");
-        let copy = tempfile::tempdir().unwrap();
-        std::fs::copy(from, copy.path().join("accounts")).unwrap();
-        drop(subject);
-        self.0.push(copy);
-        self.open(self.0.len() as u64 - 1)
-    }
-
-    fn body(&self, key: u64, value: u64) -> Bytes {
+    fn record(&self, key: u64, value: u64) -> Bytes {
         let command = encoded(&Command::Set(key, value));
-        Bytes::from(self.1.replies.prepare::<Command>(None, Stamp::default(), &command).unwrap().1)
+        Bytes::from(self.0.prepare::<Command>(None, Stamp::default(), &command).unwrap().1)
     }
 }
 
 #[test]
 fn the_store_keeps_the_contract_of_a_state_store() {
-    let mut failures = Vec::new();
-    for check in conformance::checks() {
-        if let Err(failure) = check.run(&mut Factory::new()) {
-            failures.push(format!("{}: {failure}", check.name()));
-        }
-    }
-    assert!(failures.is_empty(), "{failures:#?}");
+    let scratch = tempfile::tempdir().unwrap();
+    let report = conformance::run(&AccountStores(super::Replies::new().unwrap()), scratch.path());
+    assert!(report.is_conformant(), "{report}");
 }
 
 #[test]

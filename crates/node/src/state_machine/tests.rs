@@ -1,15 +1,14 @@
 //! Tests of state machines: the store's contract, replies, exactly-once writes, and snapshots.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::conformance::{self, StoreFactory, TestStore};
+use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{KeyRange, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use serde::{Deserialize, Serialize};
-use tempfile::TempDir;
 
 use super::entry::Stamp;
 use super::{MachineStore, StateMachine, WriteName, WriteReply};
@@ -61,52 +60,31 @@ fn write(
     Ok(ticket.take())
 }
 
-/// The first directory belongs to the store that encodes commands.
-struct Factory(Vec<TempDir>);
+/// Has the replies with which it encodes commands.
+struct AccountStores(super::Replies<u64>);
 
-impl Factory {
-    fn open(&self, id: u64) -> Result<TestStore, StoreError> {
-        let dir = self.0[usize::try_from(id).unwrap()].path();
-        let state = Arc::new(MachineStore::<Accounts>::open(dir)?);
-        Ok(TestStore { id, state })
-    }
-}
+impl Harness for AccountStores {
+    type Store = MachineStore<Accounts>;
 
-impl StoreFactory for Factory {
-    fn create(&mut self) -> Result<TestStore, StoreError> {
-        self.0.push(tempfile::tempdir().unwrap());
-        self.open(self.0.len() as u64 - 1)
+    fn open(&self, dir: &Path) -> Result<Self::Store, StoreError> {
+        MachineStore::open(dir)
     }
 
-    fn reopen(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        self.crash(subject)
+    fn crash(&self, store: Self::Store, dir: &Path) -> Result<Self::Store, StoreError> {
+        self.reopen(store, dir)
     }
 
-    fn crash(&mut self, subject: TestStore) -> Result<TestStore, StoreError> {
-        let id = subject.id;
-        drop(subject);
-        self.open(id)
-    }
-
-    fn body(&self, key: u64, value: u64) -> Bytes {
-        let store = MachineStore::<Accounts>::open(self.0[0].path()).unwrap();
-        let (_, record) = store
-            .replies
-            .prepare::<Command>(None, Stamp::default(), &encoded(&Command::Set(key, value)))
-            .unwrap();
-        Bytes::from(record)
+    fn record(&self, key: u64, value: u64) -> Bytes {
+        let command = encoded(&Command::Set(key, value));
+        Bytes::from(self.0.prepare::<Command>(None, Stamp::default(), &command).unwrap().1)
     }
 }
 
 #[test]
 fn the_store_keeps_the_contract_of_a_state_store() {
-    let mut failures = Vec::new();
-    for check in conformance::checks() {
-        if let Err(failure) = check.run(&mut Factory(vec![tempfile::tempdir().unwrap()])) {
-            failures.push(format!("{}: {failure}", check.name()));
-        }
-    }
-    assert!(failures.is_empty(), "{failures:#?}");
+    let scratch = tempfile::tempdir().unwrap();
+    let report = conformance::run(&AccountStores(super::Replies::new().unwrap()), scratch.path());
+    assert!(report.is_conformant(), "{report}");
 }
 
 #[test]

@@ -1,26 +1,26 @@
-//! Checks of durability: checkpoints, crashes, reopening, restoring.
+//! Checks of durability: checkpoints, crashes, reopening.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_wal::Lsn;
 
-use super::test_log::{TestLog, hash};
-use super::{Failure, Run, StoreFactory, ensure, ensure_eq};
-use crate::store::{KeyRange, Pair, StoreError};
+use super::lab::Lab;
+use super::test_log::TestLog;
+use super::{Check, Failure, Harness, ensure, ensure_eq};
+use crate::store::StateStore;
 
-pub(super) const CHECKS: &[(&str, Run)] = &[
-    ("a_crash_falls_back_to_exactly_the_checkpoint", crash),
-    ("a_checkpoint_beside_applying_is_exactly_a_prefix", checkpoint_during_apply),
-    ("a_clean_reopening_finds_the_checkpoint", clean_reopen),
-    ("a_restored_store_equals_the_one_that_was_exported", restore),
-    ("an_interrupted_restore_leaves_nothing", interrupted_restore),
-    ("exported_files_open_elsewhere_as_the_same_state", store_files),
-];
+pub(super) fn checks<H: Harness>() -> Vec<Check<H>> {
+    vec![
+        Check::new("a_crash_falls_back_to_exactly_the_checkpoint", crash),
+        Check::new("a_checkpoint_beside_applying_is_exactly_a_prefix", checkpoint_during_apply),
+        Check::new("a_clean_reopening_finds_the_checkpoint", clean_reopen),
+    ]
+}
 
-fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_batches(factory, 60);
-    let expected = log.hashes(factory)?;
-    let mut store = factory.create()?;
+fn crash<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
+    let log = TestLog::of_batches(lab, 60);
+    let expected = log.hashes(lab)?;
+    let mut store = lab.create()?;
     for (index, run) in log.runs(4).enumerate() {
         store.state.apply(run)?;
         if index % 3 == 1 {
@@ -34,7 +34,7 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         }
 
         let reported = store.state.checkpointed();
-        store = factory.crash(store)?;
+        store = lab.crash(store)?;
         let found = store.state.applied();
 
         // It may be newer, because the store may have made another checkpoint on its own.
@@ -44,7 +44,7 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
         );
 
         ensure_eq!(store.state.checkpointed(), found, "checkpoint after a crash");
-        let hash = hash(&store)?;
+        let hash = lab.observe(&store)?;
         ensure!(
             expected.get(&found) == Some(&hash),
             "after a crash the state at {found} differs from that of the log"
@@ -58,14 +58,14 @@ fn crash(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
 
     ensure_eq!(store.state.applied(), log.end(), "applied LSN after crashes and replays");
     let last = expected.get(&log.end()).copied();
-    ensure_eq!(Some(hash(&store)?), last, "hash after crashes and replays");
+    ensure_eq!(Some(lab.observe(&store)?), last, "hash after crashes and replays");
     Ok(())
 }
 
-fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_batches(factory, 300);
-    let expected = log.hashes(factory)?;
-    let store = factory.create()?;
+fn checkpoint_during_apply<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
+    let log = TestLog::of_batches(lab, 300);
+    let expected = log.hashes(lab)?;
+    let store = lab.create()?;
     let done = AtomicBool::new(false);
     let reported = std::thread::scope(|scope| {
         let checkpointer = scope.spawn(|| {
@@ -98,14 +98,14 @@ fn checkpoint_during_apply(factory: &mut dyn StoreFactory) -> Result<(), Failure
         reported
     })?;
 
-    let store = factory.crash(store)?;
+    let store = lab.crash(store)?;
     let found = store.state.applied();
     ensure!(
         found >= reported,
         "after a crash the applied LSN is {found}, but {reported} was reported as durable"
     );
 
-    let matches_log = expected.get(&found) == Some(&hash(&store)?);
+    let matches_log = expected.get(&found) == Some(&lab.observe(&store)?);
     ensure!(matches_log, "after a crash the state at {found} differs from that of the log");
     Ok(())
 }
@@ -114,109 +114,18 @@ fn run_end(run: &[outrigger_wal::format::Record]) -> Lsn {
     run.last().map_or(Lsn::ZERO, |last| last.end)
 }
 
-fn clean_reopen(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let store = factory.create()?;
-    let store = factory.reopen(store)?;
+fn clean_reopen<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
+    let store = lab.create()?;
+    let store = lab.reopen(store)?;
     ensure_eq!(store.state.applied(), Lsn::ZERO, "applied LSN of an empty store");
 
-    let log = TestLog::of_batches(factory, 20);
+    let log = TestLog::of_batches(lab, 20);
     store.state.apply(&log.records)?;
     let at = store.state.checkpoint()?;
-    let before = hash(&store)?;
-    let store = factory.reopen(store)?;
+    let before = lab.observe(&store)?;
+    let store = lab.reopen(store)?;
     ensure_eq!(store.state.applied(), at, "applied LSN after reopening");
-    ensure_eq!(hash(&store)?, before, "hash after reopening");
+    ensure_eq!(lab.observe(&store)?, before, "hash after reopening");
     ensure_eq!(store.state.checkpoint()?, at, "a checkpoint of nothing new");
-    Ok(())
-}
-
-fn restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_batches(factory, 40);
-    let (first, rest) = log.records.split_at(60);
-    let source = factory.create()?;
-    source.state.apply(first)?;
-
-    let mut snapshot = source.state.snapshot(&KeyRange::all())?;
-    let at = snapshot.at();
-    let before = hash(&source)?;
-    let replica = factory.create()?;
-    replica.state.restore(at, &mut snapshot)?;
-    ensure_eq!(replica.state.applied(), at, "applied LSN after restoring");
-    ensure_eq!(replica.state.checkpointed(), at, "checkpoint after restoring");
-    ensure_eq!(hash(&replica)?, before, "hash after restoring");
-
-    let replica = factory.crash(replica)?;
-    ensure_eq!(replica.state.applied(), at, "applied LSN after restoring and a crash");
-    ensure_eq!(hash(&replica)?, before, "hash after restoring and a crash");
-
-    let again = replica.state.restore(at, &mut source.state.snapshot(&KeyRange::all())?);
-    ensure!(again.is_err(), "a store that is not empty accepted a restore");
-    for store in [&source, &replica] {
-        store.state.apply(rest)?;
-    }
-
-    ensure_eq!(hash(&replica)?, hash(&source)?, "hash after both applied the rest of the log");
-    Ok(())
-}
-
-fn interrupted_restore(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_batches(factory, 20);
-    let source = factory.create()?;
-    source.state.apply(&log.records)?;
-
-    let pairs: Vec<Pair> =
-        source.state.snapshot(&KeyRange::all())?.collect::<Result<_, StoreError>>()?;
-    let half = pairs.len() / 2;
-    let mut failing = pairs.iter().take(half).cloned().map(Ok).chain(std::iter::once_with(|| {
-        Err(StoreError::Source { cause: "the link broke".to_owned() })
-    }));
-    let mut backwards = pairs.iter().rev().cloned().map(Ok);
-    let replica = factory.create()?;
-    let empty = hash(&replica)?;
-
-    let failed = replica.state.restore(log.end(), &mut failing);
-    ensure!(failed.is_err(), "a restore whose source failed succeeded");
-    ensure_eq!(replica.state.applied(), Lsn::ZERO, "applied LSN after a failed restore");
-    ensure_eq!(hash(&replica)?, empty, "hash after a failed restore");
-
-    let failed = replica.state.restore(log.end(), &mut backwards);
-    ensure!(failed.is_err(), "pairs in descending order were restored");
-    let replica = factory.crash(replica)?;
-    ensure_eq!(replica.state.applied(), Lsn::ZERO, "applied LSN after failed restores and a crash");
-    ensure_eq!(hash(&replica)?, empty, "hash after failed restores and a crash");
-    replica.state.restore(log.end(), &mut pairs.into_iter().map(Ok))?;
-    ensure_eq!(hash(&replica)?, hash(&source)?, "hash after the successful restore");
-    Ok(())
-}
-
-fn store_files(factory: &mut dyn StoreFactory) -> Result<(), Failure> {
-    let log = TestLog::of_batches(factory, 60);
-    let expected = log.hashes(factory)?;
-    let store = factory.create()?;
-
-    let mut exported = Vec::new();
-    for run in log.runs(10) {
-        store.state.apply(run)?;
-        // They are opened later, when the store has continued and compacted its files.
-        if let Some(files) = store.state.files()? {
-            exported.push(files);
-        }
-    }
-
-    store.state.checkpoint()?;
-    for files in exported {
-        let at = files.at();
-        let replica = factory.open_files(files)?;
-        ensure_eq!(replica.state.applied(), at, "applied LSN of exported files");
-        ensure_eq!(replica.state.checkpointed(), at, "checkpoint of exported files");
-        ensure_eq!(Some(&hash(&replica)?), expected.get(&at), "hash of the files exported at {at}");
-        replica.state.apply(&log.records)?;
-        ensure_eq!(
-            hash(&replica)?,
-            hash(&store)?,
-            "hash after the other store applied the rest of the log"
-        );
-    }
-
     Ok(())
 }

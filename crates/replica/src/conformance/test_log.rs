@@ -6,8 +6,9 @@ use bytes::Bytes;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
-use super::{Failure, StoreFactory, TestStore};
-use crate::store::KeyRange;
+use super::lab::Lab;
+use super::{Failure, Harness};
+use crate::store::StateStore;
 
 /// A log under construction.
 pub(super) struct TestLog {
@@ -49,10 +50,10 @@ impl TestLog {
     }
 
     /// Creates batches of three records each. They write a few keys again and again.
-    pub(super) fn of_batches(factory: &dyn StoreFactory, batches: u64) -> Self {
+    pub(super) fn of_batches<H: Harness>(lab: &Lab<'_, H>, batches: u64) -> Self {
         let mut log = Self::new();
         for n in 1..=batches {
-            log.push_batch([0, 1 + n % 3, 4 + n % 5].map(|key| factory.body(key, n)));
+            log.push_batch([0, 1 + n % 3, 4 + n % 5].map(|key| lab.harness.record(key, n)));
         }
         log
     }
@@ -71,20 +72,16 @@ impl TestLog {
 
     /// Returns the hash of the state after each batch, from a store that applies one batch at a
     /// time.
-    pub(super) fn hashes(
+    pub(super) fn hashes<H: Harness>(
         &self,
-        factory: &mut dyn StoreFactory,
-    ) -> Result<BTreeMap<Lsn, u128>, Failure> {
-        let store = factory.create()?;
-        let mut hashes = BTreeMap::from([(Lsn::ZERO, hash(&store)?)]);
+        lab: &Lab<'_, H>,
+    ) -> Result<BTreeMap<Lsn, u64>, Failure> {
+        let store = lab.create()?;
+        let mut hashes = BTreeMap::from([(Lsn::ZERO, lab.observe(&store)?)]);
         for run in self.runs(1) {
             store.state.apply(run)?;
-            hashes.insert(store.state.applied(), hash(&store)?);
+            hashes.insert(store.state.applied(), lab.observe(&store)?);
         }
         Ok(hashes)
     }
-}
-
-pub(super) fn hash(subject: &TestStore) -> Result<u128, Failure> {
-    Ok(subject.state.hash(&KeyRange::all())?.hash)
 }
