@@ -115,7 +115,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
         Just(DesiredState::Down),
         Just(DesiredState::New),
         Just(DesiredState::Up),
-        Just(DesiredState::Rebuild(Rebuild::Differential)),
+        Just(DesiredState::Rebuild(Rebuild::RepairFirst)),
         Just(DesiredState::Rebuild(Rebuild::Full)),
         Just(DesiredState::Removed),
     ];
@@ -200,7 +200,7 @@ fn a_table_change() -> impl Strategy<Value = Change> {
 }
 
 fn a_recover_mode() -> impl Strategy<Value = RecoverMode> {
-    prop_oneof![Just(RecoverMode::Auto), Just(RecoverMode::Differential), Just(RecoverMode::Full)]
+    prop_oneof![Just(RecoverMode::Auto), Just(RecoverMode::Full)]
 }
 
 fn a_loss() -> impl Strategy<Value = LossPolicy> {

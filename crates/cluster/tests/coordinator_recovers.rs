@@ -14,7 +14,7 @@ use crate::support::fleet::{Fleet, STANDBY, catalog_row, dbid_of, host, instance
 use crate::support::operations::{addition, removal};
 use crate::support::{COORDINATOR, next};
 
-const DIFFERENTIAL: DesiredState = DesiredState::Rebuild(Rebuild::Differential);
+const REPAIR_FIRST: DesiredState = DesiredState::Rebuild(Rebuild::RepairFirst);
 const FULL: DesiredState = DesiredState::Rebuild(Rebuild::Full);
 
 fn recover_request(mode: RecoverMode) -> Request {
@@ -189,7 +189,7 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
     let dbid = dbid_of(0, Mirror);
     let asked = orders_of(&fleet, dbid);
     assert!(
-        asked.ends_with(&[DesiredState::Up, DIFFERENTIAL, FULL, FULL, FULL, DesiredState::Down]),
+        asked.ends_with(&[DesiredState::Up, REPAIR_FIRST, FULL, FULL, FULL, DesiredState::Down]),
         "{asked:?}"
     );
     assert_eq!(fleet.history("could not be rebuilt 3 times"), 1);
@@ -211,43 +211,52 @@ fn failed_recoveries_escalate_to_a_full_rebuild_and_then_to_an_administrator() {
 
 #[test]
 fn a_rebuild_waits_for_its_primary_and_keeps_its_mode() {
-    for (mode, rebuild) in [(RecoverMode::Differential, DIFFERENTIAL), (RecoverMode::Full, FULL)] {
-        let mut fleet = with_excluded_mirror();
-        let dbid = dbid_of(0, Mirror);
-        fleet.fake(0, Primary).silent = true;
-        fleet.run(Duration::from_secs(5));
+    let mut fleet = with_excluded_mirror();
+    let dbid = dbid_of(0, Mirror);
+    fleet.fake(0, Primary).silent = true;
+    fleet.run(Duration::from_secs(5));
 
-        let reason = "sdw1:6000: no greeting within 3 s".to_owned();
-        fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
-        fleet.done(&recover_request(mode));
-        fleet.run(Duration::from_secs(45));
-        assert_eq!(fleet.fake(0, Mirror).starts, 2, "no base backup was available");
+    let reason = "sdw1:6000: no greeting within 3 s".to_owned();
+    fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, reason.clone()));
+    fleet.done(&recover_request(RecoverMode::Full));
+    fleet.run(Duration::from_secs(45));
+    assert_eq!(fleet.fake(0, Mirror).starts, 2, "no base backup was available");
 
-        let state = fleet.state();
-        let seen = state
-            .instances
-            .iter()
-            .find(|instance| instance.dbid == dbid)
-            .map(|instance| instance.health_text.clone());
-        assert_eq!(seen, Some(format!("waiting: {reason}")));
+    let state = fleet.state();
+    let seen = state
+        .instances
+        .iter()
+        .find(|instance| instance.dbid == dbid)
+        .map(|instance| instance.health_text.clone());
+    assert_eq!(seen, Some(format!("waiting: {reason}")));
 
-        fleet.fake(0, Mirror).fails = None;
-        fleet.fake(0, Primary).silent = false;
-        fleet.run(Duration::from_secs(5));
-        assert_eq!(fleet.note(0), "ok");
+    fleet.fake(0, Mirror).fails = None;
+    fleet.fake(0, Primary).silent = false;
+    fleet.run(Duration::from_secs(5));
+    assert_eq!(fleet.note(0), "ok");
 
-        let mut rebuilds = orders_of(&fleet, dbid);
-        rebuilds.retain(|wanted| matches!(wanted, DesiredState::Rebuild(_)));
-        assert_eq!(rebuilds, [rebuild, rebuild]);
-    }
+    let mut rebuilds = orders_of(&fleet, dbid);
+    rebuilds.retain(|wanted| matches!(wanted, DesiredState::Rebuild(_)));
+    assert_eq!(rebuilds, [FULL, FULL]);
+}
+
+/// Recovers a mirror that fails on its own data, and whose further processes exit with `cause`.
+fn recover_until_repair_exits(fleet: &mut Fleet, cause: ExitCause, text: &str) {
+    fleet.fake(0, Mirror).fails = Some((cause, text.to_owned()));
+    fleet.fake(0, Mirror).fails_once = Some((ExitCause::Failed, "exit code 2".to_owned()));
+    fleet.done(&recover_request(RecoverMode::Auto));
+    fleet.run(Duration::from_secs(1));
+    assert!(orders_of(fleet, dbid_of(0, Mirror)).contains(&REPAIR_FIRST));
 }
 
 #[test]
 fn a_rebuild_without_a_base_backup_is_retried_forever() {
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, Mirror).fails =
-        Some((ExitCause::SourceUnavailable, "sdw1:6000: no greeting within 3 s".to_owned()));
-    fleet.done(&recover_request(RecoverMode::Differential));
+    recover_until_repair_exits(
+        &mut fleet,
+        ExitCause::SourceUnavailable,
+        "sdw1:6000: no greeting within 3 s",
+    );
     fleet.run(Duration::from_secs(120));
     assert!(!fleet.config(0).is_excluded(instance_of(0, Mirror)));
     assert!(!orders_of(&fleet, dbid_of(0, Mirror)).contains(&FULL));
@@ -261,8 +270,7 @@ fn a_rebuild_without_a_base_backup_is_retried_forever() {
 fn a_rebuild_with_an_unknown_result_is_repeated_in_the_same_mode() {
     // The agent was killed, and restarted before the rebuild ended on its closed output.
     let mut fleet = with_excluded_mirror();
-    fleet.fake(0, Mirror).fails = Some((ExitCause::Unobserved, "ended".to_owned()));
-    fleet.done(&recover_request(RecoverMode::Differential));
+    recover_until_repair_exits(&mut fleet, ExitCause::Unobserved, "ended");
     fleet.run(Duration::from_secs(1));
     fleet.fake(0, Mirror).fails = None;
     fleet.run(Duration::from_secs(10));
@@ -284,7 +292,7 @@ fn restarts_of_a_repeatedly_killed_replica_back_off() {
     let late = fleet.fake(0, Mirror).starts - soon;
     assert!((8..=20).contains(&late), "{late}: once a minute");
     assert!(
-        !orders_of(&fleet, dbid_of(0, Mirror)).contains(&DIFFERENTIAL),
+        !orders_of(&fleet, dbid_of(0, Mirror)).contains(&REPAIR_FIRST),
         "its data is not the cause"
     );
 
@@ -336,7 +344,7 @@ proptest! {
         in_sync in prop::array::uniform2(any::<bool>()),
         held in prop::array::uniform2(any::<bool>()),
         ended in prop::array::uniform2(0..4_u8),
-        modes in prop::collection::vec(0..3_u8, 1..4),
+        modes in prop::collection::vec(0..2_u8, 1..4),
     ) {
         let mut fleet = Fleet::mirrored(1, 2);
         fleet.grows = false;
@@ -364,7 +372,7 @@ proptest! {
         }
 
         for mode in modes {
-            let all = [RecoverMode::Auto, RecoverMode::Differential, RecoverMode::Full];
+            let all = [RecoverMode::Auto, RecoverMode::Full];
             let mode = all[usize::from(mode)];
             fleet.ask(&recover_request(mode));
             fleet.run(Duration::from_secs(3));

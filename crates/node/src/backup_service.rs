@@ -28,9 +28,9 @@ use crate::error::Error;
 use crate::repair_worker::RepairQueue;
 
 /// Limit of queued requests. Further ones are refused for the moment.
-const MAX_QUEUED_REQUESTS: usize = 64;
-/// A client with more unread bytes of answers is disconnected.
-const MAX_UNSENT_BYTES: u64 = 4 << 20;
+const MAX_QUEUED_REQUESTS: usize = 128;
+/// A client with more unread bytes of answers is disconnected. A rebuild requests half as much ahead.
+const MAX_UNSENT_BYTES: u64 = 8 << 20;
 /// Time between two checks for abandoned sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -145,13 +145,7 @@ fn serve(
             !is_closed
         });
 
-        // While a client processes its last answer, the next one is prepared.
-        let next = match queue.try_recv() {
-            Ok(request) => Ok(request),
-            Err(_) if server.prefetch() => continue,
-            Err(_) => queue.recv_timeout(EXPIRY_INTERVAL),
-        };
-        match next {
+        match queue.recv_timeout(EXPIRY_INTERVAL) {
             // A copy of the state can take long, so none is made for a client that has gone.
             Ok((_, reply)) if reply.caller().is_closed() => {}
             Ok((request, reply)) => {

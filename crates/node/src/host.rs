@@ -27,6 +27,7 @@ use crate::release;
 use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
 use crate::settings::ReplicaSettings;
 use crate::store_check::{self, StoreCheck};
+use crate::suspended_rebuild::SuspendedRebuild;
 
 #[cfg(feature = "archive")]
 use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver, Claimant};
@@ -180,6 +181,7 @@ impl LockedReplica {
             )?,
             _store_check: StoreCheck::start(&dir, &replica, Arc::clone(&store), scrub_rate)?,
             _repairs: repairs,
+            _suspended_rebuild: SuspendedRebuild::watch(&dir, &replica)?,
         };
         Ok(ReplicaHost {
             dir,
@@ -228,6 +230,7 @@ struct Readers {
     _backups: BackupThread,
     _store_check: StoreCheck,
     _repairs: RepairWorker,
+    _suspended_rebuild: Option<SuspendedRebuild>,
 }
 
 /// Why a replica does not do its work.

@@ -27,6 +27,7 @@ mod set_aside;
 pub mod settings;
 mod state_machine;
 mod store_check;
+mod suspended_rebuild;
 mod voter_client;
 mod voter_host;
 

@@ -15,8 +15,8 @@ use outrigger_net::rpc::{
 };
 use outrigger_net::{Role, Tls};
 use outrigger_replica::{
-    Identity, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
-    Staging, StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
+    Identity, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging,
+    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
 };
 use outrigger_wal::disk::{DirLock, FileId};
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -31,17 +31,12 @@ use crate::repair_worker::{OfflineRepair, repair_offline};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between two checks that a source which has not answered yet is still the primary.
 pub(crate) const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Requests that are sent before the current one is answered. Their answers, of 256 KiB each, must
-/// stay below the 4 MiB at which a source disconnects a client that does not read.
-const PREFETCHED_REQUESTS: usize = 7;
 
 /// Options of a rebuild.
 #[derive(Clone)]
 pub struct RebuildOptions {
     /// Addresses of the source, in order of preference.
     pub from: Vec<String>,
-    /// `None`: differential if there is a store, else full.
-    pub mode: Option<RebuildMode>,
     /// Limit of the transfer rate; `None`: unlimited.
     pub bytes_per_second: Option<u64>,
     /// Whether to repair the log instead, if only the log is corrupt.
@@ -69,7 +64,7 @@ pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
 pub struct RebuildProgress<'a> {
     /// The current step.
     pub step: RebuildStep,
-    /// How the replica is rebuilt: `full`, `differential`, or `repair` if only the log was corrupt.
+    /// How the replica is rebuilt: `full`, or `repair` if only the log was corrupt.
     pub mode: &'static str,
     /// Bytes that are in place.
     pub done_bytes: u64,
@@ -130,7 +125,6 @@ pub(crate) async fn fetch_replica(
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let mut plan = RebuildPlan::new(identity);
-    plan.mode = options.mode;
     plan.bytes_per_second = options.bytes_per_second;
     plan.keep_old = options.keep_old || options.keep_until_in_sync;
     plan.is_only_behind = is_only_behind;
@@ -157,14 +151,7 @@ pub(crate) async fn fetch_replica(
                 tokio::time::sleep(until.since(now())).await;
             }
             RebuildAction::Send(request) => {
-                let mut processed = Ok(());
-                let upcoming = (1..=PREFETCHED_REQUESTS)
-                    .map_while(|ahead| target.prefetch_request(ahead))
-                    .collect();
-                let answer = source
-                    .ask(request, upcoming, || processed = target.process_pending(&mut staging))
-                    .await;
-                processed.map_err(failed)?;
+                let answer = source.ask(request, target.upcoming_requests()).await;
                 source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
             }
         }
@@ -196,7 +183,8 @@ fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<()
 }
 
 /// Finishes an interrupted rebuild without its source: it completes what was being placed, or else
-/// returns to the old files. The caller must hold the lock of the directory.
+/// returns to the old files, and keeps the fetched ones for the next rebuild. The caller must
+/// hold the lock of the directory.
 pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
@@ -219,7 +207,7 @@ pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(
     if target.progress().step < RebuildStep::Placing {
         drop(target);
         drop(staging);
-        return StagingDir::discard(dir)
+        return StagingDir::suspend(dir)
             .map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
     }
 
@@ -327,15 +315,13 @@ impl<'a> SourceClient<'a> {
         connecting.await.map_err(|error| RpcError(error.to_string()))?
     }
 
-    /// Sends a request, and the `upcoming` ones in advance. Runs `meanwhile` until the answer
-    /// comes.
+    /// Sends a request, and the `upcoming` ones in advance.
     async fn ask(
         &mut self,
         request: TransferRequest,
         upcoming: Vec<TransferRequest>,
-        meanwhile: impl FnOnce(),
     ) -> Option<bytes::Bytes> {
-        match self.try_ask(request, upcoming, meanwhile).await {
+        match self.try_ask(request, upcoming).await {
             Ok(answer) => Some(answer),
             Err(RpcError(reason)) => {
                 tracing::warn!(%reason, "the source does not answer; retrying");
@@ -349,7 +335,6 @@ impl<'a> SourceClient<'a> {
         &mut self,
         request: TransferRequest,
         upcoming: Vec<TransferRequest>,
-        meanwhile: impl FnOnce(),
     ) -> Result<bytes::Bytes, RpcError> {
         // Both are put back only on success, so that a failure leads to a fresh connection.
         let mut already_sent = std::mem::take(&mut self.prefetched);
@@ -373,7 +358,6 @@ impl<'a> SourceClient<'a> {
             prefetched.push((request, response));
         }
 
-        meanwhile();
         let answer = tokio::select! {
             biased;
             answer = pending.wait() => answer?,
@@ -472,7 +456,7 @@ impl<'a> ProgressReporter<'a> {
         let progress = target.progress();
         (self.on_progress)(&RebuildProgress {
             step: progress.step,
-            mode: progress.mode.as_str(),
+            mode: "full",
             done_bytes: progress.done_bytes,
             total_bytes: progress.total_bytes,
             moved_bytes: progress.received_bytes,

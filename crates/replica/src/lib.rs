@@ -88,8 +88,8 @@ pub use core::{
 pub use log_recovery::recover_log;
 pub use panic::{Panic, catch_panic};
 pub use rebuild::{
-    Progress, RebuildAction, RebuildError, RebuildMode, RebuildPlan, RebuildStep, RebuildTarget,
-    RestoreSink, Staging, StagingDir, StoreFileSink, rebuilt_control, stale_source,
+    Progress, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, StagedFiles,
+    Staging, StagingDir, rebuilt_control, stale_source,
 };
 pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
 pub use rules::{Rule, Rules};
@@ -110,7 +110,7 @@ pub use store::{
     StoreError,
 };
 pub use transfer::{
-    BlockDigest, BlockRange, LogSource, OpenParams, RangeDigest, RangeHash, ReadDepth,
-    ReplicaSource, ReplicaSummary, SessionInfo, StateForm, TransferRequest, TransferResponse,
-    TransferServer, TransferSource, UnreadableBlock, read_blocks,
+    BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,
+    ReplicaSource, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse, TransferServer,
+    TransferSource, UnreadableBlock, read_blocks,
 };

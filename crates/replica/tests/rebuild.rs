@@ -8,8 +8,8 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupRefused, BlockRange, OpenParams, RebuildAction, RebuildError, RebuildMode, RebuildPlan,
-    RebuildStep, RebuildTarget, Staging, StateForm, StateStore, TransferRequest, TransferResponse,
+    BackupRefused, BlockRange, ChunkRange, OpenParams, RebuildAction, RebuildError, RebuildPlan,
+    RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest, TransferResponse,
     TransferServer,
 };
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
@@ -17,7 +17,7 @@ use outrigger_wal::{DurableMark, Epoch, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
     CONNECTION, Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt,
-    identity, plan, unchanged,
+    identity, plan, short_plan, unchanged,
 };
 
 fn filled(rows: u32) -> Primary {
@@ -33,7 +33,6 @@ fn a_full_rebuild_reproduces_its_source() {
     let mut wire = Wire::new(1);
     let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     let progress = target.progress();
-    assert_eq!(progress.mode, RebuildMode::Full);
     assert_eq!(progress.received_bytes, wire.moved_bytes);
 
     let given = primary.given[&REPLICA];
@@ -47,11 +46,11 @@ fn a_full_rebuild_reproduces_its_source() {
 }
 
 /// Two words of the value cancel XXH3's public constants, so their upper halves can be exchanged
-/// without changing that hash of the range.
+/// without changing that hash of the chunk.
 #[test]
-fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
+fn a_client_cannot_make_a_stale_chunk_pass_for_the_current_one() {
     let value = |first: &[u8], second: &[u8]| {
-        // The row fills a range of 4,096 bytes: key and value, each after its length.
+        // The row fills a chunk of 4,096 bytes: key and value, each after its length.
         let mut range = [&[2, 0, 0, 0][..], b"rk", &4086_u32.to_le_bytes(), &[b'.'; 4086]].concat();
         range[64..72].copy_from_slice(&[b"\x7c\x01\x81\x2c", first].concat());
         range[128..136].copy_from_slice(&[b"\xde\xd4\x6d\xe9", second].concat());
@@ -70,18 +69,6 @@ fn a_client_cannot_make_a_stale_range_pass_for_the_current_one() {
     primary.put("rk", &new[10..]);
     wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     assert_eq!(directory.store.unwrap().get(b"rk").unwrap(), new[10..]);
-}
-
-#[test]
-fn ranges_larger_than_a_message_are_reassembled() {
-    let mut primary = filled(50);
-    let mut directory = Directory::default();
-    let mut wire = Wire::new(1);
-    let mut wide = plan();
-    wide.chunk_bytes = 1 << 20;
-    wire.run(&mut primary, &mut directory, wide, unchanged).unwrap();
-    assert!(wire.asked["chunk"] > 4 && wire.asked["list"] < 4, "{:?}", wire.asked);
-    check_rebuilt(&mut primary, &mut directory);
 }
 
 /// Runs a rebuild that sends requests ahead, so that the source is always some requests further.
@@ -104,8 +91,7 @@ fn run_with_prefetch(
             RebuildAction::Continue => {}
             RebuildAction::Wait(until) => wire.now = until,
             RebuildAction::Send(body) => {
-                let soon =
-                    (1..4).map_while(|after| target.prefetch_request(after)).collect::<Vec<_>>();
+                let soon = target.upcoming_requests();
                 let before = known.iter().position(|(asked, _)| *asked == body);
                 let (_, mut answer) = match before {
                     Some(at) => known.remove(at),
@@ -119,10 +105,7 @@ fn run_with_prefetch(
                     }
                 }
 
-                if matches!(
-                    TransferResponse::decode(&answer),
-                    Ok(TransferResponse::ChunkPart { .. })
-                ) {
+                if matches!(TransferResponse::decode(&answer), Ok(TransferResponse::Chunk { .. })) {
                     if flipped == Some(chunks) {
                         let mut bytes = answer.to_vec();
                         *bytes.last_mut().unwrap() ^= 1;
@@ -131,7 +114,6 @@ fn run_with_prefetch(
                     chunks += 1;
                 }
 
-                target.process_pending(directory).unwrap();
                 target.handle_response(wire.now, directory, answer).unwrap();
             }
         }
@@ -158,49 +140,25 @@ fn prefetched_requests_match_the_next_requests() {
     }
 }
 
-/// With rows larger than 256 KiB a rebuild never ended. The next window was requested while the
-/// last range of the current one was still arriving, and the source had already dropped that
-/// window. The next session ended the same way.
 #[test]
-fn prefetching_the_next_window_does_not_lose_large_ranges() {
-    for chunk_bytes in [300 << 10, 512 << 10, 1 << 20, 4 << 20] {
-        let mut primary = filled(50);
-        let mut directory = Directory::default();
-        let mut wire = Wire::new(1);
-        for row in 0..60 {
-            primary.put(&format!("large-{row:02}"), &[7; 200_000]);
-        }
-
-        let mut wide = plan();
-        wide.chunk_bytes = chunk_bytes;
-        let (used, left) = run_with_prefetch(&mut wire, &mut primary, &mut directory, wide, None);
-        assert!(used > 30, "{chunk_bytes}: {used} responses used, {left} unused");
-        assert!(left == 0, "{chunk_bytes}: {used} responses used, {left} unused");
-        assert_eq!(wire.asked["open"], 1, "{chunk_bytes}");
-        check_rebuilt(&mut primary, &mut directory);
+fn a_file_outside_the_store_or_listed_twice_is_refused() {
+    let mut primary = filled(5);
+    for name in ["../control-0", "/etc/passwd", "pairs", "pairs/."] {
+        let add = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
+            let Ok(TransferResponse::Files(mut files)) = TransferResponse::decode(&answer) else {
+                return answer;
+            };
+            files.push(files[0].clone());
+            files[1].name = name.to_owned();
+            body(&TransferResponse::Files(files))
+        };
+        let ended = Wire::new(1).run(&mut primary, &mut Directory::default(), plan(), add);
+        assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{name}: {ended:?}");
     }
 }
 
 #[test]
-fn an_oversized_range_is_refused_before_allocating() {
-    let mut primary = filled(50);
-    let mut directory = Directory::default();
-    let mut wire = Wire::new(1);
-    let boast = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
-        let TransferResponse::Ranges { window, mut ranges, state_hash: whole } =
-            TransferResponse::decode(&answer).unwrap()
-        else {
-            return answer;
-        };
-        ranges[0].bytes = 1 << 40;
-        body(&TransferResponse::Ranges { window, ranges, state_hash: whole })
-    };
-    let ended = wire.run(&mut primary, &mut directory, plan(), boast);
-    assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{ended:?}");
-}
-
-#[test]
-fn a_corrupt_range_is_refetched_while_prefetching() {
+fn a_corrupt_chunk_is_refetched_while_prefetching() {
     for flipped in [0, 5, 15, 16, 17, 40] {
         let mut primary = filled(3000);
         let mut directory = Directory::default();
@@ -269,7 +227,7 @@ fn a_rebuild_killed_at_any_operation_resumes_and_never_starts_half_done() {
 
             // Each process finds a source that does not know the earlier sessions.
             let mut wire = Wire::new(1000 * u64::try_from(operations).unwrap());
-            let end = wire.run(&mut primary, &mut directory, plan(), unchanged);
+            let end = wire.run(&mut primary, &mut directory, short_plan(), unchanged);
             if end.is_ok() {
                 came_through = true;
                 break;
@@ -309,7 +267,7 @@ fn a_rebuild_killed_once_at_each_operation_reaches_the_same_state() {
 
         let fuse = Fuse::of(operations);
         directory.with_fuse(&fuse);
-        let first = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);
+        let first = Wire::new(1).run(&mut primary, &mut directory, short_plan(), unchanged);
         if first.is_ok() {
             assert!(operations > 20, "no operation was killed");
             break;
@@ -317,7 +275,7 @@ fn a_rebuild_killed_once_at_each_operation_reaches_the_same_state() {
 
         directory.with_fuse(&Fuse::of(i64::MAX));
         primary.put("row-00012", b"changed meanwhile");
-        Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+        Wire::new(2).run(&mut primary, &mut directory, short_plan(), unchanged).unwrap();
         check_rebuilt(&mut primary, &mut directory);
     }
 }
@@ -333,11 +291,11 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
         let mut done = false;
         let flip = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
             let payload = match TransferResponse::decode(&answer).unwrap() {
-                TransferResponse::ChunkPart { window, index, offset, bytes } => {
+                TransferResponse::Chunk { range, hash, bytes } => {
                     let mut bytes = bytes.to_vec();
                     let middle = bytes.len() / 2;
                     bytes[middle] ^= 0x10;
-                    TransferResponse::ChunkPart { window, index, offset, bytes: bytes.into() }
+                    TransferResponse::Chunk { range, hash, bytes: bytes.into() }
                 }
                 TransferResponse::Blocks { bytes, unreadable } => {
                     let mut bytes = bytes.concat();
@@ -355,7 +313,7 @@ fn bits_flipped_in_transit_are_detected_and_refetched() {
             }
             answer
         };
-        Wire::new(1).run(&mut primary, &mut directory, plan(), flip).unwrap();
+        Wire::new(1).run(&mut primary, &mut directory, short_plan(), flip).unwrap();
         check_rebuilt(&mut primary, &mut directory);
 
         if !done {
@@ -393,7 +351,7 @@ fn a_corrupt_source_log_ends_the_rebuild() {
 }
 
 #[test]
-fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
+fn a_source_sending_wrong_bytes_is_abandoned_and_nothing_is_installed() {
     let mut primary = filled(40);
     let mut directory = Directory::replica_of(&mut primary);
     primary.put("row-00000", b"changed");
@@ -401,9 +359,9 @@ fn a_source_sending_wrong_pairs_is_abandoned_and_nothing_is_installed() {
     let before = directory.control();
     let lie = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
         match TransferResponse::decode(&answer).unwrap() {
-            TransferResponse::ChunkPart { window, index, offset, bytes } => {
+            TransferResponse::Chunk { range, hash, bytes } => {
                 let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
-                body(&TransferResponse::ChunkPart { window, index, offset, bytes })
+                body(&TransferResponse::Chunk { range, hash, bytes })
             }
             _ => answer,
         }
@@ -448,12 +406,12 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
         |wire: &mut Wire, primary: &mut Primary, target: &mut RebuildTarget, answer: Bytes| {
             chunks += u32::from(matches!(
                 TransferResponse::decode(&answer),
-                Ok(TransferResponse::ChunkPart { .. })
+                Ok(TransferResponse::Chunk { .. })
             ));
 
             if chunks == 40 && !died {
                 died = true;
-                primary.put("row-00003", b"changed between the snapshots");
+                primary.change("row-00003");
                 primary.held.clear();
                 wire.source = TransferServer::new(identity(PRIMARY), 77, 0);
                 target.connection_lost(wire.now);
@@ -466,27 +424,25 @@ fn a_rebuild_continues_from_a_new_snapshot_with_little_refetched() {
 
     check_rebuilt(&mut primary, &mut directory);
 
-    // The existing data is compared by hash. Only the changed range and the current window are
-    // fetched again.
+    // The existing data is compared by hash. Only the changed chunk is fetched again.
     let again = wire.asked["chunk"];
     let once = full.asked["chunk"];
-    assert!(again < once + 20, "{again} parts, while the whole state has {once}");
+    assert!(again == once + 1, "{again} parts, while the whole state has {once}");
 }
 
 #[test]
-fn differential_moves_only_the_ranges_that_differ() {
+fn only_the_chunks_that_differ_from_the_old_store_are_moved() {
     let mut primary = filled(3000);
     let mut directory = Directory::replica_of(&mut primary);
     let mut full = Wire::new(1);
     full.run(&mut primary, &mut Directory::default(), plan(), unchanged).unwrap();
 
     for row in [5, 1500, 2999] {
-        primary.put(&format!("row-{row:05}"), b"changed");
+        primary.change(&format!("row-{row:05}"));
     }
 
     let mut wire = Wire::new(2);
-    let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, RebuildMode::Differential);
+    wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
 
     check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 4, "{:?}", wire.asked);
@@ -494,27 +450,26 @@ fn differential_moves_only_the_ranges_that_differ() {
 }
 
 #[test]
-fn a_store_ahead_of_its_source_is_rebuilt_differentially() {
+fn a_store_ahead_of_its_source_is_reused_without_its_lost_writes() {
     // The old primary continued alone, and its writes were then given up as an accepted data loss.
     // So its commit LSN is after the divergence point. The hashes at the source's LSN decide, and
     // the lost writes disappear.
     let mut old = filled(300);
     let fork_disk = Directory::replica_of(&mut old);
     let fork = old.log.durable();
-    old.put("row-00001", b"lost");
-    old.put("row-99999", b"lost");
+    old.change("row-00001");
+    old.put("written last", b"lost");
     let mut directory = Directory::replica_of(&mut old);
     let store = fork_disk.store.clone().unwrap();
     let mut primary = Primary::open(log_disk(fork_disk), store, 2);
     assert_eq!(primary.log.epochs().last().unwrap().start, fork);
-    primary.put("row-00002", b"of the new epoch");
+    primary.change("row-00002");
     let known: Vec<_> = old.blocks.iter().filter(|at| at.end() <= fork).cloned().collect();
     primary.blocks.splice(0..0, known);
 
     assert!(directory.control().commit.lsn > fork);
     let mut wire = Wire::new(1);
-    let target = wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, RebuildMode::Differential);
+    wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     check_rebuilt(&mut primary, &mut directory);
     assert!(wire.asked["chunk"] <= 6, "{:?}", wire.asked);
     let control = directory.control();
@@ -539,18 +494,14 @@ fn log_disk(mut directory: Directory) -> outrigger_wal::disk::MemoryDisk {
 }
 
 #[test]
-fn an_unreadable_old_store_forces_a_full_rebuild_unless_differential_was_requested() {
+fn only_the_corrupt_part_of_an_old_store_is_fetched() {
     let mut primary = filled(40);
     let mut directory = Directory::replica_of(&mut primary);
     directory.old_store_is_corrupt = true;
 
-    let mut asked_for = plan();
-    asked_for.mode = Some(RebuildMode::Differential);
-    let end = Wire::new(1).run(&mut primary, &mut directory, asked_for, unchanged);
-    assert!(matches!(end, Err(RebuildError::Store(_))), "{end:?}");
-
-    let target = Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
-    assert_eq!(target.progress().mode, RebuildMode::Full);
+    let mut wire = Wire::new(1);
+    wire.run(&mut primary, &mut directory, plan(), unchanged).unwrap();
+    assert_eq!(wire.asked["chunk"], 1);
     check_rebuilt(&mut primary, &mut directory);
 }
 
@@ -565,13 +516,7 @@ fn a_corrupt_stored_chunk_is_refetched() {
     assert!(Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged).is_err());
 
     directory.with_fuse(&Fuse::of(i64::MAX));
-    let file = FileId::Chunk(0);
-    let len = directory.staging_dir().blocking().len(file).unwrap().expect("the chunk was fetched");
-    let mut bytes = directory.staging_dir().blocking().read(file, len / 2, 1).unwrap().to_vec();
-    bytes[0] ^= 0x20;
-
-    let write = DiskOp::Write { file, at: len / 2, parts: vec![bytes.into()], dsync: true };
-    directory.staging_dir().blocking().run(write).unwrap();
+    directory.made_files.lock().get_mut("pairs").unwrap()[10_000] ^= 0x20;
     Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
     check_rebuilt(&mut primary, &mut directory);
 }
@@ -690,8 +635,6 @@ fn open_request(target: u128) -> TransferRequest {
         cluster: source.cluster,
         shard: source.shard,
         log: source.log,
-        chunk_bytes: 4096,
-        form: StateForm::Pairs,
     })
 }
 
@@ -712,7 +655,7 @@ fn sessions_are_limited_to_one_per_instance_and_expire() {
         Micros(0),
         CONNECTION,
         &mut primary,
-        &TransferRequest::ListRanges { session: first, window: 1 },
+        &TransferRequest::ListFiles { session: first, from: 0 },
     );
     assert!(
         matches!(reply, TransferResponse::SessionGone(_)),
@@ -751,21 +694,34 @@ fn a_session_lives_as_long_as_its_latest_connection() {
     let mut primary = filled(20);
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
-    let list = TransferRequest::ListRanges { session, window: 1 };
+    let list = TransferRequest::ListFiles { session, from: 0 };
 
     // The copy of the state has taken a day.
     let reply = source.answer(Micros(DAY), CONNECTION, &mut primary, &list);
-    assert!(matches!(reply, TransferResponse::Ranges { .. }), "{reply:?}");
+    assert!(matches!(reply, TransferResponse::Files(_)), "{reply:?}");
 
     // The client reconnects before the source notices that the first connection has closed.
     let second = ConnectionId(2);
     source.answer(Micros(DAY), second, &mut primary, &list);
     source.connection_closed(Micros(DAY), CONNECTION);
     let reply = source.answer(Micros(2 * DAY), second, &mut primary, &list);
-    assert!(matches!(reply, TransferResponse::Ranges { .. }), "{reply:?}");
+    assert!(matches!(reply, TransferResponse::Files(_)), "{reply:?}");
 
     source.connection_closed(Micros(2 * DAY), second);
     source.expire(Micros(3 * DAY), &mut primary);
+    assert!(primary.held.is_empty());
+}
+
+#[test]
+fn a_source_that_is_no_longer_the_primary_releases_its_snapshot() {
+    let mut primary = filled(5);
+    let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
+    let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
+
+    primary.refuses = Some(BackupRefused::NotServing);
+    let list = TransferRequest::ListFiles { session, from: 0 };
+    let reply = source.answer(Micros(0), CONNECTION, &mut primary, &list);
+    assert!(matches!(reply, TransferResponse::SessionGone(_)), "{reply:?}");
     assert!(primary.held.is_empty());
 }
 
@@ -779,15 +735,9 @@ fn concurrent_rebuilds_share_the_rate_limit_of_their_source() {
 
     let mut sent_bytes = 0;
     for session in both {
-        source.answer(
-            Micros(7),
-            CONNECTION,
-            &mut primary,
-            &TransferRequest::ListRanges { session, window: 1 },
-        );
-
-        let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
-        let TransferResponse::ChunkPart { bytes, .. } =
+        let range = ChunkRange { file: 0, offset: 0, len: 4096 };
+        let chunk = TransferRequest::ReadChunk { session, range, known: Vec::new() };
+        let TransferResponse::Chunk { bytes, .. } =
             source.answer(Micros(7), CONNECTION, &mut primary, &chunk)
         else {
             panic!("the response is no part of a chunk");
@@ -807,33 +757,14 @@ fn invalid_requests_are_refused_and_do_not_block() {
     let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
 
     let mut reply = |ask| source.answer(Micros(0), CONNECTION, &mut primary, &ask);
-    for window in [0, 2, u32::MAX] {
-        assert!(matches!(
-            reply(TransferRequest::ListRanges { session, window }),
-            TransferResponse::SessionGone(_)
-        ));
+    let past_end = reply(TransferRequest::ListFiles { session, from: usize::MAX });
+    assert_eq!(past_end, TransferResponse::Files(Vec::new()));
+
+    for (file, offset, len) in [(1, 0, 0), (0, u64::MAX, 1), (0, 1 << 30, 0), (0, 0, 1 << 20)] {
+        let range = ChunkRange { file, offset, len };
+        let answer = reply(TransferRequest::ReadChunk { session, range, known: Vec::new() });
+        assert!(matches!(answer, TransferResponse::Refused { retryable: false, .. }), "{range:?}");
     }
-
-    let chunk = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: 0 };
-    assert!(
-        matches!(reply(chunk), TransferResponse::SessionGone(_)),
-        "no window was requested yet"
-    );
-    assert!(matches!(
-        reply(TransferRequest::ListRanges { session, window: 1 }),
-        TransferResponse::Ranges { .. }
-    ));
-
-    let twice = reply(TransferRequest::ListRanges { session, window: 1 });
-    assert!(
-        matches!(twice, TransferResponse::Ranges { .. }),
-        "a lost response can be requested again"
-    );
-
-    let past_end = TransferRequest::ReadChunk { session, window: 1, index: 0, offset: u64::MAX };
-    assert!(
-        matches!(reply(past_end), TransferResponse::ChunkPart { bytes, .. } if bytes.is_empty())
-    );
 
     for (from, skip) in [(Lsn(1), 0), (Lsn(u64::MAX), 0), (Lsn(SEGMENT), u32::MAX)] {
         let range = BlockRange { from, skip, to: Lsn(u64::MAX) };

@@ -1,19 +1,18 @@
-//! A replica without any state receives the files of its source's store. It is killed on its way,
+//! A replica in a real directory receives the files of its source's store. It is killed on its way,
 //! either side has corrupt files, and the source continues to write.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    RebuildError, RebuildMode, RebuildStep, RebuildTarget, Replica, ReplicaError, StagingDir,
-    StateStore, StoreError, TransferResponse,
+    FileSource, RebuildError, RebuildStep, RebuildTarget, Replica, ReplicaError, StagingDir,
+    StateStore, StoreError, StoreFile, TransferResponse,
 };
 
 use crate::rebuild_support::directory::{check, open_store, run_in, run_until};
-use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan};
+use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan, short_plan};
 
 /// A primary whose store is on disk, and the directory of a replica.
 struct Fixture {
@@ -60,19 +59,7 @@ fn an_empty_replica_receives_the_store_files() {
     let mut fixture = Fixture::new(500);
     let dir = fixture.target_dir();
     let mut wire = Wire::new(1);
-    let mut mode = None;
-    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), |target| {
-        mode = Some(target.progress().mode);
-        false
-    }));
-    assert_eq!(mode, Some(RebuildMode::Full));
-    assert_eq!(
-        (wire.asked["open"], wire.asked["open files"]),
-        (1, 1),
-        "it finds out that it has no \
-        state, and opens another session"
-    );
-
+    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), never));
     check(&dir, &fixture.primary);
 
     // The tables are identical, byte for byte.
@@ -84,14 +71,22 @@ fn an_empty_replica_receives_the_store_files() {
 }
 
 #[test]
-fn a_replica_with_an_empty_store_receives_the_store_files() {
-    let mut fixture = Fixture::new(20);
+fn a_long_list_of_files_arrives_with_its_empty_ones() {
+    let mut fixture = Fixture::new(1);
+    let name = |number: usize| format!("many/{}/{number}", number % 3);
+    let bytes = |number: usize| number.to_string().repeat(number % 2);
+    let file =
+        |number| StoreFile { name: name(number), source: FileSource::Inline(bytes(number).into()) };
+    fixture.primary.files.as_mut().unwrap().extra_files = (0..1030).map(file).collect();
+
     let dir = fixture.target_dir();
     let mut wire = Wire::new(1);
-    drop(open_store(&dir.join("store")).unwrap());
     assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), never));
-    assert_eq!(wire.asked["open files"], 1);
-    check(&dir, &fixture.primary);
+    assert_eq!(wire.asked["list"], 2);
+    for number in 0..1030 {
+        let found = std::fs::read_to_string(dir.join("store").join(name(number))).unwrap();
+        assert_eq!(found, bytes(number));
+    }
 }
 
 #[test]
@@ -125,7 +120,7 @@ fn a_rebuild_interrupted_after_each_step_reaches_the_same_state() {
     let mut wire = Wire::new(1);
     for steps in 1.. {
         let mut left = steps;
-        let ended = run_until(&dir, &mut wire, &mut fixture.primary, &plan(), |_| {
+        let ended = run_until(&dir, &mut wire, &mut fixture.primary, &short_plan(), |_| {
             left -= 1;
             left == 0
         });
@@ -201,42 +196,34 @@ fn leftovers_of_an_earlier_attempt_do_not_block_a_rebuild() {
 }
 
 #[test]
-fn a_disk_failure_at_the_end_keeps_the_fetched_files() {
-    let mut fixture = Fixture::new(300);
+fn a_suspended_rebuild_keeps_its_files_for_the_next_one() {
+    let mut fixture = Fixture::new(30);
     let dir = fixture.target_dir();
-    let staged = fixture.target_dir().join("rebuilding/store");
-    let mut staging = fixture.staging();
-    let mut first = Wire::new(1);
-    let mut lost = false;
-    let lose_one = |_: &mut Primary, answer: Bytes| {
-        if matches!(TransferResponse::decode(&answer), Ok(TransferResponse::Done)) && !lost {
-            lost = true;
-            std::fs::remove_file(staged.join("current")).unwrap();
-        }
-        answer
-    };
-
-    let ended = run_in(&mut staging, &mut first, &mut fixture.primary, &plan(), lose_one, never);
-    assert!(matches!(ended, Err(RebuildError::Store(StoreError::Io { .. }))), "{ended:?}");
-    drop(staging);
+    let is_verifying = |target: &RebuildTarget| target.progress().step == RebuildStep::Verifying;
+    assert!(!run_until(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), is_verifying));
+    StagingDir::suspend(&dir).unwrap();
 
     let mut second = Wire::new(2);
     assert!(run_until(&dir, &mut second, &mut fixture.primary, &plan(), never));
-    assert_eq!((second.asked["open files"], second.asked["chunk"]), (1, 1));
+    assert_eq!(second.asked.get("chunk"), None);
     check(&dir, &fixture.primary);
 }
 
 #[test]
-fn a_source_that_cannot_list_its_files_sends_pairs() {
-    let mut fixture = Fixture::new(100);
-    fixture.primary.files.as_ref().unwrap().checkpoint().unwrap();
-    std::fs::remove_file(fixture.home.path().join("source/current")).unwrap();
+fn a_store_verifies_the_files_for_which_its_source_has_no_hash() {
+    let mut fixture = Fixture::new(1);
+    let path = fixture.home.path().join("invalid");
+    std::fs::write(&path, "only the store can tell").unwrap();
+    let file =
+        StoreFile { name: "invalid".to_owned(), source: FileSource::OnDisk { path, hash: None } };
+    fixture.primary.files.as_mut().unwrap().extra_files.push(file);
 
-    let dir = fixture.target_dir();
+    let mut staging = fixture.staging();
     let mut wire = Wire::new(1);
-    assert!(run_until(&dir, &mut wire, &mut fixture.primary, &plan(), never));
-    assert_eq!((wire.asked["open files"], wire.asked["open"]), (1, 2));
-    check(&dir, &fixture.primary);
+    let ended =
+        run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
+    assert_eq!(ended.unwrap_err().to_string(), "the store has an invalid file");
+    assert!(!fixture.target_dir().join("store").exists());
 }
 
 #[test]
@@ -246,13 +233,13 @@ fn each_corrupt_file_chunk_is_refetched() {
     let mut wire = Wire::new(1);
     let flip_every_other = |_: &mut Primary, answer: Bytes| match TransferResponse::decode(&answer)
     {
-        Ok(TransferResponse::ChunkPart { window, index, offset, bytes }) => {
+        Ok(TransferResponse::Chunk { range, hash, bytes }) => {
             pieces += 1;
             if pieces % 2 == 0 {
                 return answer;
             }
             let bytes: Bytes = bytes.iter().map(|byte| byte ^ 1).collect();
-            body(&TransferResponse::ChunkPart { window, index, offset, bytes })
+            body(&TransferResponse::Chunk { range, hash, bytes })
         }
         _ => answer,
     };
@@ -278,10 +265,9 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
     let mut wire = Wire::new(1);
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
-    let Err(RebuildError::Refused(text)) = ended else { panic!("{ended:?}") };
+    let Err(RebuildError::CorruptSourceFile(name)) = ended else { panic!("{ended:?}") };
+    assert!(rotten.ends_with(&name), "{name}");
 
-    assert!(text.contains(rotten.to_str().unwrap()), "{text}");
-    assert!(text.contains("checksum"), "{text}");
     drop(staging);
     let dir = fixture.target_dir();
     assert!(matches!(Replica::read_identity(&dir), Err(ReplicaError::Rebuilding { .. })));
@@ -293,23 +279,20 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
 }
 
 #[test]
-fn store_files_that_cannot_be_opened_are_replaced_by_pairs() {
+fn files_that_do_not_open_are_not_installed_and_not_fetched_again() {
     let mut fixture = Fixture::new(30);
-    let refused = AtomicBool::new(false);
-    let open = move |path: &Path| {
-        if path.join("current").exists() && !refused.swap(true, Ordering::Relaxed) {
-            return Err(StoreError::NewerFormat { path: path.to_owned(), found: 9 });
-        }
-        open_store(path)
-    };
-
-    let mut staging = StagingDir::new(&fixture.target_dir(), open).unwrap();
+    let dir = fixture.target_dir();
+    let refuse = |path: &Path| Err(StoreError::NewerFormat { path: path.to_owned(), found: 9 });
+    let mut staging = StagingDir::new(&dir, refuse).unwrap();
     let mut wire = Wire::new(1);
     let ended =
         run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), |_, answer| answer, never);
-    assert!(ended.unwrap());
-    assert_eq!((wire.asked["open"], wire.asked["open files"]), (2, 1));
-
+    assert!(matches!(ended, Err(RebuildError::Store(StoreError::NewerFormat { .. }))), "{ended:?}");
+    assert!(!dir.join("store").exists());
     drop(staging);
-    check(&fixture.target_dir(), &fixture.primary);
+
+    let mut second = Wire::new(2);
+    assert!(run_until(&dir, &mut second, &mut fixture.primary, &plan(), never));
+    assert_eq!(second.asked.get("chunk"), None);
+    check(&dir, &fixture.primary);
 }

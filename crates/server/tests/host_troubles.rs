@@ -15,8 +15,7 @@ use crate::support::BINARY;
 use crate::support::hosts::{Hosts, MIRROR};
 
 const KEYS: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"\nmirroring = \"group\"";
-const REBUILD: &str =
-    "rebuild -a --config /data/sdw2/agent/instances/4.toml --mode full --from sdw1:6000";
+const REBUILD: &str = "rebuild -a --config /data/sdw2/agent/instances/4.toml --from sdw1:6000";
 
 #[test]
 #[ignore = "slow"]

@@ -97,18 +97,17 @@ fn a_mirror_with_a_corrupt_log_refuses_to_start_until_it_is_rebuilt() {
     expect_refused_start(&cluster, "corrupt");
 
     cluster.ask(&cluster.wide_rows(3_000..3_020)).ok();
-    let progress = rebuild(&cluster, "--mode differential --keep-old");
+    let progress = rebuild(&cluster, "--keep-old");
     let last = progress.last().unwrap();
-    assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"differential".into()), "{last}");
-    let moved = &last["moved_bytes"];
-    let total = &last["total_bytes"];
-
-    // The last checkpoint of the store was some time ago, and a log segment is fetched as a whole.
-    assert!(moved.as_u64().unwrap() < total.as_u64().unwrap(), "{last}");
+    assert_eq!((&last["step"], &last["mode"]), (&"ready".into(), &"full".into()), "{last}");
     assert!(dir.join("set-aside").join("wal").is_dir());
     cluster.expect_refusal(&rebuild_command(""), "use -a");
     std::fs::write(dir.join("wal/notes"), "precious").unwrap();
-    rebuild(&cluster, "");
+
+    // The mirror has the primary's tables now, so they are not fetched again.
+    let last = rebuild(&cluster, "").pop().unwrap();
+    let saved = last["total_bytes"].as_u64().unwrap() - last["moved_bytes"].as_u64().unwrap();
+    assert!(saved > fetched_bytes(&dir) / 2, "{last}");
     assert!(dir.join("found-in-wal/notes").is_file());
     assert!(dir.join("set-aside.1/wal").is_dir(), "a later rebuild has deleted what was kept");
     assert_mirror_catches_up(&cluster);
@@ -124,11 +123,10 @@ fn fetched_bytes(dir: &Path) -> u64 {
 fn interrupt_rebuild(cluster: &Hosts) {
     stop_mirror_after(cluster, 24_000);
     let dir = cluster.path(MIRROR);
-    let mut slow =
-        cluster.begin(&rebuild_command("-a --mode full --progress json --max-rate 600000"));
+    let mut slow = cluster.begin(&rebuild_command("-a --progress json --max-rate 600000"));
     slow.read_until("fetching");
 
-    // More than two ranges.
+    // More than two chunks.
     eventually("the rebuild has fetched some tables", || {
         fetched_bytes(&dir.join("rebuilding")) > 600_000
     });
@@ -157,7 +155,7 @@ fn a_killed_rebuild_blocks_startup_and_can_be_resumed() {
 
     expect_refused_start(&cluster, "a rebuild of this replica was interrupted");
     assert!(dir.join("wal").is_dir(), "what was there is where it was");
-    let progress = rebuild(&cluster, "--mode full");
+    let progress = rebuild(&cluster, "");
     let last = progress.last().unwrap();
     assert_eq!(last["step"], "ready");
 

@@ -83,14 +83,13 @@ fn lost_replicas_are_recovered() {
     std::fs::write(cluster.path("way.txt"), way.replace("\nI|", "\nF|")).unwrap();
     let report = book.run(&mut cluster, "recover -i way.txt -a");
     assert!(report.contains("full"), "{report}");
-    for (way, how) in [("--differential", "differential"), ("-F", "full")] {
-        cluster.write(20);
-        cluster.kill(7);
-        cluster.wait_dropped(7);
-        let report = book.run(&mut cluster, &format!("recover --content 1 {way}"));
-        assert!(report.contains(how), "{report}");
-        cluster.assert_all_rows();
-    }
+
+    cluster.write(20);
+    cluster.kill(7);
+    cluster.wait_dropped(7);
+    let report = book.run(&mut cluster, "recover --content 1 -F");
+    assert!(report.contains("full"), "{report}");
+    cluster.assert_all_rows();
     cluster.wait_in_sync();
     assert_eq!(cluster.ask("recover -a").ok().trim(), "No segments to recover");
     std::fs::write(cluster.path("empty.txt"), "# nobody\n").unwrap();

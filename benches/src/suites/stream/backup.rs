@@ -16,7 +16,7 @@ use outrigger_node::{
     OpenStore, RebuildOptions, RebuildProgress, build_runtime, claim_directory, rebuild,
 };
 use outrigger_replica::{
-    Identity, KeyRange, PendingCommit, RebuildMode, RebuildStep, Replica, StateStore, StoreError,
+    Identity, KeyRange, PendingCommit, RebuildStep, Replica, StateStore, StoreError,
 };
 use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::{InstanceId, Lsn};
@@ -187,7 +187,6 @@ fn rebuild_replica(
     let seen = Arc::clone(&steps);
     let options = RebuildOptions {
         from: vec![primary.local_addr().to_string()],
-        mode: Some(RebuildMode::Full),
         bytes_per_second: None,
         repair: false,
         identity: Some(Identity { instance: COPY, ..primary.identity() }),

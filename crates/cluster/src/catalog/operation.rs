@@ -119,12 +119,10 @@ pub struct ReplicaResult {
 /// How to recover a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum RecoverMode {
-    /// Replay the missing log if possible, else copy what differs, else copy everything.
+    /// Replay the missing log if possible, else repair or rebuild the replica.
     #[default]
     Auto,
-    /// Copy what differs, found by hashes of key ranges.
-    Differential,
-    /// Copy everything.
+    /// Replace the log and the store by the primary's.
     Full,
 }
 

@@ -67,9 +67,9 @@ pub enum DesiredState {
 /// Method of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Rebuild {
-    /// Compare hashes of key ranges, and copy only the ranges that differ.
-    Differential,
-    /// Copy everything.
+    /// Repair the log if it has corrupt ranges, and rebuild in full only if that is not possible.
+    RepairFirst,
+    /// Replace the log and the store by the primary's.
     Full,
 }
 

@@ -3,9 +3,9 @@
 //! Recovery escalates:
 //!
 //! 1. The replica starts on its own data, and its primary sends the missing log.
-//! 2. If its process exits with an error, its data is compared with the primary's, and what differs
-//!    is copied.
-//! 3. If that fails too, all data is copied.
+//! 2. If its process exits with an error, its log is repaired if that is corrupt, and otherwise it
+//!    is rebuilt.
+//! 3. If that fails too, it is rebuilt without an attempt at repair.
 //!
 //! While the source of the copy is unavailable, the replica waits and continues with the same
 //! method.
@@ -199,14 +199,14 @@ const fn escalate(wanted: DesiredState, by_error: bool, full_failures: u32) -> N
     }
 
     match wanted {
-        DesiredState::Rebuild(Rebuild::Differential) => {
+        DesiredState::Rebuild(Rebuild::RepairFirst) => {
             NextStep::Retry(DesiredState::Rebuild(Rebuild::Full))
         }
         DesiredState::Rebuild(Rebuild::Full) if full_failures >= MAX_FULL_REBUILDS => {
             NextStep::Exclude
         }
         DesiredState::Rebuild(Rebuild::Full) => NextStep::Retry(wanted),
-        _ => NextStep::Retry(DesiredState::Rebuild(Rebuild::Differential)),
+        _ => NextStep::Retry(DesiredState::Rebuild(Rebuild::RepairFirst)),
     }
 }
 
@@ -214,7 +214,7 @@ const fn escalate(wanted: DesiredState, by_error: bool, full_failures: u32) -> N
 mod tests {
     use super::*;
 
-    const DIFFERENTIAL: DesiredState = DesiredState::Rebuild(Rebuild::Differential);
+    const REPAIR_FIRST: DesiredState = DesiredState::Rebuild(Rebuild::RepairFirst);
     const FULL: DesiredState = DesiredState::Rebuild(Rebuild::Full);
 
     #[test]
@@ -240,7 +240,7 @@ mod tests {
             now = now.plus(MAX_PAUSE);
         }
 
-        assert_eq!(tried, [DIFFERENTIAL, FULL, FULL, FULL]);
+        assert_eq!(tried, [REPAIR_FIRST, FULL, FULL, FULL]);
     }
 
     #[test]
@@ -248,11 +248,11 @@ mod tests {
         let mut schedule = RecoverySchedule::default();
         let mut next = |is_source_up, now| {
             let cause = ExitCause::SourceUnavailable;
-            schedule.next_step(Dbid(2), DIFFERENTIAL, 1, cause, is_source_up, now)
+            schedule.next_step(Dbid(2), REPAIR_FIRST, 1, cause, is_source_up, now)
         };
         assert_eq!(next(false, Micros(0)), None);
-        assert_eq!(next(true, Micros(1)), Some(NextStep::Retry(DIFFERENTIAL)));
+        assert_eq!(next(true, Micros(1)), Some(NextStep::Retry(REPAIR_FIRST)));
         assert_eq!(next(true, Micros(2)), None);
-        assert_eq!(next(true, Micros(1).plus(RETRY_PAUSE)), Some(NextStep::Retry(DIFFERENTIAL)));
+        assert_eq!(next(true, Micros(1).plus(RETRY_PAUSE)), Some(NextStep::Retry(REPAIR_FIRST)));
     }
 }

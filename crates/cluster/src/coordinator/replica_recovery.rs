@@ -98,7 +98,6 @@ impl Coordinator {
                 // An instance that was never completed is created again.
                 RecoverMode::Auto if row.desired_state.should_run() => row.desired_state,
                 RecoverMode::Auto => DesiredState::Up,
-                RecoverMode::Differential => DesiredState::Rebuild(Rebuild::Differential),
                 RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
             };
             let row = Instance { max_rate_bytes, ..row.clone() };
@@ -322,7 +321,6 @@ fn exclude(row: &Instance, config: &ShardConfig) -> Option<Change> {
 const fn requested_by(mode: RecoverMode) -> DesiredState {
     match mode {
         RecoverMode::Auto => DesiredState::Up,
-        RecoverMode::Differential => DesiredState::Rebuild(Rebuild::Differential),
         RecoverMode::Full => DesiredState::Rebuild(Rebuild::Full),
     }
 }

@@ -7,7 +7,7 @@
 //! | command | options |
 //! |---|---|
 //! | `instance` | `--config FILE`, and `--init` for an empty data directory |
-//! | `rebuild` | `--config FILE`, `--mode differential` or `full`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
+//! | `rebuild` | `--config FILE`, `--from ADDRESSES`, `--repair`, `--max-rate BYTES`, `--progress json` |
 //! | `restore-content` | `--config FILE` |
 //!
 //! With `--die-with PID` the process exits with that one. SIGTERM stops it cleanly. A rebuild
@@ -24,7 +24,7 @@ use outrigger_net::rpc::Services;
 use outrigger_node::{
     Error, ErrorKind, RebuildOptions, ReplicatedState, WriteError, WriteName, write_locally,
 };
-use outrigger_replica::{ReadLevel, RebuildMode, Replica, StateStore, Status};
+use outrigger_replica::{ReadLevel, Replica, StateStore, Status};
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
@@ -187,7 +187,6 @@ struct Arguments {
     restores: bool,
     config: PathBuf,
     init: bool,
-    full: bool,
     repair: bool,
     from: Vec<String>,
     max_rate: Option<u64>,
@@ -215,7 +214,6 @@ impl Arguments {
                 "--init" => parsed.init = true,
                 "--repair" => parsed.repair = true,
                 "--config" => parsed.config = rest.next()?.into(),
-                "--mode" => parsed.full = rest.next()? == "full",
                 "--from" => parsed.from = rest.next()?.split(',').map(str::to_owned).collect(),
                 "--max-rate" => parsed.max_rate = rest.next()?.parse().ok(),
                 "--die-with" => parsed.die_with = rest.next()?.parse().ok(),
@@ -270,7 +268,6 @@ impl Arguments {
     ) -> RebuildOptions {
         RebuildOptions {
             from: self.from.clone(),
-            mode: Some(if self.full { RebuildMode::Full } else { RebuildMode::Differential }),
             bytes_per_second: self.max_rate,
             repair: self.repair,
             identity: Some(config.identity),
@@ -364,12 +361,12 @@ mod tests {
         let expected = Arguments { config: "a.toml".into(), init: true, ..Arguments::default() };
         assert_eq!(instance, expected);
 
-        let rebuild = "accounts rebuild --config a.toml --mode full --from a:1,b:2 --progress json \
+        let rebuild = "accounts rebuild --config a.toml --repair --from a:1,b:2 --progress json \
                        --max-rate 7 --die-with 9";
         let expected = Arguments {
             rebuilds: true,
             config: "a.toml".into(),
-            full: true,
+            repair: true,
             from: vec!["a:1".to_owned(), "b:2".to_owned()],
             max_rate: Some(7),
             die_with: Some(9),

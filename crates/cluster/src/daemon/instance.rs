@@ -128,7 +128,8 @@ async fn abandon_rebuild_without_source(
     let _lock = DirLock::acquire(dir)?;
     if StagingDir::has_old_replica(dir) {
         tracing::warn!(%error, "an interrupted rebuild has no source; starting with the old files");
-        StagingDir::discard(dir)
+        StagingDir::suspend(dir)
+            .and_then(|()| StagingDir::discard(dir))
             .map_err(|cause| Error::file("cannot be cleaned up", dir, cause))?;
     }
     Ok(())

@@ -47,6 +47,8 @@ pub(crate) struct FakeInstance {
     pub(crate) starts: u32,
     /// A started process exits at once, with this cause.
     pub(crate) fails: Option<(ExitCause, String)>,
+    /// Takes the place of `fails` for the next start.
+    pub(crate) fails_once: Option<(ExitCause, String)>,
     pub(crate) link: Option<LinkId>,
 }
 
@@ -54,7 +56,7 @@ impl FakeInstance {
     fn start(&mut self) {
         self.starts += 1;
         self.incarnation += 1;
-        self.process = match &self.fails {
+        self.process = match self.fails_once.take().as_ref().or(self.fails.as_ref()) {
             Some((cause, text)) => ProcessState::Exited { cause: *cause, text: text.clone() },
             None => ProcessState::Running { pid: self.starts },
         };
@@ -616,6 +618,7 @@ impl Fleet {
             stream_age: Some(0),
             starts: 0,
             fails: None,
+            fails_once: None,
             link: None,
         });
         if order.run < fake.run {

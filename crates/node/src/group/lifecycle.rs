@@ -266,7 +266,6 @@ impl<S: ReplicatedState> Shared<S> {
         let _lock = DirLock::acquire(dir)?;
         let options = rebuild::RebuildOptions {
             from: primary,
-            mode: None,
             bytes_per_second: None,
             repair: false,
             identity: local

@@ -1,5 +1,6 @@
 //! Tests of a node whose replica cannot follow its primary.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -201,9 +202,15 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     let waiting = state.nodes[&group.peers[2]].as_ref().unwrap().waiting.clone();
     assert!(waiting.is_some_and(|reason| reason.contains("fetches the state")));
 
+    // The link keeps the inode, so that a file which is fetched again would have another one.
+    let staged = std::fs::read_dir(path("held/rebuilding/store")).unwrap();
+    let fetched = staged.map(|entry| entry.unwrap().path()).find(|path| path.is_file()).unwrap();
+    std::fs::hard_link(fetched, path("fetched")).unwrap();
+
     drop(gate);
     let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 3;
     third.status().wait_for(is_ready).await.unwrap();
+    assert_eq!(path("fetched").metadata().unwrap().nlink(), 2, "the rebuild has not resumed");
     let balance = third.read(ReadLevel::Linearizable, |accounts| accounts.balance(1)).await;
     assert_eq!(balance.unwrap(), 6);
 }

@@ -42,6 +42,22 @@ async fn restart_without_state<S: StateMachine>(group: &Group, third: Node<S>) -
     Node::open(config(group, 2)).await.unwrap()
 }
 
+#[test]
+fn the_files_of_a_suspended_rebuild_are_deleted_once_the_old_log_grows() {
+    let group = Group::new(1);
+    let dir = group.dir.path().join("0");
+    let open = || {
+        Node::<Counters>::open_blocking(founding_config(dir.clone(), &group.peers[0], &group.peers))
+            .unwrap()
+    };
+    open().blocking().shutdown().unwrap();
+    std::fs::create_dir_all(dir.join("rebuilding/store")).unwrap();
+
+    let node = open();
+    node.blocking().write(add("a")).unwrap();
+    outrigger_testkit::eventually("the files are deleted", || !dir.join("rebuilding").exists());
+}
+
 #[tokio::test]
 async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
     let group = Group::new(3);
@@ -128,7 +144,6 @@ fn impatient_rebuild<S: StateMachine>(group: &Group) -> RebuildOptions {
     let source_identity = Replica::read_identity(&group.dir.path().join("0")).unwrap();
     RebuildOptions {
         from: vec![group.peers[0].clone()],
-        mode: None,
         bytes_per_second: None,
         repair: false,
         identity: Some(Identity { instance: InstanceId(77), ..source_identity }),

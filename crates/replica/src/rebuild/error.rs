@@ -38,6 +38,9 @@ pub enum RebuildError {
          the network"
     )]
     ChecksumMismatch(String),
+    /// The file of this name no longer has the hash with which the source's store wrote it.
+    #[error("the file {0} of the source's store is corrupt: its checksum is wrong")]
+    CorruptSourceFile(String),
     /// Two primaries have used the same epoch number.
     #[error(
         "ALARM: the source serves in epoch {theirs}, but this replica has accepted {ours}: two \

@@ -1,85 +1,202 @@
-//! Receiver for a store that is sent as files, for a replica without any state.
+//! Receiver for the files of a snapshot. It decides what is requested, written and read back, and
+//! [`StagedFiles`] does the I/O.
 //!
-//! A chunk that does not match its digest is never written. Data from an earlier attempt is reused
-//! if it has the right hash. [`StoreFileSink`] is the directory.
+//! Each chunk is requested with the hashes of what this replica has at the same place, from an
+//! earlier attempt or in its old store, and the source leaves out the bytes if one of them is right.
+//! So nothing needs to be remembered about an attempt: a rebuild resumes by starting again, with
+//! whichever snapshot its source has by then.
 
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3Default;
 
-use super::streaming_restore::RestoredStore;
-use crate::store::files::FilePosition;
-use crate::store::{StateStore, StoreError};
-use crate::transfer::file_chunks::{FileListHash, decode_key};
-use crate::transfer::{RangeDigest, RangeHash};
+use super::RebuildError;
+use super::staging::Staging;
+use crate::store::StoreError;
+use crate::store::files::is_safe_name;
+use crate::transfer::chunk::MAX_CHUNK_BYTES;
+use crate::transfer::{ChunkHash, ChunkRange, ListedFile, TransferRequest};
 
-/// Directory of a new store, which may have data from an earlier attempt.
-pub trait StoreFileSink: Send {
-    /// Returns the SHA-256 of the `bytes` bytes at this position, or `None` if the file is
-    /// shorter. These bytes then belong to the store, as if they had been written.
-    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash>;
+/// Chunks that may be requested at once, which are at most 4 MiB.
+const CHUNKS_IN_FLIGHT: usize = 16;
+/// A long file is synced and read back in parts of this size, while the next ones arrive.
+const READ_BACK_BYTES: u64 = 32 << 20;
 
-    /// Starts to write bytes at this position, and creates the file if it is missing.
+/// The files of a new store, which may have data from an earlier attempt.
+pub trait StagedFiles: Send {
+    /// Returns `len` bytes of a file, or `None` if they are missing or cannot be read.
+    fn read(&mut self, name: &str, offset: u64, len: u32) -> Option<Bytes>;
+
+    /// Does the same with the file of this name in the old store.
+    fn read_old(&mut self, name: &str, offset: u64, len: u32) -> Option<Bytes>;
+
+    /// Writes bytes to a file, and creates it if it is missing.
     ///
     /// # Errors
-    /// Returns the error of the disk, possibly that of an earlier write.
-    fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError>;
+    /// Returns the error of the disk.
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StoreError>;
 
-    /// Removes everything that was neither written nor hashed, and makes the rest durable.
-    fn finalize(&mut self) -> Result<(), StoreError>;
+    /// Starts to make the first `len` bytes of a file durable, and to check that the device returns
+    /// them with this XXH3-128. The calls for one file are consecutive, and `len` grows.
+    ///
+    /// # Errors
+    /// Fails if this check or an earlier one has failed.
+    fn read_back(&mut self, name: &str, len: u64, hash: u128) -> Result<(), StoreError>;
 
-    /// Opens the store, after [`StoreFileSink::finalize`].
-    fn open(self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError>;
+    /// Waits for all checks, and makes the names of the files durable.
+    ///
+    /// # Errors
+    /// Fails if a check has failed, or if the disk does.
+    fn finish(&mut self) -> Result<(), StoreError>;
 }
 
-/// The files of one session.
+/// Receives the chunks of one session, in order.
 pub(super) struct FileReceiver {
-    sink: Box<dyn StoreFileSink>,
-    /// Whether the sink may have data of an earlier attempt.
-    is_resumed: bool,
-    /// Hash of everything that was listed.
-    hasher: FileListHash,
+    staged: Box<dyn StagedFiles>,
+    session: u64,
+    files: Vec<ListedFile>,
+    chunk_bytes: u32,
+    wanted: VecDeque<WantedChunk>,
+    /// Index of the file, and offset in it, of the chunk after those.
+    next_file: usize,
+    next_offset: u64,
+    /// Hash of the current file, as far as it is in place.
+    file_hash: Xxh3Default,
+    /// Bytes that are in place, whether fetched or reused.
+    pub(super) done_bytes: u64,
+}
+
+/// A chunk to request, with the bytes that this replica has at its place.
+struct WantedChunk {
+    range: ChunkRange,
+    staged: Option<LocalCopy>,
+    old: Option<LocalCopy>,
+}
+
+struct LocalCopy {
+    hash: ChunkHash,
+    bytes: Bytes,
 }
 
 impl FileReceiver {
-    pub(super) fn new(sink: Box<dyn StoreFileSink>, is_resumed: bool) -> Self {
-        Self { sink, is_resumed, hasher: FileListHash::default() }
-    }
-
-    /// Adds the next range to the hash of the whole state. Returns whether the directory already
-    /// has its data.
-    pub(super) fn has(&mut self, digest: &RangeDigest) -> bool {
-        self.hasher.add(digest);
-        if !self.is_resumed {
-            return false;
+    pub(super) fn new(
+        staging: &mut dyn Staging,
+        session: u64,
+        files: Vec<ListedFile>,
+        chunk_bytes: u32,
+    ) -> Result<Self, RebuildError> {
+        let mut names = BTreeSet::new();
+        for ListedFile { name, .. } in &files {
+            if !is_safe_name(name) || !names.insert(Path::new(name)) {
+                let what = format!("the invalid or repeated file name {name:?}");
+                return Err(RebuildError::InvalidResponse(what));
+            }
         }
 
-        let Some(position) = decode_key(&digest.range.from) else { return false };
-        self.sink.hash_existing(&position, digest.bytes) == Some(digest.hash)
+        let mut receiver = Self {
+            staged: staging.stage_files(&files)?,
+            session,
+            files,
+            chunk_bytes: chunk_bytes.clamp(1, MAX_CHUNK_BYTES),
+            wanted: VecDeque::new(),
+            next_file: 0,
+            next_offset: 0,
+            file_hash: Xxh3Default::new(),
+            done_bytes: 0,
+        };
+        receiver.look_ahead();
+        Ok(receiver)
     }
 
-    /// Verifies and writes a range. Returns `false` if it does not match its digest.
-    pub(super) fn write_verified(
+    /// Takes the response to the first of the [requests](Self::requests). Returns `false` if it does
+    /// not match its hash, in which case that request stays the first.
+    pub(super) fn receive(
         &mut self,
-        digest: &RangeDigest,
-        bytes: &Bytes,
-    ) -> Result<bool, StoreError> {
-        let Some(position) = decode_key(&digest.range.from) else { return Ok(false) };
-        if RangeHash::of_file(bytes, self.is_resumed) != digest.hash {
-            return Ok(false);
+        range: ChunkRange,
+        hash: ChunkHash,
+        sent: &Bytes,
+    ) -> Result<bool, RebuildError> {
+        let wanted = self.wanted.front().filter(|wanted| wanted.range == range);
+        let Some((wanted, file)) = wanted.zip(self.files.get(range.file)) else {
+            return Err(RebuildError::InvalidResponse("a chunk that was not requested".to_owned()));
+        };
+
+        let staged = wanted.staged.as_ref().filter(|copy| copy.hash == hash);
+        let old = wanted.old.as_ref().filter(|copy| copy.hash == hash);
+        let is_whole = u32::try_from(sent.len()) == Ok(range.len);
+        let bytes = match staged.or(old) {
+            Some(copy) => &copy.bytes,
+            None if is_whole && ChunkHash::of(self.session, sent) == hash => sent,
+            None => return Ok(false),
+        };
+
+        self.file_hash.update(bytes);
+        if staged.is_none() {
+            self.staged.write(&file.name, range.offset, bytes)?;
         }
 
-        self.sink.write(&position, bytes)?;
+        let ends_file = range.end() == file.bytes;
+        if ends_file || range.offset / READ_BACK_BYTES != range.end() / READ_BACK_BYTES {
+            self.staged.read_back(&file.name, range.end(), self.file_hash.digest128())?;
+        }
+
+        if ends_file {
+            // Every chunk is what the source has read, so a mismatch comes from the source's disk.
+            if file.hash.is_some_and(|written| written != self.file_hash.digest128()) {
+                return Err(RebuildError::CorruptSourceFile(file.name.clone()));
+            }
+            self.file_hash.reset();
+        }
+
+        self.done_bytes = self.done_bytes.saturating_add(range.len.into());
+        self.wanted.pop_front();
+        self.look_ahead();
         Ok(true)
     }
 
-    /// Makes everything durable, once all ranges are here.
-    pub(super) fn finalize(&mut self) -> Result<(), StoreError> {
-        self.sink.finalize()
+    /// Waits until all files are durable and have been read back.
+    pub(super) fn finish(&mut self) -> Result<(), StoreError> {
+        debug_assert!(self.wanted.is_empty(), "chunks are missing");
+        self.staged.finish()
     }
 
-    /// Opens the store, after [`FileReceiver::finalize`].
-    pub(super) fn open_store(self) -> Result<RestoredStore, StoreError> {
-        Ok(RestoredStore { store: self.sink.open()?, hash: self.hasher.digest() })
+    fn look_ahead(&mut self) {
+        while self.wanted.len() < CHUNKS_IN_FLIGHT
+            && let Some(file) = self.files.get(self.next_file)
+        {
+            // An empty file has one empty chunk, which creates it.
+            let offset = self.next_offset;
+            let rest = u32::try_from(file.bytes.saturating_sub(offset)).unwrap_or(u32::MAX);
+            let len = rest.min(self.chunk_bytes);
+            let range = ChunkRange { file: self.next_file, offset, len };
+
+            let copy =
+                |bytes: Bytes| LocalCopy { hash: ChunkHash::of(self.session, &bytes), bytes };
+            let staged = self.staged.read(&file.name, offset, len).map(copy);
+            let old = self.staged.read_old(&file.name, offset, len).map(copy);
+            self.wanted.push_back(WantedChunk { range, staged, old });
+
+            self.next_offset = range.end();
+            if self.next_offset == file.bytes {
+                self.next_file += 1;
+                self.next_offset = 0;
+            }
+        }
+    }
+
+    /// Returns the next requests, or none if all chunks are in place.
+    pub(super) fn requests(&self) -> impl Iterator<Item = TransferRequest> {
+        self.wanted.iter().map(|WantedChunk { range, staged, old }| TransferRequest::ReadChunk {
+            session: self.session,
+            range: *range,
+            known: staged.iter().chain(old).map(|copy| copy.hash).collect(),
+        })
+    }
+
+    /// Returns whether every file is checked against the hash with which its store wrote it.
+    pub(super) fn has_all_hashes(&self) -> bool {
+        self.files.iter().all(|file| file.hash.is_some())
     }
 }

@@ -6,41 +6,30 @@
 
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskExt, FileId};
-use xxhash_rust::xxh3::Xxh3;
 
 use super::RebuildError;
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
-use super::overlay::{Overlay, View};
-use super::plan::{RebuildAction, RebuildMode, RebuildPlan};
+use super::plan::{RebuildAction, RebuildPlan};
 use super::promises::rebuilt_control;
 use super::staging::Staging;
 use super::state_file::RebuildStep;
-use super::streaming_restore::StreamingRestore;
 use super::target::{Phase, RebuildTarget};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
-use crate::store::{KeyRange, StateStore, StoreError, hash_pair};
 
 impl RebuildTarget {
-    /// Assembles the new store, and verifies it and the log before anything of the old replica is
-    /// touched.
+    /// Verifies the new store and the log before anything of the old replica is touched.
     pub(super) fn verify(
         &mut self,
         staging: &mut dyn Staging,
     ) -> Result<RebuildAction, RebuildError> {
         self.set_step(RebuildStep::Verifying, staging)?;
-        let Some(session) = &self.session else {
+        let Some((info, files)) = self.session.clone().zip(self.files.take()) else {
             self.phase = Phase::Open;
             return Ok(RebuildAction::Continue);
         };
-
-        let info = session.info.clone();
-        let expected_hash = session.state_hash;
-        if !self.restore_store(staging, info.state_lsn, expected_hash)? {
-            self.phase = Phase::Open;
-            return Ok(RebuildAction::Continue);
-        }
+        verify_store(staging, files, info.state_lsn)?;
 
         let RebuildPlan { identity, is_only_behind, .. } = self.plan;
         let mut control =
@@ -69,112 +58,30 @@ impl RebuildTarget {
         self.phase = Phase::ReleaseSnapshot { verified: true };
         Ok(RebuildAction::Continue)
     }
+}
 
-    /// Builds the new store. Returns `false` if the fetched data does not match the digests and
-    /// must be fetched again.
-    fn restore_store(
-        &mut self,
-        staging: &mut dyn Staging,
-        at: Lsn,
-        expected_hash: Option<u128>,
-    ) -> Result<bool, RebuildError> {
-        if let Some(receiver) = self.file_receiver.take() {
-            return self.restore_from_files(receiver, at, expected_hash);
-        }
+/// Checks that the received files open as the store at `at`. They equal the source's, so a failure
+/// ends the rebuild: fetching them again would not help.
+fn verify_store(
+    staging: &mut dyn Staging,
+    mut files: FileReceiver,
+    at: Lsn,
+) -> Result<(), RebuildError> {
+    // ORDER: the files are durable, read back and closed before the store is opened, because it may
+    // change or lock them.
+    files.finish()?;
+    let has_all_hashes = files.has_all_hashes();
+    drop(files);
 
-        if let Some(restored) = self.restore.take().and_then(StreamingRestore::finish) {
-            match restored {
-                Ok(restored) => {
-                    return self.verify_store(&*restored.store, restored.hash, at, expected_hash);
-                }
-                Err(error) => tracing::warn!(%error, "building the new store during the transfer \
-                                                      failed; building it again from the fetched \
-                                                      data"),
-            }
-        }
-
-        let store = staging.create_store()?;
-        let mut disk = staging.staging_dir().blocking();
-        let base = self.old_store.as_deref();
-        let mut view = View::new(&self.overlay, &mut disk, base, &KeyRange::all());
-
-        // This hash proves what goes in. The checksums of the new store are verified afterwards.
-        let mut hasher = Xxh3::new();
-        let mut pairs = (&mut view).inspect(|pair| {
-            // An error goes on to the store, whose restore then fails.
-            if let Ok((key, value)) = pair {
-                hash_pair(|bytes| hasher.update(bytes), key, value);
-            }
-        });
-
-        let restored = store.restore(at, &mut pairs);
-        let unreadable_file = view.unreadable_file;
-        match restored {
-            Ok(()) => {}
-            Err(error @ (StoreError::Source { .. } | StoreError::PairOrder)) => {
-                self.count_failed_verification(&error.to_string())?;
-                if let Some(number) = unreadable_file {
-                    disk.remove(FileId::Chunk(number))?;
-                    self.overlay = Overlay::load(&mut disk)?;
-                }
-                return Ok(false);
-            }
-            Err(error) if self.old_store.is_some() => {
-                // The old store may be the one that cannot be read. Without it, everything is
-                // fetched.
-                tracing::warn!(%error, "building the new store from the old one failed; fetching \
-                                        the whole state from the source");
-                self.count_failed_verification(&error.to_string())?;
-                self.old_store = None;
-                self.state.mode = RebuildMode::Full;
-                return Ok(false);
-            }
-            Err(error) => return Err(error.into()),
-        }
-
-        self.verify_store(&*store, hasher.digest128(), at, expected_hash)
+    let store = staging.open_staged_store()?;
+    if store.applied() != at {
+        let what = format!("a snapshot at LSN {at} that opens at LSN {}", store.applied());
+        return Err(RebuildError::InvalidResponse(what));
     }
 
-    /// Opens a store that was sent as files. If they do not have the right state, the source is
-    /// asked for pairs instead.
-    fn restore_from_files(
-        &mut self,
-        mut receiver: FileReceiver,
-        at: Lsn,
-        expected_hash: Option<u128>,
-    ) -> Result<bool, RebuildError> {
-        // A disk error ends the rebuild here. The files stay, and the next attempt continues with
-        // them.
-        receiver.finalize()?;
-        self.wants_files = match receiver.open_store() {
-            Ok(restored) => {
-                self.verify_store(&*restored.store, restored.hash, at, expected_hash)?
-            }
-            Err(error) => {
-                self.count_failed_verification(&error.to_string())?;
-                false
-            }
-        };
-        Ok(self.wants_files)
-    }
-
-    /// Returns whether the new store has the source's state, and whether the device returns it as
-    /// it was written.
-    fn verify_store(
-        &mut self,
-        store: &dyn StateStore,
-        found_hash: u128,
-        at: Lsn,
-        expected_hash: Option<u128>,
-    ) -> Result<bool, RebuildError> {
-        if store.applied() != at || Some(found_hash) != expected_hash {
-            self.count_failed_verification("the new state")?;
-            return Ok(false);
-        }
-
-        // A device that corrupts what was just written is an error. Fetching the data again would
-        // not help.
+    // A file without a hash may have been corrupt on the source, which only the store can tell.
+    if !has_all_hashes {
         store.verify(&mut |_| true)?;
-        Ok(true)
     }
+    Ok(())
 }

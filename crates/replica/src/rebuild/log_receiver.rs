@@ -23,6 +23,8 @@ pub(super) struct LogReceiver {
     hash: Option<RunningHash>,
     /// The segment that is being written.
     segment: Option<u64>,
+    /// The write of the latest consecutive blocks. One write for each would be slow if they are small.
+    unwritten: Option<DiskOp>,
 }
 
 impl LogReceiver {
@@ -41,6 +43,7 @@ impl LogReceiver {
             blocks: BlockAssembler::new(log, from, to),
             hash: None,
             segment: None,
+            unwritten: None,
         };
 
         let options = RecoverOptions {
@@ -92,7 +95,7 @@ impl LogReceiver {
             let at = self.blocks.at;
             let block = match self.blocks.next_block() {
                 Ok(Some(block)) => block,
-                Ok(None) => return Ok(None),
+                Ok(None) => return self.flush(disk).map(|()| None),
                 Err(error) => {
                     tracing::debug!(%error, %at, "a received block is corrupt");
                     return Ok(Some(at));
@@ -105,7 +108,7 @@ impl LogReceiver {
         }
     }
 
-    /// Writes a block. Returns `false` if it does not continue the log.
+    /// Adds a block to the next write. Returns `false` if it does not continue the log.
     fn write_block(&mut self, disk: &mut dyn Disk, block: &Block) -> Result<bool, RebuildError> {
         let continues_log = match self.hash {
             Some(hash) => hash == block.hash_before(),
@@ -122,13 +125,33 @@ impl LogReceiver {
         }
 
         if self.segment != Some(number) {
+            self.flush(disk)?;
             self.sync(disk)?;
             self.create_segment(disk, number)?;
         }
 
-        disk.blocking().run(write_op(block, FileId::Segment(number), at))?;
+        match (&mut self.unwritten, write_op(block, FileId::Segment(number), at)) {
+            (Some(DiskOp::Write { parts, .. }), DiskOp::Write { parts: more, .. }) => {
+                parts.extend(more)
+            }
+            (unwritten, write) => *unwritten = Some(write),
+        }
+
+        // A block may span more of the log than it stores, and the next one is then not adjacent.
+        let written_bytes = (block.stored().len() + block.padding_bytes()) as u64;
+        if block.lsn().saturating_add(written_bytes) != block.end() {
+            self.flush(disk)?;
+        }
+
         self.hash = Some(block.hash_after());
         Ok(true)
+    }
+
+    fn flush(&mut self, disk: &mut dyn Disk) -> Result<(), RebuildError> {
+        if let Some(write) = self.unwritten.take() {
+            disk.blocking().run(write)?;
+        }
+        Ok(())
     }
 
     fn segment_offset(&self, at: Lsn) -> (u64, u64) {

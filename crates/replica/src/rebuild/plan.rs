@@ -5,27 +5,7 @@ use outrigger_wal::{Lsn, Micros};
 use super::state_file::RebuildStep;
 use crate::control::Identity;
 use crate::transfer::TransferRequest;
-
-/// How the state is fetched.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[non_exhaustive]
-pub enum RebuildMode {
-    /// Only the ranges whose hash differs from that of the old store are fetched.
-    Differential,
-    /// Everything is fetched.
-    Full,
-}
-
-impl RebuildMode {
-    /// Returns the name for logs and progress lines.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Differential => "differential",
-            Self::Full => "full",
-        }
-    }
-}
+use crate::transfer::chunk::MAX_CHUNK_BYTES;
 
 /// Options of a rebuild.
 #[derive(Clone, Debug)]
@@ -33,13 +13,10 @@ impl RebuildMode {
 pub struct RebuildPlan {
     /// Identity of the replica. A segment size of 0 stands for that of the source.
     pub identity: Identity,
-    /// How the state is fetched. `None`, the default, means differential if the old store can be
-    /// opened, otherwise full.
-    pub mode: Option<RebuildMode>,
     /// Limit for the average rate, in bytes per second. Default none.
     pub bytes_per_second: Option<u64>,
-    /// Approximate size of a range of pairs, in bytes. A range that differs is fetched as a whole.
-    /// Default 256 KiB.
+    /// Size of the chunks in which files are compared and fetched, in bytes. The default, 256 KiB, is
+    /// also the maximum.
     pub chunk_bytes: u32,
     /// Whether the old files stay in `set-aside/`. They also do if an interrupted attempt of the
     /// same rebuild was told to keep them. Default false.
@@ -55,9 +32,8 @@ impl RebuildPlan {
     pub const fn new(identity: Identity) -> Self {
         Self {
             identity,
-            mode: None,
             bytes_per_second: None,
-            chunk_bytes: 256 << 10,
+            chunk_bytes: MAX_CHUNK_BYTES,
             keep_old: false,
             is_only_behind: false,
         }
@@ -80,12 +56,10 @@ pub enum RebuildAction {
 /// Progress of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// How the state is fetched.
-    pub mode: RebuildMode,
     pub step: RebuildStep,
     /// Bytes of state and log that are present, whether fetched or reused.
     pub done_bytes: u64,
-    /// Approximate final value of `done_bytes`.
+    /// Final value of `done_bytes`.
     pub total_bytes: u64,
     /// Number of bytes that this process has received from the source.
     pub received_bytes: u64,

@@ -4,7 +4,7 @@
 //! | in the data directory | purpose |
 //! |---|---|
 //! | `rebuild` | progress of the rebuild; while it exists, the instance does not start |
-//! | `rebuilding/` | fetched chunks; then `wal/`, `store/`, control file of the new replica |
+//! | `rebuilding/` | `wal/`, `store/` and control file of the new replica |
 //! | `set-aside/` | the old `wal/`, `store/` and control file |
 //!
 //! The old files are never written to. They are moved aside once the new replica is complete and
@@ -14,20 +14,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use outrigger_wal::Lsn;
 use outrigger_wal::disk::{
     Disk, DiskError, DiskExt, FileId, PlainDisk, PlainOptions, free_bytes, make_dir, move_to,
     remove_all,
 };
 
-use super::file_receiver::StoreFileSink;
-use super::restore_thread::RestoreThread;
+use super::file_receiver::StagedFiles;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
-use super::streaming_restore::RestoreSink;
 use crate::control::ControlFile;
 use crate::if_missing::IfMissing;
 use crate::store::{StateStore, StoreError};
+use crate::transfer::ListedFile;
 
 /// Parts of a replica, in the order in which they are replaced.
 const INSTALLED_PARTS: [&str; 4] = ["control-0", "control-1", "wal", "store"];
@@ -43,24 +41,22 @@ pub trait Staging {
     /// Returns the disk with the staging directory.
     fn staging_dir(&mut self) -> &mut dyn Disk;
 
-    /// Empties the staging directory, and deletes what an earlier rebuild has set aside.
+    /// Empties the staging directory, and deletes what an earlier rebuild has set aside. Files of a
+    /// new store may stay, because nothing is taken from them without a comparison.
     fn reset(&mut self) -> Result<(), DiskError>;
 
-    /// Returns the old store, or `None` if there is none.
-    fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError>;
+    /// Prepares the directory of the new store for these files. What an earlier attempt has left of
+    /// them stays, up to their lengths, and everything else is removed.
+    ///
+    /// # Errors
+    /// Returns the error of the disk.
+    fn stage_files(&mut self, files: &[ListedFile]) -> Result<Box<dyn StagedFiles>, StoreError>;
 
-    /// Creates an empty store in the staging directory.
-    fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError>;
-
-    /// Creates such a store that takes the state at `at` while it is fetched. `None` means that the
-    /// store is filled at the end.
-    fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError>;
-
-    /// Returns the directory of the new store, to receive files. `None`, the default, means that
-    /// only pairs are accepted.
-    fn file_sink(&mut self) -> Result<Option<Box<dyn StoreFileSink>>, StoreError> {
-        Ok(None)
-    }
+    /// Opens the new store, once its files are complete.
+    ///
+    /// # Errors
+    /// Returns the error of the store.
+    fn open_staged_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError>;
 
     /// Returns how many bytes the new replica may use, including what it uses already. `None`, the
     /// default, means that this is not known.
@@ -76,8 +72,7 @@ pub trait Staging {
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError>;
 }
 
-pub(super) type OpenStore =
-    Arc<dyn Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync>;
+type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync>;
 
 /// Storage of a rebuild in a data directory of plain files. The caller must hold the lock of the
 /// directory.
@@ -95,8 +90,7 @@ impl std::fmt::Debug for StagingDir {
 }
 
 impl StagingDir {
-    /// Opens the data directory `dir`. `open_store` opens the store in a directory, or creates it
-    /// there.
+    /// Opens the data directory `dir`. `open_store` opens the store in a directory.
     pub fn new(
         dir: &Path,
         open_store: impl Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync + 'static,
@@ -145,21 +139,31 @@ impl StagingDir {
             && ControlFile::read(&mut disk.blocking()).is_ok()
     }
 
-    /// Gives up a rebuild that has not begun to place its result. The old files are untouched.
+    /// Lets the old replica start again, after a rebuild that has not begun to place its result.
+    /// The fetched files stay for the next rebuild, or until they are [discarded](Self::discard).
+    ///
+    /// # Errors
+    /// Returns the operating system's error.
+    pub fn suspend(dir: &Path) -> std::io::Result<()> {
+        std::fs::remove_file(dir.join(FileId::Rebuild.name()))?;
+        std::fs::File::open(dir)?.sync_all()
+    }
+
+    /// Returns whether `dir` has files of a [suspended](Self::suspend) rebuild.
+    #[must_use]
+    pub fn is_suspended(dir: &Path) -> bool {
+        path_exists(&dir.join(STAGING)) && !path_exists(&dir.join(FileId::Rebuild.name()))
+    }
+
+    /// Deletes the files of a [suspended](Self::suspend) rebuild, if there is one.
     ///
     /// # Errors
     /// Returns the operating system's error.
     pub fn discard(dir: &Path) -> std::io::Result<()> {
-        let staging = dir.join(STAGING);
-        let marker = dir.join(FileId::Rebuild.name());
-        match std::fs::remove_dir_all(staging) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+        if Self::is_suspended(dir) {
+            std::fs::remove_dir_all(dir.join(STAGING))?;
         }
-
-        // ORDER: last, because the replica can start from here on.
-        std::fs::remove_file(marker)?;
-        std::fs::File::open(dir)?.sync_all()
+        Ok(())
     }
 }
 
@@ -183,16 +187,13 @@ fn disk_usage(directory: &Path) -> u64 {
     sizes.fold(0, u64::saturating_add)
 }
 
-fn path_exists(path: &Path) -> bool {
-    path.symlink_metadata().is_ok()
+/// Does not follow a link, because files below these directories are overwritten and deleted.
+fn is_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
-pub(super) fn store_error(path: &Path) -> impl Fn(DiskError) -> StoreError + '_ {
-    move |error| StoreError::Io {
-        path: path.to_owned(),
-        operation: "creating the directory",
-        cause: error.to_string(),
-    }
+fn path_exists(path: &Path) -> bool {
+    path.symlink_metadata().is_ok()
 }
 
 impl Staging for StagingDir {
@@ -206,38 +207,27 @@ impl Staging for StagingDir {
 
     fn reset(&mut self) -> Result<(), DiskError> {
         let staging = self.dir.join(STAGING);
-        remove_all(&staging)?;
+        if is_directory(&staging) && is_directory(&staging.join(STORE)) {
+            for part in INSTALLED_PARTS.into_iter().filter(|part| *part != STORE) {
+                remove_all(&staging.join(part))?;
+            }
+        } else {
+            remove_all(&staging)?;
+        }
+
         remove_all(&self.dir.join(SET_ASIDE))?;
         make_dir(&staging)?;
         self.staging_disk = open_disk(&staging, &staging.join("wal"), IfMissing::Create)?;
         Ok(())
     }
 
-    fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError> {
-        let path = self.dir.join(STORE);
-        if path.is_dir() { (self.open_store)(&path).map(Some) } else { Ok(None) }
-    }
-
-    fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
+    fn stage_files(&mut self, files: &[ListedFile]) -> Result<Box<dyn StagedFiles>, StoreError> {
         let path = self.dir.join(STAGING).join(STORE);
-        remove_all(&path).map_err(store_error(&path))?;
-        make_dir(&path).map_err(store_error(&path))?;
-        (self.open_store)(&path)
+        Ok(Box::new(StoreDir::new(path, self.dir.join(STORE), files)?))
     }
 
-    fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError> {
-        match RestoreThread::start(self.create_store()?, at) {
-            Ok(thread) => Ok(Some(Box::new(thread))),
-            Err(error) => {
-                tracing::debug!(%error, "cannot start a thread; filling the new store at the end");
-                Ok(None)
-            }
-        }
-    }
-
-    fn file_sink(&mut self) -> Result<Option<Box<dyn StoreFileSink>>, StoreError> {
-        let path = self.dir.join(STAGING).join(STORE);
-        Ok(Some(Box::new(StoreDir::new(path, Arc::clone(&self.open_store))?)))
+    fn open_staged_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
+        (self.open_store)(&self.dir.join(STAGING).join(STORE))
     }
 
     fn available_bytes(&mut self) -> Option<u64> {

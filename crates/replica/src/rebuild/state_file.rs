@@ -10,11 +10,10 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::{BlockingDisk, FileId};
 
 use super::RebuildError;
-use super::plan::RebuildMode;
 use crate::control::Identity;
 use crate::slot::SlotFormat;
 
-const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORB\r\n\x1a\n", version: 1 };
+const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORB\r\n\x1a\n", version: 2 };
 const MAX_BYTES: u32 = 4096;
 
 /// A step of a rebuild.
@@ -23,11 +22,11 @@ const MAX_BYTES: u32 = 4096;
 pub enum RebuildStep {
     /// The rebuild is planned, and nothing is fetched yet.
     Planned,
-    /// Ranges of the state are compared and fetched.
+    /// The files of the store are fetched.
     Fetching,
     /// The log is fetched.
     FetchingLog,
-    /// The new store is built, and store and log are verified.
+    /// The new store and the log are verified.
     Verifying,
     /// The new replica is complete and verified, and replaces the old one.
     Placing,
@@ -67,7 +66,6 @@ impl RebuildStep {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RebuildState {
     pub(super) step: RebuildStep,
-    pub(super) mode: RebuildMode,
     /// Whether any attempt was told to keep the old files.
     pub(super) keep_old: bool,
     /// Identity of the replica. The segment size is 0 until a source has reported it.
@@ -83,12 +81,8 @@ impl RebuildState {
     pub(super) fn encode(&self) -> Bytes {
         let step = RebuildStep::ALL.iter().position(|step| *step == self.step);
         let step = u8::try_from(step.unwrap_or_default()).unwrap_or_default();
-        let mode = match self.mode {
-            RebuildMode::Differential => 1,
-            RebuildMode::Full => 2,
-        };
 
-        let mut body = FieldWriter::with_head(&[step, mode]);
+        let mut body = FieldWriter::with_head(&[step]);
         body.flag(self.keep_old);
         self.identity.put(&mut body);
 
@@ -110,11 +104,6 @@ impl RebuildState {
             step: *RebuildStep::ALL
                 .get(usize::from(fields.u8()?))
                 .ok_or(CodecError::Malformed { what: "an unknown step" })?,
-            mode: match fields.u8()? {
-                1 => RebuildMode::Differential,
-                2 => RebuildMode::Full,
-                _ => return Err(CodecError::Malformed { what: "an unknown mode" }),
-            },
             keep_old: fields.flag()?,
             identity: Identity::take(fields)?,
             state_lsn: fields.lsn()?,
@@ -146,11 +135,10 @@ mod tests {
     #[test]
     fn each_step_round_trips_and_corrupt_files_are_refused() {
         for step in RebuildStep::ALL {
-            for mode in [RebuildMode::Differential, RebuildMode::Full] {
+            for keep_old in [false, true] {
                 let state = RebuildState {
                     step,
-                    mode,
-                    keep_old: mode == RebuildMode::Full,
+                    keep_old,
                     identity: Identity { instance: InstanceId(7), ..Identity::default() },
                     state_lsn: Lsn(1),
                     done_bytes: 2,

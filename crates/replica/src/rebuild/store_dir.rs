@@ -1,260 +1,267 @@
-//! Directory of a store that is received as files.
+//! Directory of a store that is being received.
 //!
-//! The store is opened after everything received is durable. Each file then has the length that was
-//! sent, and there are no other files. `file_receiver` verifies the data.
+//! A thread syncs the files and reads them back from the device while later chunks arrive, so that
+//! little is left to wait for after the last one.
 
-use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{DiskError, make_dir, remove_all};
-use rustix::fs::{Advice, fadvise};
+use outrigger_wal::disk::{evict, make_dir};
+use xxhash_rust::xxh3::Xxh3Default;
 
-use super::file_receiver::StoreFileSink;
-use super::staging::{OpenStore, store_error};
-use crate::if_missing::IfMissing;
-use crate::store::files::FilePosition;
-use crate::store::{StateStore, StoreError};
-use crate::transfer::RangeHash;
+use super::file_receiver::StagedFiles;
+use crate::store::StoreError;
+use crate::transfer::ListedFile;
+use crate::transfer::chunk::ChunkReader;
 
 /// Number of bytes after which the device is asked to start writing.
-const WRITEBACK_BYTES: u64 = 1 << 20;
-const MAX_QUEUED_CHUNKS: usize = 16;
+const WRITEBACK_BYTES: u64 = 4 << 20;
+/// Size of one read when a file is read back.
+const READ_BYTES: usize = 256 << 10;
+/// This bounds the open files, and the bytes that are written and not yet synced.
+const MAX_QUEUED_CHECKS: usize = 4;
 
-/// The directory, and the files that belong in it.
 pub(super) struct StoreDir {
     path: PathBuf,
-    open_store: OpenStore,
-    /// Received files, with their lengths.
-    lengths: BTreeMap<String, u64>,
-    /// The file that was used last. Chunks arrive in order, so it is mostly the next one, too.
-    open_file: Option<OpenFile>,
-    writer: Option<Writer>,
+    reader: ChunkReader,
+    old_path: PathBuf,
+    old_reader: ChunkReader,
+    /// The directories that hold files.
+    directories: BTreeSet<PathBuf>,
+    /// The file that is being received.
+    current: Option<Arc<OpenFile>>,
+    checker: Option<Checker>,
 }
 
 struct OpenFile {
-    name: String,
-    file: Arc<File>,
-}
-
-/// A thread that writes chunks, because copying them into the page cache takes longer than
-/// receiving them.
-struct Writer {
-    queue: SyncSender<QueuedChunk>,
-    thread: JoinHandle<io::Result<()>>,
-}
-
-struct QueuedChunk {
-    file: Arc<File>,
-    offset: u64,
-    bytes: Bytes,
-}
-
-impl QueuedChunk {
-    fn write(self) -> io::Result<()> {
-        self.file.write_all_at(&self.bytes, self.offset)?;
-
-        let end = self.offset.saturating_add(self.bytes.len() as u64);
-        let from = self.offset - self.offset % WRITEBACK_BYTES;
-        let to = end - end % WRITEBACK_BYTES;
-        if let Some(len) = NonZeroU64::new(to - from) {
-            // This hint starts the write-back without waiting for it, so that less is left for the
-            // final sync.
-            fadvise(&*self.file, from, Some(len), Advice::DontNeed).ok();
-        }
-        Ok(())
-    }
-}
-
-impl Writer {
-    fn start() -> io::Result<Self> {
-        let (queue, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
-        let write = move || chunks.into_iter().try_for_each(QueuedChunk::write);
-        let thread = std::thread::Builder::new().name("outrigger-write".to_owned()).spawn(write)?;
-        Ok(Self { queue, thread })
-    }
-
-    /// Waits until all chunks are written, or one has failed.
-    fn finish(self) -> io::Result<()> {
-        drop(self.queue);
-        self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the writing thread panicked")))
-    }
-}
-
-impl OpenFile {
-    /// Returns `bytes` bytes from offset `at`, or `None` if the file is shorter.
-    fn read(&self, at: u64, bytes: u64) -> io::Result<Option<Vec<u8>>> {
-        // Nothing is allocated for an unverified length.
-        if self.file.metadata()?.len() < at.saturating_add(bytes) {
-            return Ok(None);
-        }
-        let mut existing = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
-        self.file.read_exact_at(&mut existing, at)?;
-        Ok(Some(existing))
-    }
-}
-
-fn io_error(error: DiskError) -> io::Error {
-    io::Error::other(error.to_string())
+    path: PathBuf,
+    file: File,
 }
 
 impl StoreDir {
-    /// Opens the directory at `path`, and creates it if it is missing.
-    pub(super) fn new(path: PathBuf, open_store: OpenStore) -> Result<Self, StoreError> {
-        make_dir(&path).map_err(store_error(&path))?;
-        Ok(Self { path, open_store, lengths: BTreeMap::new(), open_file: None, writer: None })
+    /// Prepares the directory at `path` for these files. The old store is at `old_path`.
+    pub(super) fn new(
+        path: PathBuf,
+        old_path: PathBuf,
+        files: &[ListedFile],
+    ) -> Result<Self, StoreError> {
+        let failed = |cause| StoreError::io(&path, "preparing the new store", &cause);
+        let lengths: BTreeMap<_, _> =
+            files.iter().map(|file| (path.join(&file.name), file.bytes)).collect();
+
+        // ORDER: before anything is fetched, because the check for disk space has counted the
+        // leftovers of earlier attempts as free.
+        make_dir(&path).map_err(StoreError::other)?;
+        remove_strays(&path, &lengths).map_err(failed)?;
+
+        let directories: BTreeSet<_> =
+            lengths.keys().filter_map(|file| file.parent()).map(Path::to_owned).collect();
+        for directory in &directories {
+            make_dir(directory).map_err(StoreError::other)?;
+        }
+
+        Ok(Self {
+            checker: Some(Checker::start().map_err(failed)?),
+            path,
+            reader: ChunkReader::default(),
+            old_path,
+            old_reader: ChunkReader::default(),
+            directories,
+            current: None,
+        })
     }
 
-    /// Opens the file of this name, unless it is the one that is open already.
-    fn cached_file(&mut self, name: &str, if_missing: IfMissing) -> io::Result<&mut OpenFile> {
-        let open = match self.open_file.take().filter(|open| open.name == name) {
-            Some(open) => open,
-            None => {
-                let path = self.path.join(name);
-                let create = if_missing == IfMissing::Create;
-                if create && let Some(directory) = path.parent() {
-                    self.remove_conflicts(name)?;
-                    make_dir(directory).map_err(io_error)?;
-                }
+    fn open(&mut self, name: &str) -> Result<Arc<OpenFile>, StoreError> {
+        let path = self.path.join(name);
+        if let Some(current) = self.current.as_ref().filter(|current| current.path == path) {
+            return Ok(Arc::clone(current));
+        }
 
-                let mut options = OpenOptions::new();
-                options.read(true).write(true).create(create).mode(0o600);
-                OpenFile { name: name.to_owned(), file: Arc::new(options.open(path)?) }
-            }
-        };
-        Ok(self.open_file.insert(open))
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).mode(0o600);
+        let file = options.open(&path).map_err(|cause| StoreError::io(&path, "opening", &cause))?;
+        Ok(Arc::clone(self.current.insert(Arc::new(OpenFile { path, file }))))
     }
 
-    /// Removes a file where a directory belongs, and a directory where the file belongs. Both may
-    /// be left over from another source.
-    fn remove_conflicts(&self, name: &str) -> io::Result<()> {
-        let mut path = self.path.clone();
-        let mut parts = Path::new(name).components().peekable();
-        while let Some(part) = parts.next() {
-            path.push(part);
-            match path.symlink_metadata() {
-                Ok(found) if found.is_dir() == parts.peek().is_some() => {}
-                Ok(_) => return remove_all(&path).map_err(io_error),
-                Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
-                Err(cause) => return Err(cause),
-            }
+    /// Waits until all checks are done, or one has failed.
+    fn join_checker(&mut self) -> Result<(), StoreError> {
+        let has_stopped = || StoreError::other("the received files are no longer read back");
+        let Checker { queue, thread } = self.checker.take().ok_or_else(has_stopped)?;
+        drop(queue);
+        thread.join().map_err(|_| has_stopped())?
+    }
+}
+
+impl StagedFiles for StoreDir {
+    fn read(&mut self, name: &str, offset: u64, len: u32) -> Option<Bytes> {
+        self.reader.read(&self.path.join(name), offset, len).ok()
+    }
+
+    fn read_old(&mut self, name: &str, offset: u64, len: u32) -> Option<Bytes> {
+        self.old_reader.read(&self.old_path.join(name), offset, len).ok()
+    }
+
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StoreError> {
+        let OpenFile { path, file } = &*self.open(name)?;
+        file.write_all_at(bytes, offset)
+            .map_err(|cause| StoreError::io(path, "writing", &cause))?;
+
+        let end = offset.saturating_add(bytes.len() as u64);
+        let filled = offset - offset % WRITEBACK_BYTES..end - end % WRITEBACK_BYTES;
+        if !filled.is_empty() {
+            // This starts the write-back without waiting for it.
+            evict(file, filled);
         }
         Ok(())
     }
 
-    fn track_length(&mut self, position: &FilePosition, bytes: u64) {
-        let end = position.offset.saturating_add(bytes);
-        let len = self.lengths.entry(position.name.clone()).or_default();
-        *len = end.max(*len);
-    }
-
-    fn write_at(&mut self, position: &FilePosition, bytes: &Bytes) -> io::Result<()> {
-        let file = Arc::clone(&self.cached_file(&position.name, IfMissing::Create)?.file);
-        self.track_length(position, bytes.len() as u64);
-
-        let writer = match self.writer.take() {
-            Some(writer) => writer,
-            None => Writer::start()?,
-        };
-        let chunk = QueuedChunk { file, offset: position.offset, bytes: bytes.clone() };
-        if writer.queue.send(chunk).is_err() {
+    fn read_back(&mut self, name: &str, len: u64, hash: u128) -> Result<(), StoreError> {
+        let check = Check { open: self.open(name)?, len, hash };
+        match &self.checker {
+            Some(checker) if checker.queue.send(check).is_ok() => Ok(()),
             // The thread has exited, and its result says why.
-            return writer.finish();
+            _ => self.join_checker(),
         }
+    }
 
-        self.writer = Some(writer);
+    fn finish(&mut self) -> Result<(), StoreError> {
+        self.join_checker()?;
+
+        for directory in &self.directories {
+            let synced = File::open(directory).and_then(|directory| directory.sync_all());
+            synced.map_err(|cause| StoreError::io(directory, "syncing", &cause))?;
+        }
         Ok(())
-    }
-
-    fn io_error(&self, operation: &'static str, cause: &io::Error) -> StoreError {
-        StoreError::Io { path: self.path.clone(), operation, cause: cause.to_string() }
-    }
-
-    /// Makes the received files durable, and removes everything else.
-    fn sync_files(&mut self) -> io::Result<()> {
-        if let Some(writer) = self.writer.take() {
-            writer.finish()?;
-        }
-
-        for (name, len) in &self.lengths {
-            let file = OpenOptions::new().write(true).open(self.path.join(name))?;
-            // An earlier attempt may have left a longer file.
-            file.set_len(*len)?;
-            file.sync_all()?;
-        }
-        self.remove_strays(&self.path)
-    }
-
-    /// Removes everything below `directory` that was not received, and syncs the directory.
-    fn remove_strays(&self, directory: &Path) -> io::Result<()> {
-        for entry in std::fs::read_dir(directory)? {
-            let path = entry?.path();
-            let name = path.strip_prefix(&self.path).ok().and_then(Path::to_str);
-            if name.is_some_and(|name| self.lengths.contains_key(name)) {
-                continue;
-            }
-
-            if path.is_dir() && !path.is_symlink() {
-                self.remove_strays(&path)?;
-            } else {
-                std::fs::remove_file(&path)?;
-            }
-        }
-
-        File::open(directory)?.sync_all()
     }
 }
 
 impl Drop for StoreDir {
     fn drop(&mut self) {
-        // Nothing may be written once another attempt uses the files. That attempt verifies them,
-        // so an error does not matter here.
-        if let Some(writer) = self.writer.take() {
-            writer.finish().ok();
-        }
+        // The next attempt checks all files again, so an error does not matter here.
+        self.join_checker().ok();
     }
 }
 
-impl StoreFileSink for StoreDir {
-    fn hash_existing(&mut self, position: &FilePosition, bytes: u64) -> Option<RangeHash> {
-        let read = self
-            .cached_file(&position.name, IfMissing::Fail)
-            .and_then(|open| open.read(position.offset, bytes));
-        let existing = match read {
-            Ok(existing) => existing?,
-            Err(cause) if cause.kind() == ErrorKind::NotFound => return None,
-            Err(cause) => {
-                tracing::warn!(
-                    %cause, ?position,
-                    "a local file of the new store cannot be read; fetching it from the source"
-                );
-                return None;
+/// Removes everything below `directory` that is no part of the files with these paths and lengths.
+fn remove_strays(directory: &Path, lengths: &BTreeMap<PathBuf, u64>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        let found = path.symlink_metadata()?;
+        if found.is_dir() {
+            remove_strays(&path, lengths)?;
+            if fs::read_dir(&path)?.next().is_none() {
+                fs::remove_dir(&path)?;
             }
-        };
+            continue;
+        }
 
-        self.track_length(position, bytes);
-        Some(RangeHash::of(&existing))
+        match lengths.get(&path).filter(|_| found.is_file()) {
+            Some(&len) if found.len() > len => {
+                OpenOptions::new().write(true).open(&path)?.set_len(len)?;
+            }
+            Some(_) => {}
+            None => fs::remove_file(&path)?,
+        }
     }
 
-    fn write(&mut self, position: &FilePosition, bytes: &Bytes) -> Result<(), StoreError> {
-        self.write_at(position, bytes)
-            .map_err(|cause| self.io_error("writing a received file", &cause))
+    File::open(directory)?.sync_all()
+}
+
+/// The thread that syncs files and reads them back.
+struct Checker {
+    queue: SyncSender<Check>,
+    thread: JoinHandle<Result<(), StoreError>>,
+}
+
+impl Checker {
+    fn start() -> io::Result<Self> {
+        let (queue, checks) = sync_channel(MAX_QUEUED_CHECKS);
+        let thread = std::thread::Builder::new().name("outrigger-read-back".to_owned());
+        Ok(Self { queue, thread: thread.spawn(move || Self::run(checks))? })
     }
 
-    fn finalize(&mut self) -> Result<(), StoreError> {
-        // ORDER: the files and their names are durable before the store is opened, because it may
-        // delete files that it does not know.
-        self.sync_files().map_err(|cause| self.io_error("syncing the received files", &cause))
-    }
+    fn run(checks: Receiver<Check>) -> Result<(), StoreError> {
+        let mut buffer = vec![0; READ_BYTES];
+        let mut read = ReadPrefix::default();
+        for check in checks {
+            if read.path != check.open.path {
+                read = ReadPrefix { path: check.open.path.clone(), ..ReadPrefix::default() };
+            }
 
-    fn open(self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError> {
-        (self.open_store)(&self.path)
+            let checked = check.run(&mut read, &mut buffer);
+            checked.map_err(|cause| StoreError::io(&read.path, "reading back", &cause))?;
+        }
+        Ok(())
+    }
+}
+
+/// The first `len` bytes of a file must be durable and have this hash.
+struct Check {
+    open: Arc<OpenFile>,
+    len: u64,
+    hash: u128,
+}
+
+/// The part of a file that has been read back.
+#[derive(Default)]
+struct ReadPrefix {
+    path: PathBuf,
+    len: u64,
+    hash: Xxh3Default,
+}
+
+impl Check {
+    fn run(&self, read: &mut ReadPrefix, buffer: &mut [u8]) -> io::Result<()> {
+        // ORDER: only pages that were written to the device can be evicted, and reading the others
+        // would prove nothing about it.
+        let file = &self.open.file;
+        file.sync_data()?;
+        evict(file, 0..self.len);
+
+        while read.len < self.len {
+            let rest = usize::try_from(self.len - read.len).unwrap_or(usize::MAX);
+            let (part, _) = buffer.split_at_mut(rest.min(buffer.len()));
+            file.read_exact_at(part, read.len)?;
+            read.hash.update(part);
+            read.len += part.len() as u64;
+        }
+
+        if read.hash.digest128() != self.hash {
+            let what = "the disk returns other bytes than were just written";
+            return Err(io::Error::new(ErrorKind::InvalidData, what));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use xxhash_rust::xxh3::xxh3_128;
+
+    use super::*;
+
+    #[test]
+    fn each_part_of_a_file_is_read_back() {
+        for on_disk in ["abcd", "Xbcd", "abcX", "abc"] {
+            let home = tempfile::tempdir().unwrap();
+            let files = [ListedFile { name: "file".to_owned(), bytes: 4, hash: None }];
+            let path = home.path().join("new");
+            let mut dir = StoreDir::new(path.clone(), home.path().join("old"), &files).unwrap();
+            dir.write("file", 0, b"abcd").unwrap();
+            fs::write(path.join("file"), on_disk).unwrap();
+
+            let checked = dir
+                .read_back("file", 2, xxh3_128(b"ab"))
+                .and_then(|()| dir.read_back("file", 4, xxh3_128(b"abcd")))
+                .and_then(|()| dir.finish());
+            assert_eq!(checked.is_ok(), on_disk == "abcd", "{on_disk}: {checked:?}");
+        }
     }
 }

@@ -1,14 +1,12 @@
 //! The replica that is rebuilt, as a state machine: it returns requests, handles responses, and
 //! works on the given storage. It uses no clock, no thread and no socket.
 //!
-//! If a session ends, the next one has a state at another LSN. The data that is present is then
-//! compared by hash, and only the differences are fetched again.
+//! If a session ends, the next one may have a snapshot at another LSN. Only the chunks that differ
+//! are then fetched again.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_wal::disk::DiskExt;
 use outrigger_wal::{Lsn, Micros};
@@ -17,18 +15,14 @@ use super::RebuildError;
 use super::checks::{check_identity, check_session, read_old_control};
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
-use super::overlay::Overlay;
-use super::plan::{Progress, RebuildAction, RebuildMode, RebuildPlan};
+use super::plan::{Progress, RebuildAction, RebuildPlan};
 use super::promises::stale_source;
 use super::staging::Staging;
 use super::state_file::{RebuildState, RebuildStep};
-use super::streaming_restore::StreamingRestore;
 use crate::control::{ControlFile, Identity};
 use crate::rules::Rules;
-use crate::store::StateStore;
 use crate::transfer::{
-    OpenParams, RangeDigest, SessionInfo, StateForm, TransferRequest, TransferResponse,
-    UnreadableBlock,
+    ListedFile, OpenParams, SessionInfo, TransferRequest, TransferResponse, UnreadableBlock,
 };
 
 /// Delay before the next attempt after a temporary refusal or a broken connection.
@@ -44,53 +38,28 @@ pub struct RebuildTarget {
     pub(super) state: RebuildState,
     pub(super) old_control: Option<ControlFile>,
     has_started: bool,
-    pub(super) old_store: Option<Arc<dyn StateStore>>,
-    pub(super) overlay: Overlay,
     pub(super) phase: Phase,
-    /// A range that has arrived and is not verified yet.
-    pub(super) pending_chunk: Option<(u16, RangeDigest, Bytes)>,
-    /// The new store, if everything that belongs into it arrives in order.
-    pub(super) restore: Option<StreamingRestore>,
-    /// Whether to ask the source for the files of its store, because there is no local state to
-    /// compare.
-    pub(super) wants_files: bool,
-    /// Whether an earlier attempt may have left some of these files.
-    has_staged_files: bool,
-    /// Receiver for these files.
-    pub(super) file_receiver: Option<FileReceiver>,
-    pub(super) session: Option<Session>,
+    pub(super) session: Option<SessionInfo>,
+    /// The files of that session, once all of them are listed.
+    pub(super) files: Option<FileReceiver>,
     received_bytes: u64,
     not_before: Micros,
-    /// When the progress was last written to the directory.
-    pub(super) last_progress_write: Micros,
-    /// Number of consecutive ranges that did not match their digest.
-    pub(super) mismatches: u32,
-    /// How often the log or the whole state failed its verification.
+    /// Number of consecutive chunks that did not match their hash.
+    mismatches: u32,
+    /// How often the log has failed its verification.
     failed_verifications: u32,
     waiting_for: Option<String>,
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
-    pub(super) info: SessionInfo,
-    pub(super) state_hash: Option<u128>,
-    pub(super) listed_bytes: u64,
-    pub(super) present_bytes: u64,
-}
-
-#[derive(Debug)]
 pub(super) enum Phase {
     Open,
-    List(u32),
-    Fetch {
-        window: u32,
-        todo: VecDeque<(u16, RangeDigest)>,
-        part: BytesMut,
-        last: bool,
-    },
+    /// The files that were listed so far.
+    List(Vec<ListedFile>),
+    Fetch,
     Log(Box<LogReceiver>),
     /// Tells the source that only its log is still needed. This happens before the new store is
-    /// built, and again afterwards.
+    /// verified, and again afterwards.
     ReleaseSnapshot {
         verified: bool,
     },
@@ -110,8 +79,7 @@ impl RebuildTarget {
     /// Starts a rebuild, or continues the one that was started in this directory.
     ///
     /// # Errors
-    /// Fails if the directory belongs to another replica, or if the disk fails. Also fails if the
-    /// old store is required and cannot be opened.
+    /// Fails if the directory belongs to another replica, or if the disk fails.
     pub fn open(staging: &mut dyn Staging, plan: RebuildPlan) -> Result<Self, RebuildError> {
         let begun = RebuildState::read(&mut staging.instance_dir().blocking())?;
         let identity = plan.identity;
@@ -124,7 +92,6 @@ impl RebuildTarget {
         let mut target = Self {
             state: begun.unwrap_or(RebuildState {
                 step: RebuildStep::Planned,
-                mode: plan.mode.unwrap_or(RebuildMode::Differential),
                 keep_old: false,
                 identity,
                 state_lsn: Lsn::ZERO,
@@ -133,19 +100,13 @@ impl RebuildTarget {
             }),
             plan,
             old_control: None,
-            has_started: false,
-            old_store: None,
-            overlay: Overlay::default(),
+            // A rebuild that is only planned has nothing to continue with.
+            has_started: begun.is_some_and(|state| state.step > RebuildStep::Planned),
             phase,
-            pending_chunk: None,
-            restore: None,
-            wants_files: false,
-            has_staged_files: begun.is_some_and(|state| state.step > RebuildStep::Planned),
-            file_receiver: None,
+            files: None,
             session: None,
             received_bytes: 0,
             not_before: Micros(0),
-            last_progress_write: Micros(0),
             mismatches: 0,
             failed_verifications: 0,
             waiting_for: None,
@@ -157,11 +118,6 @@ impl RebuildTarget {
             target.old_control = read_old_control(staging)?;
             if let Some(old) = &target.old_control {
                 check_identity(&old.identity, &identity)?;
-            }
-
-            // A rebuild that is only planned has nothing to continue with.
-            if begun.is_some_and(|state| state.step > RebuildStep::Planned) {
-                target.load_staged(staging)?;
             }
         }
 
@@ -186,48 +142,13 @@ impl RebuildTarget {
             return Ok(());
         }
 
-        // The rebuild ends here if the old store is required and cannot be opened.
-        self.open_old_store(staging)?;
         self.state.step = RebuildStep::Planned;
 
         // ORDER: from here on the instance does not start. Only then is anything of an earlier
         // rebuild deleted.
         self.state.write(&mut staging.instance_dir().blocking())?;
         staging.reset()?;
-        self.load_staged(staging)
-    }
-
-    fn load_staged(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
-        self.open_old_store(staging)?;
-        self.overlay = Overlay::load(&mut staging.staging_dir().blocking())?;
-        self.wants_files = self.old_store.is_none() && self.overlay.bytes == 0;
         self.has_started = true;
-        Ok(())
-    }
-
-    fn open_old_store(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
-        if self.old_store.is_some() {
-            return Ok(());
-        }
-
-        let old_store = match self.plan.mode {
-            Some(RebuildMode::Full) => None,
-            Some(RebuildMode::Differential) => staging.old_store()?,
-            None => staging.old_store().unwrap_or_else(|error| {
-                tracing::warn!(%error, "the old store cannot be opened; fetching the whole state \
-                                        from the source");
-                None
-            }),
-        };
-
-        // An empty store has nothing to compare.
-        self.old_store =
-            old_store.filter(|store| store.applied() > Lsn::ZERO && store.restores_from_pairs());
-
-        self.state.mode = match (&self.old_store, self.plan.mode) {
-            (None, None) | (_, Some(RebuildMode::Full)) => RebuildMode::Full,
-            _ => RebuildMode::Differential,
-        };
         Ok(())
     }
 
@@ -240,30 +161,31 @@ impl RebuildTarget {
         now: Micros,
         staging: &mut dyn Staging,
     ) -> Result<RebuildAction, RebuildError> {
-        let session = self.session.as_ref().map_or(0, |session| session.info.session);
+        let session = self.session.as_ref().map_or(0, |info| info.session);
+        let file_count = self.session.as_ref().map_or(0, |info| info.file_count);
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
-        let chunk_bytes = self.plan.chunk_bytes;
-        let files = StateForm::Files { is_resumed: self.has_staged_files };
-        let form = if self.wants_files { files } else { StateForm::Pairs };
-        let request = match &self.phase {
-            Phase::Open => TransferRequest::OpenBackup(OpenParams {
-                target: instance,
-                cluster,
-                shard,
-                log,
-                chunk_bytes,
-                form,
-            }),
-            Phase::List(window) => TransferRequest::ListRanges { session, window: *window },
-            Phase::Fetch { window, todo, part, .. } => {
-                let index = todo.front().map_or(0, |(index, _)| *index);
-                TransferRequest::ReadChunk {
-                    session,
-                    window: *window,
-                    index,
-                    offset: part.len() as u64,
-                }
+        let request = match &mut self.phase {
+            Phase::Open => {
+                TransferRequest::OpenBackup(OpenParams { target: instance, cluster, shard, log })
             }
+            Phase::List(files) if files.len() < file_count => {
+                TransferRequest::ListFiles { session, from: files.len() }
+            }
+            Phase::List(files) => {
+                let files = std::mem::take(files);
+                self.files =
+                    Some(FileReceiver::new(staging, session, files, self.plan.chunk_bytes)?);
+                self.phase = Phase::Fetch;
+                return Ok(RebuildAction::Continue);
+            }
+            Phase::Fetch => match self.files.as_ref().and_then(|files| files.requests().next()) {
+                Some(request) => request,
+                None => {
+                    self.set_step(RebuildStep::FetchingLog, staging)?;
+                    self.start_log(staging)?;
+                    return Ok(RebuildAction::Continue);
+                }
+            },
             Phase::Log(receiver) => match receiver.blocks.missing() {
                 Some(range) => TransferRequest::ReadBlocks { session: Some(session), range },
                 None => {
@@ -275,8 +197,6 @@ impl RebuildTarget {
             Phase::ReleaseSnapshot { .. } => TransferRequest::ReleaseSnapshot { session },
             Phase::Verify => return self.verify(staging),
             Phase::Install => {
-                // The old store must close its files before they move.
-                self.old_store = None;
                 if !staging.install_next()? {
                     self.set_step(RebuildStep::Clearing, staging)?;
                     self.phase = Phase::CleanUp;
@@ -310,7 +230,6 @@ impl RebuildTarget {
         staging: &mut dyn Staging,
         body: Bytes,
     ) -> Result<(), RebuildError> {
-        self.process_pending(staging)?;
         let bytes = body.len() as u64;
         self.received_bytes = self.received_bytes.saturating_add(bytes);
         if let Some(rate) = self.plan.bytes_per_second {
@@ -321,15 +240,6 @@ impl RebuildTarget {
 
         let response = TransferResponse::decode(&body)?;
         match (response, &mut self.phase) {
-            (TransferResponse::Refused { retryable: false, reason }, Phase::Open)
-                if self.wants_files =>
-            {
-                // If the source refuses everything, the next request gets the same answer.
-                tracing::info!(%reason, "the source cannot send the files of its store; fetching \
-                                         pairs instead");
-                self.wants_files = false;
-                Ok(())
-            }
             (TransferResponse::Refused { retryable: false, reason }, _) => {
                 Err(RebuildError::Refused(reason))
             }
@@ -359,13 +269,20 @@ impl RebuildTarget {
             (TransferResponse::BackupOpened(info), Phase::Open) => {
                 self.handle_session(now, staging, *info)
             }
-            (TransferResponse::Ranges { window, ranges, state_hash }, Phase::List(asked))
-                if window == *asked =>
-            {
-                self.handle_ranges(now, staging, window, state_hash, ranges)
+            (TransferResponse::Files(more), Phase::List(files)) if !more.is_empty() => {
+                files.extend(more);
+                Ok(())
             }
-            (TransferResponse::ChunkPart { window, index, offset, bytes }, Phase::Fetch { .. }) => {
-                self.handle_part(now, staging, window, index, offset, &bytes)
+            (TransferResponse::Chunk { range, hash, bytes }, Phase::Fetch) => {
+                let Some(files) = &mut self.files else { return Ok(()) };
+                if !files.receive(range, hash, &bytes)? {
+                    self.mismatches = self.mismatches.saturating_add(1);
+                    return check_attempts(self.mismatches, "a chunk of the store's files");
+                }
+
+                self.mismatches = 0;
+                self.state.done_bytes = self.done_bytes();
+                Ok(())
             }
             (TransferResponse::Blocks { unreadable: Some(block), .. }, Phase::Log(_)) => {
                 let UnreadableBlock { at, cause } = block;
@@ -404,12 +321,24 @@ impl RebuildTarget {
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {
-            mode: self.state.mode,
             step: self.state.step,
             done_bytes: self.state.done_bytes,
             total_bytes: self.state.total_bytes.max(self.state.done_bytes),
             received_bytes: self.received_bytes,
             state_lsn: self.state.state_lsn,
+        }
+    }
+
+    /// Returns requests that [`next`](Self::next) will make after the current one, if all responses
+    /// are as expected. A caller that sends them ahead does not wait for a round trip between two
+    /// chunks. Ignore the response to a request that `next` does not make after all.
+    #[must_use]
+    pub fn upcoming_requests(&self) -> Vec<TransferRequest> {
+        match (&self.phase, &self.files) {
+            // The rate limit works by sending requests later.
+            _ if self.plan.bytes_per_second.is_some() => Vec::new(),
+            (Phase::Fetch, Some(files)) => files.requests().skip(1).collect(),
+            _ => Vec::new(),
         }
     }
 
@@ -453,7 +382,7 @@ impl RebuildTarget {
         // ORDER: before anything is changed. Other replicas may use the same disk, and would run
         // out of space as well.
         let needed_bytes =
-            info.approximate_bytes.saturating_add(info.log_end.0.saturating_sub(info.log_start.0));
+            info.state_bytes.saturating_add(info.log_end.0.saturating_sub(info.log_start.0));
         if let Some(free) = staging.available_bytes()
             && free < needed_bytes
         {
@@ -467,43 +396,21 @@ impl RebuildTarget {
         }
 
         self.waiting_for = None;
-        let by_files = self.wants_files;
+        self.files = None;
         self.start(staging)?;
 
-        // ORDER: the receivers of an earlier session close their files first.
-        self.restore = None;
-        self.file_receiver = None;
-        if self.wants_files {
-            self.file_receiver =
-                staging.file_sink()?.map(|sink| FileReceiver::new(sink, self.has_staged_files));
-            self.wants_files = self.file_receiver.is_some();
-        }
-
-        if self.wants_files != by_files {
-            // The data in the directory decides whether files or ranges are fetched. This session
-            // was opened for the other form, before that data was known.
-            return Ok(());
-        }
-
-        self.has_staged_files |= by_files;
-        if !by_files && self.old_store.is_none() && self.overlay.bytes == 0 {
-            self.restore = staging.start_restore(info.state_lsn)?.map(StreamingRestore::new);
-        }
-
-        let log_bytes = info.log_end.0.saturating_sub(info.log_start.0);
         self.state.identity.segment_bytes = info.segment_bytes;
         self.state.state_lsn = info.state_lsn;
         self.state.done_bytes = 0;
-        self.state.total_bytes = info.approximate_bytes.saturating_add(log_bytes);
+        self.state.total_bytes = needed_bytes;
 
-        self.session = Some(Session { info, state_hash: None, listed_bytes: 0, present_bytes: 0 });
-        self.phase = Phase::List(1);
+        self.session = Some(info);
+        self.phase = Phase::List(Vec::new());
         self.set_step(RebuildStep::Fetching, staging)
     }
 
-    pub(super) fn start_log(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
-        let Some(session) = &self.session else { return Ok(()) };
-        let SessionInfo { log_start, log_end, .. } = session.info;
+    fn start_log(&mut self, staging: &mut dyn Staging) -> Result<(), RebuildError> {
+        let Some(SessionInfo { log_start, log_end, .. }) = self.session else { return Ok(()) };
         let receiver =
             LogReceiver::resume(staging.staging_dir(), &self.state.identity, log_start, log_end)?;
         self.phase = Phase::Log(Box::new(receiver));
@@ -511,21 +418,15 @@ impl RebuildTarget {
         Ok(())
     }
 
-    pub(super) fn done_bytes(&self) -> u64 {
-        let state_bytes = self.session.as_ref().map_or(0, |session| session.present_bytes);
+    fn done_bytes(&self) -> u64 {
+        let state_bytes = self.files.as_ref().map_or(0, |files| files.done_bytes);
         match &self.phase {
             Phase::Log(receiver) => state_bytes.saturating_add(receiver.done_bytes()),
             _ => state_bytes,
         }
     }
 
-    /// Counts a range that did not match its digest.
-    pub(super) fn count_mismatch(&mut self, what: &str) -> Result<(), RebuildError> {
-        self.mismatches = self.mismatches.saturating_add(1);
-        check_attempts(self.mismatches, what)
-    }
-
-    /// Counts a failed verification of data that must be fetched again. Valid ranges in between do
+    /// Counts a failed verification of data that must be fetched again. Valid chunks in between do
     /// not reset this counter, because they do not explain the failure.
     pub(super) fn count_failed_verification(&mut self, what: &str) -> Result<(), RebuildError> {
         self.failed_verifications = self.failed_verifications.saturating_add(1);

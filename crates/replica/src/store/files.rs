@@ -133,6 +133,12 @@ impl StoreFiles {
         self.at
     }
 
+    /// Returns the files that [`next_chunk`](Self::next_chunk) has not begun to read.
+    #[must_use]
+    pub fn files(&self) -> &[StoreFile] {
+        self.files.as_slice()
+    }
+
     /// Returns the next chunk, which has at most `chunk_bytes` bytes of one file. An empty file
     /// yields one empty chunk.
     ///

@@ -10,15 +10,12 @@ use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::RangeDigest;
+use super::{ChunkHash, ChunkRange, ListedFile};
 use crate::generation::PrimaryHistory;
 use crate::runtime::{FingerprintRound, UnrepairedRange};
 
-/// Maximum size of the raw bytes of a response. A longer range or block is sent in parts.
+/// Maximum size of the blocks in a response, in bytes. A longer block is sent in parts.
 pub(crate) const PART_BYTES: usize = 256 << 10;
-/// Largest size that may be requested for ranges, in bytes. A single longer pair is still one
-/// range.
-pub(crate) const MAX_CHUNK_BYTES: u64 = 4 << 20;
 
 /// A request to a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -49,22 +46,21 @@ pub enum TransferRequest {
     Fingerprint,
     /// Opens a session for a base backup: takes a snapshot and retains the log from there on.
     OpenBackup(OpenParams),
-    /// Returns the next ranges of a snapshot, with their hashes.
-    ListRanges {
+    /// Returns files of the snapshot, as many as fit into a response.
+    ListFiles {
+        /// The base backup.
         session: u64,
-        /// Number of the window, from 1. Each one replaces the previous one, and the latest may be
-        /// requested again.
-        window: u32,
+        /// Index of the first one.
+        from: usize,
     },
-    /// Returns the bytes of a range of the latest window.
+    /// Returns the hash of a chunk of the snapshot, and its bytes unless the requester has them.
     ReadChunk {
+        /// The base backup.
         session: u64,
-        /// Number of the window.
-        window: u32,
-        /// Index of the range in the window.
-        index: u16,
-        /// Offset in the range, in bytes.
-        offset: u64,
+        /// Where the chunk is.
+        range: ChunkRange,
+        /// Hashes of the bytes that the requester has at this place.
+        known: Vec<ChunkHash>,
     },
     /// Releases the snapshot of a base backup. Its log is retained until the replica streams it.
     ReleaseSnapshot { session: u64 },
@@ -110,29 +106,21 @@ pub enum TransferResponse {
     },
     /// The session of a base backup is open.
     BackupOpened(Box<SessionInfo>),
-    /// Consecutive ranges.
-    Ranges {
-        /// Number of the window.
-        window: u32,
-        ranges: Vec<RangeDigest>,
-        /// Hash of the whole state, in the response with the last range.
-        state_hash: Option<u128>,
-    },
-    /// A part of a range.
-    ChunkPart {
-        /// Number of the window.
-        window: u32,
-        /// Index of the range in the window.
-        index: u16,
-        /// Offset in the range, in bytes.
-        offset: u64,
-        /// The bytes from there on.
+    /// Consecutive files of the snapshot.
+    Files(Vec<ListedFile>),
+    /// A chunk of the snapshot.
+    Chunk {
+        /// Where it is.
+        range: ChunkRange,
+        /// Its hash.
+        hash: ChunkHash,
+        /// Its bytes; none if the requester has named this hash.
         #[serde(skip)]
         bytes: Bytes,
     },
     /// The snapshot is released.
     Done,
-    /// The session or the requested window no longer exists, for this reason.
+    /// The session or its snapshot no longer exists, for this reason.
     SessionGone(String),
     /// The request is refused, or cannot be answered.
     Refused {
@@ -170,7 +158,7 @@ impl TransferResponse {
     pub(super) fn raw_bytes(&self) -> &[Bytes] {
         match self {
             Self::Blocks { bytes, .. } => bytes,
-            Self::ChunkPart { bytes, .. } => std::slice::from_ref(bytes),
+            Self::Chunk { bytes, .. } => std::slice::from_ref(bytes),
             _ => &[],
         }
     }
@@ -216,7 +204,7 @@ impl Encoding for TransferResponse {
         let mut response = rpc::decode(&head)?;
         match &mut response {
             Self::Blocks { bytes, .. } if !body.is_empty() => bytes.push(body),
-            Self::ChunkPart { bytes, .. } => *bytes = body,
+            Self::Chunk { bytes, .. } => *bytes = body,
             _ => {}
         }
         Ok(response)
@@ -234,19 +222,6 @@ pub struct BlockRange {
     pub to: Lsn,
 }
 
-/// How the state of a base backup is sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum StateForm {
-    /// As ranges of pairs.
-    Pairs,
-    /// As the files of the store. A range is then a chunk of a file.
-    Files {
-        /// Whether the requester keeps chunks of an earlier attempt that have the same hash. Only
-        /// that needs SHA-256, which otherwise costs both sides more than the transfer itself.
-        is_resumed: bool,
-    },
-}
-
 /// The replica that requests a base backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OpenParams {
@@ -255,10 +230,6 @@ pub struct OpenParams {
     pub cluster: ClusterId,
     pub shard: ShardId,
     pub log: LogId,
-    /// Approximate size of a range of pairs, in bytes.
-    pub chunk_bytes: u32,
-    /// How the state is sent.
-    pub form: StateForm,
 }
 
 /// An open session: a snapshot, and the log that belongs to it.
@@ -284,8 +255,10 @@ pub struct SessionInfo {
     pub coordinator_epoch: u64,
     /// The epochs of the log.
     pub epochs: Vec<EpochEntry>,
-    /// Approximate size of the state, in bytes; 0 if it is not known.
-    pub approximate_bytes: u64,
+    /// Number of files of the snapshot.
+    pub file_count: usize,
+    /// Their total size, in bytes.
+    pub state_bytes: u64,
 }
 
 /// How much of a block is read.
@@ -342,18 +315,20 @@ pub struct UnreadableBlock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::KeyRange;
-    use crate::transfer::RangeHash;
+
+    fn chunk(bytes: Bytes) -> TransferResponse {
+        let range = ChunkRange { file: 1, offset: 2, len: 3 };
+        TransferResponse::Chunk { range, hash: ChunkHash::of(4, &bytes), bytes }
+    }
 
     #[test]
     fn responses_round_trip_and_corrupt_ones_never_panic() {
-        let range = KeyRange { from: vec![7; 5000].into(), to: Some("b".into()) };
-        let ranges = vec![RangeDigest { range, bytes: 1, hash: RangeHash([2; 32]) }];
+        let file = ListedFile { name: "a/b".to_owned(), bytes: 1, hash: Some(u128::MAX) };
         let unreadable = Some(UnreadableBlock { at: Lsn(8192), cause: "checksum".to_owned() });
         for response in [
             TransferResponse::BackupOpened(Box::default()),
-            TransferResponse::Ranges { window: 1, ranges, state_hash: Some(u128::MAX) },
-            TransferResponse::ChunkPart { window: 1, index: 2, offset: 3, bytes: "x".into() },
+            TransferResponse::Files(vec![file]),
+            chunk("x".into()),
             TransferResponse::Blocks { bytes: vec!["yz".into()], unreadable },
             TransferResponse::Blocks { bytes: Vec::new(), unreadable: None },
         ] {
@@ -375,7 +350,7 @@ mod tests {
     #[test]
     fn raw_bytes_are_not_copied() {
         let bytes = Bytes::from(vec![1; 100]);
-        let part = TransferResponse::ChunkPart { window: 1, index: 0, offset: 0, bytes };
+        let part = chunk(bytes);
         assert_eq!(part.encode_parts()[1].as_ptr(), part.raw_bytes()[0].as_ptr());
         let body = Bytes::from(part.encode_parts().concat());
         let decoded = TransferResponse::decode(&body).unwrap();

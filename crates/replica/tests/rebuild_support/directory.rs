@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::{
-    KeyRange, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, Replica, StagingDir,
-    StateStore, StoreError,
+    RebuildAction, RebuildError, RebuildPlan, RebuildTarget, Replica, StagingDir, StateStore,
+    StoreError,
 };
 use outrigger_wal::disk::{PlainDisk, PlainOptions};
 use outrigger_wal::{VerifyOptions, verify};
@@ -64,12 +64,11 @@ pub fn check(dir: &Path, primary: &Primary) {
         assert!(!dir.join(gone).exists(), "{gone} was not deleted");
     }
 
-    let store = open_store(&dir.join("store")).unwrap();
-    let found = store.hash(&KeyRange::all()).unwrap();
-    assert_eq!(primary.states.get(&found.at), Some(&found.hash));
+    let store = FileStore::open(&dir.join("store")).unwrap();
+    assert!(primary.states[&store.applied()] == store.pairs.pairs(), "not the primary's state");
 
     let mut disk = PlainDisk::open(PlainOptions::new(dir.join("wal"))).unwrap();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
     assert!(report.is_sound(), "{report:?}");
-    assert!(report.end >= found.at, "{report:?}");
+    assert!(report.end >= store.applied(), "{report:?}");
 }

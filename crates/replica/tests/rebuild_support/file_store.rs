@@ -1,9 +1,9 @@
-//! Test support: a store that offers files. Each checkpoint is a table, and the file `current`
-//! names the latest one.
+//! Test support: a store of several files. Each checkpoint is a table, and the file `current` names
+//! the latest one.
 
 use std::path::{Path, PathBuf};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use outrigger_replica::{
     FileSource, KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError, StoreFile, StoreFiles,
 };
@@ -13,19 +13,21 @@ use xxhash_rust::xxh3::xxh3_128;
 
 pub struct FileStore {
     dir: PathBuf,
-    pairs: PairStore,
+    pub pairs: PairStore,
+    /// Further files that each snapshot has.
+    pub extra_files: Vec<StoreFile>,
 }
 
 impl FileStore {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         std::fs::create_dir_all(dir.join("tables")).unwrap();
-        let store = Self { dir: dir.to_owned(), pairs: PairStore::default() };
+        let mut store =
+            Self { dir: dir.to_owned(), extra_files: Vec::new(), pairs: PairStore::default() };
         if dir.join("current").exists() {
             let (at, _) = store.current()?;
-            let mut table =
-                Bytes::from(std::fs::read(dir.join(format!("tables/{}", at.0))).unwrap());
-            let mut field = || table.try_get_u32().ok().map(|len| table.split_to(len as usize));
-            store.pairs.restore(at, &mut std::iter::from_fn(|| field().zip(field()).map(Ok)))?;
+            let table = std::fs::read(dir.join(format!("tables/{}", at.0))).unwrap();
+            store.pairs =
+                PairStore::from_files(&[("pairs".to_owned(), Bytes::from(table))].into())?;
         }
         Ok(store)
     }
@@ -39,12 +41,7 @@ impl FileStore {
 
     fn write_table(&self) -> Result<(), StoreError> {
         let at = self.pairs.checkpointed();
-        let mut table = Vec::new();
-        for field in self.pairs.snapshot(&KeyRange::all())?.flatten().flat_map(<[_; 2]>::from) {
-            table.put_u32(field.len().try_into().unwrap());
-            table.put(field);
-        }
-
+        let table = super::files_of(&self.pairs).remove("pairs").unwrap();
         std::fs::write(self.dir.join(format!("tables/{}", at.0)), &table).unwrap();
         let current = [&at.0.to_be_bytes()[..], &xxh3_128(&table).to_be_bytes()].concat();
         std::fs::write(self.dir.join("current"), current).map_err(StoreError::other)
@@ -88,16 +85,24 @@ impl StateStore for FileStore {
         self.write_table()
     }
 
+    fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        if self.dir.join("invalid").exists() {
+            return Err(StoreError::other("the store has an invalid file"));
+        }
+        Ok(())
+    }
+
     fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
         self.checkpoint()?;
         let (at, hash) = self.current()?;
         let name = format!("tables/{}", at.0);
         let table = FileSource::OnDisk { path: self.dir.join(&name), hash: Some(hash) };
         let current = FileSource::Inline(std::fs::read(self.dir.join("current")).unwrap().into());
-        let files = vec![
+        let mut files = vec![
             StoreFile { name, source: table },
             StoreFile { name: "current".to_owned(), source: current },
         ];
+        files.extend_from_slice(&self.extra_files);
         Ok(Some(StoreFiles::new(at, files, ())))
     }
 }

@@ -11,6 +11,7 @@
 pub mod directory;
 mod file_store;
 mod killable_disk;
+mod memory_files;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,11 +22,10 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, KeyRange,
-    LogSource, Pair, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget,
-    ReplicaError, ReplicaSummary, RestoreSink, Rules, Staging, StateForm, StateStore, StoreError,
-    TransferRequest, TransferResponse, TransferServer, TransferSource, UnrepairedRange,
-    recover_log,
+    BackupGrant, BackupRefused, ControlFile, Identity, ListedFile, LogSource, PairStore, Fingerprint, FingerprintRound, ReplicaError,
+    RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, Rules, StagedFiles,
+    Staging, StateStore, StoreError, TransferRequest, TransferResponse, TransferServer,
+    TransferSource, UnrepairedRange, recover_log,
 };
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
@@ -36,6 +36,7 @@ use outrigger_wal::{
 
 pub use file_store::FileStore;
 pub use killable_disk::{Fuse, KillableDisk};
+use memory_files::{MemoryFiles, SharedFiles};
 
 pub const SEGMENT: u64 = 1 << 20;
 pub const PRIMARY: InstanceId = InstanceId(10);
@@ -60,8 +61,8 @@ pub struct Primary {
     /// The same state on disk, for backups as files.
     pub files: Option<FileStore>,
     pub blocks: Vec<Block>,
-    /// Hash of the state at each LSN where a snapshot was taken.
-    pub states: BTreeMap<Lsn, u128>,
+    /// The state at each LSN where a snapshot was taken.
+    pub states: BTreeMap<Lsn, BTreeMap<Bytes, Bytes>>,
     pub held: BTreeMap<InstanceId, Lsn>,
     /// Bytes of state and log that were sent to each replica.
     pub given: BTreeMap<InstanceId, u64>,
@@ -106,6 +107,12 @@ impl Primary {
     pub fn put(&mut self, key: &str, value: &[u8]) {
         assert!(self.log.appender().append(&PairStore::record(key, value)).is_ok());
         self.pump();
+    }
+
+    /// Changes the value of a row and keeps its length, so that the other rows stay in their place.
+    pub fn change(&mut self, key: &str) {
+        let old = self.store.get(key.as_bytes()).unwrap();
+        self.put(key, &old.iter().map(|byte| byte.wrapping_add(1)).collect::<Vec<_>>());
     }
 
     /// Seals pending records, makes them durable, commits and applies them.
@@ -153,6 +160,10 @@ impl Primary {
     }
 }
 
+pub fn files_of(store: &PairStore) -> BTreeMap<String, Bytes> {
+    store.files().unwrap().unwrap().into_memory().unwrap()
+}
+
 pub fn apply(store: &dyn StateStore, block: &Block) {
     let records: Vec<_> = block.records().unwrap().map(Result::unwrap).collect();
     store.apply(&records).unwrap();
@@ -178,7 +189,7 @@ impl TransferSource for Primary {
 
     fn store(&mut self) -> &dyn StateStore {
         let at = self.store.applied();
-        self.states.entry(at).or_insert_with(|| self.store.hash(&KeyRange::all()).unwrap().hash);
+        self.states.entry(at).or_insert_with(|| self.store.pairs());
         self.files.as_ref().map_or(&*self.store as _, |files| files as _)
     }
 
@@ -214,7 +225,7 @@ impl LogSource for Primary {
         ReplicaSummary {
             log: identity(PRIMARY).log,
             segment_bytes: SEGMENT,
-            is_primary: true,
+            is_primary: self.refuses != Some(BackupRefused::NotServing),
             start: self.start,
             durable: self.log.durable(),
             commit: self.log.commit(),
@@ -235,6 +246,7 @@ pub struct Directory {
     pub store: Option<Arc<PairStore>>,
     pub made_store: Option<Arc<PairStore>>,
     pub aside_store: Option<Arc<PairStore>>,
+    pub made_files: SharedFiles,
     pub old_store_is_corrupt: bool,
     pub room_bytes: Arc<AtomicU64>,
 }
@@ -254,6 +266,7 @@ impl Default for Directory {
             store: None,
             made_store: None,
             aside_store: None,
+            made_files: SharedFiles::default(),
             old_store_is_corrupt: false,
             room_bytes: Arc::new(AtomicU64::new(u64::MAX)),
         }
@@ -318,10 +331,6 @@ impl Directory {
         directory
     }
 
-    pub fn whole_store(&self) -> u128 {
-        self.store.as_ref().unwrap().hash(&KeyRange::all()).unwrap().hash
-    }
-
     pub fn is_unfinished(&self) -> bool {
         self.home.disk.clone().blocking().len(FileId::Rebuild).unwrap().is_some()
     }
@@ -332,25 +341,6 @@ impl Directory {
 
     pub fn control(&self) -> ControlFile {
         ControlFile::read(&mut self.home.disk.clone().blocking()).unwrap().1
-    }
-}
-
-/// Fills a store at the end, after all pairs have arrived.
-struct BufferedRestore {
-    store: Arc<dyn StateStore>,
-    at: Lsn,
-    pairs: Vec<Pair>,
-}
-
-impl RestoreSink for BufferedRestore {
-    fn take(&mut self, mut pairs: Vec<Pair>) -> bool {
-        self.pairs.append(&mut pairs);
-        true
-    }
-
-    fn finish(self: Box<Self>) -> Result<Arc<dyn StateStore>, StoreError> {
-        self.store.restore(self.at, &mut self.pairs.into_iter().map(Ok))?;
-        Ok(self.store)
     }
 }
 
@@ -372,23 +362,33 @@ impl Staging for Directory {
         Ok(())
     }
 
-    fn old_store(&mut self) -> Result<Option<Arc<dyn StateStore>>, StoreError> {
+    fn stage_files(&mut self, files: &[ListedFile]) -> Result<Box<dyn StagedFiles>, StoreError> {
+        let fuse = self.home.fuse.clone();
+        fuse.consume().map_err(StoreError::other)?;
+        self.made_files.lock().retain(|name, bytes| {
+            let Some(file) = files.iter().find(|file| file.name == *name) else { return false };
+            bytes.truncate(file.bytes.try_into().unwrap());
+            true
+        });
+
+        let mut old = self.store.as_deref().map(files_of).unwrap_or_default();
         if self.old_store_is_corrupt {
-            return Err(StoreError::Other { cause: "corrupt".to_owned() });
+            for file in old.values_mut() {
+                *file = [b"corrupt", &file[7..]].concat().into();
+            }
         }
-        Ok(self.store.clone().map(|store| store as Arc<dyn StateStore>))
+
+        let staged = Arc::clone(&self.made_files);
+        Ok(Box::new(MemoryFiles { staged, old, fuse, checked: BTreeMap::new() }))
     }
 
-    fn create_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
-        let killed = |error: DiskError| StoreError::Other { cause: error.to_string() };
-        self.home.fuse.consume().map_err(killed)?;
-        let store = Arc::new(PairStore::default());
+    fn open_staged_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
+        self.home.fuse.consume().map_err(StoreError::other)?;
+        let files = self.made_files.lock().clone();
+        let files = files.into_iter().map(|(name, bytes)| (name, bytes.into())).collect();
+        let store = Arc::new(PairStore::from_files(&files)?);
         self.made_store = Some(Arc::clone(&store));
         Ok(store)
-    }
-
-    fn start_restore(&mut self, at: Lsn) -> Result<Option<Box<dyn RestoreSink>>, StoreError> {
-        Ok(Some(Box::new(BufferedRestore { store: self.create_store()?, at, pairs: Vec::new() })))
     }
 
     fn available_bytes(&mut self) -> Option<u64> {
@@ -426,6 +426,7 @@ impl Staging for Directory {
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError> {
         self.home.fuse.consume()?;
         self.made.disk = MemoryDisk::new();
+        self.made_files = SharedFiles::default();
         if !keep_old {
             self.aside = MemoryDisk::new();
             self.aside_store = None;
@@ -446,7 +447,7 @@ impl Directory {
 pub struct Wire {
     pub source: TransferServer,
     pub now: Micros,
-    /// Number of requests so far, by name.
+    /// Number of requests so far, by name. A chunk whose bytes were not sent counts as a "hash".
     pub asked: BTreeMap<&'static str, u32>,
     pub moved_bytes: u64,
 }
@@ -459,16 +460,17 @@ impl Wire {
 
     pub fn carry(&mut self, primary: &mut Primary, request: TransferRequest) -> Bytes {
         let decoded = TransferRequest::decode(&request.encode().unwrap()).unwrap();
-        let name = match &decoded {
-            TransferRequest::OpenBackup(params) if params.form == StateForm::Pairs => "open",
-            TransferRequest::OpenBackup(_) => "open files",
-            TransferRequest::ListRanges { .. } => "list",
-            TransferRequest::ReadChunk { .. } => "chunk",
+        let response = self.source.answer(self.now, CONNECTION, primary, &decoded);
+        let name = match (&decoded, &response) {
+            (TransferRequest::OpenBackup(_), _) => "open",
+            (TransferRequest::ListFiles { .. }, _) => "list",
+            (_, TransferResponse::Chunk { bytes, .. }) if bytes.is_empty() => "hash",
+            (_, TransferResponse::Chunk { .. }) => "chunk",
             _ => "other",
         };
         *self.asked.entry(name).or_default() += 1;
 
-        let answer = body(&self.source.answer(self.now, CONNECTION, primary, &decoded));
+        let answer = body(&response);
         self.moved_bytes += answer.len() as u64;
         answer
     }
@@ -482,7 +484,6 @@ impl Wire {
         mut between: impl FnMut(&mut Self, &mut Primary, &mut RebuildTarget, Bytes) -> Bytes,
     ) -> Result<RebuildTarget, RebuildError> {
         let mut target = RebuildTarget::open(directory, plan)?;
-        let mut turn = 0;
         for _ in 0..100_000 {
             match target.next(self.now, directory)? {
                 RebuildAction::Ready => return Ok(target),
@@ -494,13 +495,6 @@ impl Wire {
                 RebuildAction::Send(request) => {
                     let answer = self.carry(primary, request);
                     let answer = between(self, primary, &mut target, answer);
-
-                    // Some callers do local work while the source prepares its response, and others
-                    // leave it to `handle_response`.
-                    turn += 1;
-                    if turn % 3 != 0 {
-                        target.process_pending(directory)?;
-                    }
                     target.handle_response(self.now, directory, answer)?;
                 }
             }
@@ -521,6 +515,11 @@ pub fn plan() -> RebuildPlan {
     plan
 }
 
+/// A plan with few chunks, for tests that repeat a rebuild for each of its steps.
+pub fn short_plan() -> RebuildPlan {
+    RebuildPlan::new(identity(REPLICA))
+}
+
 pub fn unchanged(_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes) -> Bytes {
     answer
 }
@@ -532,7 +531,7 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
     let store = Arc::clone(directory.store.as_ref().unwrap());
     let at = store.checkpointed();
     assert_eq!(store.applied(), at);
-    assert_eq!(Some(&directory.whole_store()), primary.states.get(&at), "not the primary's state");
+    assert!(store.pairs() == primary.states[&at], "not the primary's state");
 
     let mut disk = directory.home.disk.clone();
     let report = verify(&mut disk, &VerifyOptions::default()).unwrap();
@@ -565,9 +564,8 @@ pub fn check_rebuilt(primary: &mut Primary, directory: &mut Directory) -> Lsn {
         }
     }
     assert_eq!((log.durable(), log.hash()), (primary.log.durable(), primary.log.hash()));
-    let mine = store.hash(&KeyRange::all());
-    let theirs = primary.store.hash(&KeyRange::all());
-    assert_eq!(mine.unwrap(), theirs.unwrap());
+    assert_eq!(store.applied(), primary.store.applied());
+    assert!(store.pairs() == primary.store.pairs(), "the states differ after the whole log");
     at
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use outrigger_cluster::{InstanceConfig, is_child_of_agent, run_rebuild};
 use outrigger_node::{RebuildOptions, RebuildProgress};
-use outrigger_replica::RebuildMode;
 use serde::Serialize;
 
 use super::Timeouts;
@@ -22,9 +21,6 @@ pub(super) struct Rebuild {
     /// Addresses of the acting primary; the first that answers is used
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
     from: Vec<String>,
-    /// How much to fetch
-    #[arg(long, value_enum, default_value_t = ModeArg::Auto)]
-    mode: ModeArg,
     /// Limit in bytes per second, at least 32768
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(32_768..))]
     max_rate: Option<u64>,
@@ -44,16 +40,6 @@ pub(super) struct Rebuild {
     /// Kill this process when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
     die_with: Option<u32>,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum ModeArg {
-    /// Differential if there is a store, else full
-    Auto,
-    /// Fetch only what differs
-    Differential,
-    /// Fetch everything
-    Full,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -94,11 +80,6 @@ impl Rebuild {
         self.confirm.dry_run.stop_for(NO_CLUSTER, &format!("rebuild {}", dir.display()), json)?;
         let options = RebuildOptions {
             from: self.from,
-            mode: match self.mode {
-                ModeArg::Auto => None,
-                ModeArg::Differential => Some(RebuildMode::Differential),
-                ModeArg::Full => Some(RebuildMode::Full),
-            },
             bytes_per_second: self.max_rate,
             identity: Some(config.identity),
             repair: self.repair,

@@ -149,7 +149,6 @@ fn conflicting_options_are_refused() {
     let parse = |line: &str| command().try_get_matches_from(line.split(' ')).map(|_| ());
     for line in [
         "outrigger state -e -m",
-        "outrigger recover -F --differential",
         "outrigger recover -r -F",
         "outrigger recover -p sdw3 -i file",
         "outrigger recover -p sdw3 -F",

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_cluster::{DesiredState, ProcessState, Rebuild};
+use outrigger_cluster::{DesiredState, ProcessState};
 use outrigger_kv::ReplicaJoin;
 use outrigger_testkit::{
     Ack, Error, Load, acting_replica, ensure, find_shard, longest_pause, retry, switched_shards,
@@ -234,21 +234,11 @@ impl Story<'_> {
 
     /// Returns the most expensive mode in which any of the killed replicas recovered.
     fn recovery_mode(&self, state: &ClusterState) -> &'static str {
-        let was_rebuilt = |mode| {
-            let mut rows = state.instances.iter();
-            rows.any(|row| {
-                row.row.desired_state == DesiredState::Rebuild(mode)
-                    && self.victim.killed.iter().any(|placed| placed.dbid == row.dbid)
-            })
-        };
-
-        if was_rebuilt(Rebuild::Full) {
-            "full"
-        } else if was_rebuilt(Rebuild::Differential) {
-            "differential"
-        } else {
-            "incremental"
-        }
+        let was_rebuilt = state.instances.iter().any(|row| {
+            matches!(row.row.desired_state, DesiredState::Rebuild(_))
+                && self.victim.killed.iter().any(|placed| placed.dbid == row.dbid)
+        });
+        if was_rebuilt { "full" } else { "incremental" }
     }
 
     async fn rebalance(&self, load: &Load, summary: &mut Summary) -> Result<(), Error> {

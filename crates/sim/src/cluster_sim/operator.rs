@@ -117,8 +117,7 @@ impl ClusterSim {
         if (self.healed && due) || self.faults.chance_per_mille(150) {
             self.control.operator.last_recovery = self.now;
             let mode = match self.faults.below(10) {
-                0 if !self.healed => RecoverMode::Full,
-                1 if !self.healed => RecoverMode::Differential,
+                0 | 1 if !self.healed => RecoverMode::Full,
                 _ if self.has_kept_replica() => RecoverMode::Full,
                 _ => RecoverMode::Auto,
             };

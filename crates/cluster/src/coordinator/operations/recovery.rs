@@ -8,7 +8,7 @@ use super::Turn;
 use crate::admin::{Caveat, CaveatKind, RecoverMode, ReplicaResult, Wait};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
-use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
+use crate::catalog::tables::{Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
@@ -112,11 +112,10 @@ impl Coordinator {
                 self.retire(recovery.replaces, turn);
                 return Ok(None);
             }
-            _ => match row.desired_state {
-                DesiredState::Rebuild(Rebuild::Full) => recovery.mode = RecoverMode::Full,
-                DesiredState::Rebuild(_) => recovery.mode = RecoverMode::Differential,
-                _ => {}
-            },
+            _ if matches!(row.desired_state, DesiredState::Rebuild(_)) => {
+                recovery.mode = RecoverMode::Full;
+            }
+            _ => {}
         }
 
         if !recovery.is_awaited {

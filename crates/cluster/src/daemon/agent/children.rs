@@ -283,13 +283,9 @@ impl ChildProcesses {
                 command.arg("--init");
             }
             DesiredState::Rebuild(mode) => {
-                let mode = match mode {
-                    Rebuild::Differential => "differential",
-                    Rebuild::Full => "full",
-                };
                 let from = spec.source.join(",");
-                command.args(["--mode", mode, "--from", &from, "--progress", "json"]);
-                if mode == "differential" {
+                command.args(["--from", &from, "--progress", "json"]);
+                if mode == Rebuild::RepairFirst {
                     command.arg("--repair");
                 }
                 if spec.max_rate_bytes > 0 {

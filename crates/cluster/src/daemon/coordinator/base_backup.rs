@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use outrigger_net::Tls;
 use outrigger_node::{Error, RebuildOptions, create_dir, settle_interrupted_rebuild};
-use outrigger_replica::{FileSlots, RebuildMode, Replica, Rules, StateStore, StoreError};
+use outrigger_replica::{FileSlots, Replica, Rules, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DirLock, FileId};
 
@@ -49,7 +49,6 @@ pub(super) async fn fetch(
     let _lock = DirLock::acquire(&config.data_dir)?;
     let options = RebuildOptions {
         from,
-        mode: Some(RebuildMode::Full),
         bytes_per_second: None,
         repair: false,
         identity: None,

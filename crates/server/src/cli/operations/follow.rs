@@ -249,7 +249,6 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
             Cell::Signed(instance.row.shard.0.into()),
             match result.mode {
                 RecoverMode::Auto => "incremental".into(),
-                RecoverMode::Differential => "differential".into(),
                 RecoverMode::Full => "full".into(),
             },
             moved_bytes.map_or(Cell::Missing("-"), Cell::from),

@@ -1,9 +1,9 @@
 //! The file format of `outrigger recover -i`: which instances to recover, how, and where.
 //!
-//! A line is `[I|D|F|][HOST|]ADDRESS|PORT|DATADIR`, optionally followed by a blank and the new
-//! place in the same form, without the letter. The letter selects the mode: I incremental, D
-//! differential, F full; without one it is chosen automatically. Naming the same place twice means
-//! full, in place. Empty lines and `#` comments are skipped.
+//! A line is `[I|F|][HOST|]ADDRESS|PORT|DATADIR`, optionally followed by a blank and the new
+//! place in the same form, without the letter. The letter selects the mode: I incremental, F full;
+//! without one it is chosen automatically. Naming the same place twice means full, in place. Empty
+//! lines and `#` comments are skipped.
 //!
 //! An error names its line. A duplicate instance or place is refused with both line numbers.
 
@@ -80,7 +80,10 @@ fn parse_entry(line: usize, text: &str) -> Result<Entry, String> {
 
     let (mode, first) = match first.split_once('|') {
         Some(("I" | "i", rest)) => (RecoverMode::Auto, rest),
-        Some(("D" | "d", rest)) => (RecoverMode::Differential, rest),
+        // Files from WarehousePG may have this letter, which would otherwise pass for a host.
+        Some(("D" | "d", _)) => {
+            return Err("has the letter D; use F, which skips what the instance has".to_owned());
+        }
         Some(("F" | "f", rest)) => (RecoverMode::Full, rest),
         _ => (RecoverMode::Auto, first),
     };
@@ -91,9 +94,6 @@ fn parse_entry(line: usize, text: &str) -> Result<Entry, String> {
         // As in WarehousePG, naming the same place twice means full, in place.
         Some(target) if target == failed => {
             Ok(Entry { line, mode: RecoverMode::Full, failed, target: None })
-        }
-        Some(_) if mode == RecoverMode::Differential => {
-            Err("cannot be differential: a new place needs everything".to_owned())
         }
         target => Ok(Entry { line, mode, failed, target }),
     }
@@ -134,7 +134,6 @@ mod tests {
         let plain = one("sdw1|6000|/d/gpseg0");
         assert_eq!((plain.mode, &plain.target), (RecoverMode::Auto, &None));
         assert_eq!(one("i|sdw1|6000|/d/gpseg0").failed, plain.failed);
-        assert_eq!(one("D|sdw1|6000|/d/gpseg0").mode, RecoverMode::Differential);
         let moved = one("F|h|10.0.0.1|6000|/d/gpseg0 h2|10.0.0.2|6001|/e/gpseg0 # away");
         assert_eq!(moved.mode, RecoverMode::Full);
         assert_eq!(moved.target.unwrap().host.as_deref(), Some("h2"));
@@ -158,8 +157,7 @@ mod tests {
 
     #[test]
     fn a_parse_error_names_the_line() {
-        for wrong in ["a|b", "a|x|/d", "a|1|d", "|1|/d", "a|1|/d b|1|/d c|1|/d", "D|a|1|/d b|1|/d"]
-        {
+        for wrong in ["a|b", "a|x|/d", "a|1|d", "|1|/d", "a|1|/d b|1|/d c|1|/d", "D|a|1|/d"] {
             assert_eq!(parse(&format!("\n{wrong}")).unwrap_err().0, 2, "{wrong}");
         }
     }

@@ -25,25 +25,22 @@ pub(super) struct Recover {
     /// Recover only this content
     #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
-    /// Copy everything, even if data is there
-    #[arg(short = 'F', long = "full", conflicts_with = "differential")]
+    /// Replace the data by the primary's, even if it could catch up
+    #[arg(short = 'F', long = "full")]
     full: bool,
-    /// Compare the existing data, and copy only what differs
-    #[arg(long)]
-    differential: bool,
     /// Restore the preferred role of every instance, one pair after the other
     #[arg(short = 'r', long = "rebalance")]
-    #[arg(conflicts_with_all = ["full", "differential", "onto", "input", "output", "shard"])]
+    #[arg(conflicts_with_all = ["full", "onto", "input", "output", "shard"])]
     rebalance: bool,
     /// Rebuild the failed instances on these hosts; failed hosts are assigned in the order of their
     /// names
     #[arg(short = 'p', long = "onto", value_name = "HOST[,HOST]", value_delimiter = ',')]
-    #[arg(conflicts_with_all = ["full", "differential", "input"])]
+    #[arg(conflicts_with_all = ["full", "input"])]
     onto: Vec<String>,
-    /// File with the instances to recover, one per line: `[I|D|F|][HOST|]ADDRESS|PORT|DATADIR`,
+    /// File with the instances to recover, one per line: `[I|F|][HOST|]ADDRESS|PORT|DATADIR`,
     /// optionally followed by the new place
     #[arg(short = 'i', long = "input", value_name = "FILE")]
-    #[arg(conflicts_with_all = ["full", "differential", "shard"])]
+    #[arg(conflicts_with_all = ["full", "shard"])]
     input: Option<PathBuf>,
     /// Write a file for -i and change nothing
     #[arg(short = 'o', long = "output", value_name = "FILE", conflicts_with = "input")]

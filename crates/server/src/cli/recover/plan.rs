@@ -95,13 +95,7 @@ impl Plan {
 
     /// Recovers in place every replica that is not in sync or does not run.
     fn from_failed(recover: &Recover, pairs: &[Pair<'_>]) -> Self {
-        let mode = if recover.full {
-            RecoverMode::Full
-        } else if recover.differential {
-            RecoverMode::Differential
-        } else {
-            RecoverMode::Auto
-        };
+        let mode = if recover.full { RecoverMode::Full } else { RecoverMode::Auto };
 
         let mut items = Vec::new();
         for pair in
@@ -353,7 +347,7 @@ impl Plan {
     /// Returns the file for `-i`. Lines of hosts whose agents are not connected are commented out.
     pub(super) fn to_file(&self, state: &ClusterState) -> String {
         let mut text =
-            String::from("# [I|D|F|]HOST|ADDRESS|PORT|DATADIR [HOST|ADDRESS|PORT|DATADIR]\n");
+            String::from("# [I|F|]HOST|ADDRESS|PORT|DATADIR [HOST|ADDRESS|PORT|DATADIR]\n");
         for item in &self.items {
             let is_connected = state
                 .hosts
@@ -363,7 +357,6 @@ impl Plan {
                 if is_connected { "" } else { "# the agent of this host is not connected: " };
             let letter = match item.mode {
                 RecoverMode::Auto => "I",
-                RecoverMode::Differential => "D",
                 RecoverMode::Full => "F",
             };
 
@@ -431,7 +424,6 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
 fn facts(item: &Item) -> Vec<Fact> {
     let mode = match (&item.target, item.mode) {
         (Some(_), _) | (None, RecoverMode::Full) => "Full",
-        (None, RecoverMode::Differential) => "Differential",
         (None, RecoverMode::Auto) => "Incremental",
     };
 

@@ -248,9 +248,6 @@ fn mirror_status(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> &'static str {
     }
 
     match replica.stream_state() {
-        Some("backup") if recovery_type(replica) == "differential" => {
-            "Copying what differs from primary"
-        }
         Some("backup") => "Copying files from primary",
         Some("catchup" | "startup") => "Catchup",
         Some(_) => "Streaming",

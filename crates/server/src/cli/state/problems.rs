@@ -1,7 +1,7 @@
 //! The tables of WarehousePG's `gpstate -e`, which follow the findings in `outrigger state -e`.
 
 use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::{ClusterRunState, DesiredState, ProcessState, Rebuild};
+use outrigger_cluster::{ClusterRunState, DesiredState, ProcessState};
 
 use super::findings::Assessment;
 use super::replicas::{Pair, ReplicaEntry, data_pairs};
@@ -138,8 +138,7 @@ pub(in crate::cli) fn recovery_type(replica: &ReplicaEntry<'_>) -> &'static str 
     let rebuilds =
         matches!(replica.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt));
     match replica.instance.map(|instance| instance.row.desired_state) {
-        Some(DesiredState::Rebuild(Rebuild::Full)) if rebuilds => "full",
-        Some(DesiredState::Rebuild(Rebuild::Differential)) if rebuilds => "differential",
+        Some(DesiredState::Rebuild(_)) if rebuilds => "full",
         _ => "incremental",
     }
 }

@@ -1,0 +1,69 @@
+//! The snapshot of a base backup, on its source. It keeps no position, so its chunks can be
+//! requested ahead and repeatedly.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::chunk::{ChunkRange, ChunkReader, ListedFile, MAX_CHUNK_BYTES};
+use crate::store::StoreError;
+use crate::store::files::{FileSource, StoreFile, StoreFiles, check_name};
+
+/// Maximum number of files in one response.
+const FILES_PER_RESPONSE: usize = 1024;
+
+pub(super) struct ServedSnapshot {
+    snapshot: StoreFiles,
+    pub(super) files: Vec<ListedFile>,
+    reader: ChunkReader,
+}
+
+impl ServedSnapshot {
+    pub(super) fn new(snapshot: StoreFiles) -> Result<Self, StoreError> {
+        let files = snapshot.files().iter().map(describe).collect::<Result<_, _>>()?;
+        Ok(Self { snapshot, files, reader: ChunkReader::default() })
+    }
+
+    pub(super) fn read(&mut self, range: ChunkRange) -> Result<Bytes, StoreError> {
+        let is_valid = range.len <= MAX_CHUNK_BYTES
+            && self.files.get(range.file).is_some_and(|file| range.end() <= file.bytes);
+        let Some(file) = self.snapshot.files().get(range.file).filter(|_| is_valid) else {
+            return Err(StoreError::other(format_args!("the snapshot has no {range:?}")));
+        };
+
+        match &file.source {
+            FileSource::Inline(bytes) => {
+                let from = usize::try_from(range.offset).map_err(StoreError::other)?;
+                let to = usize::try_from(range.end()).map_err(StoreError::other)?;
+                Ok(bytes.slice(from..to))
+            }
+            FileSource::OnDisk { path, .. } => self
+                .reader
+                .read(path, range.offset, range.len)
+                .map_err(|cause| StoreError::io(path, "reading a file of a snapshot", &cause)),
+        }
+    }
+
+    /// Returns the files from this index on, as many as fit into a response.
+    pub(super) fn list(&self, from: usize) -> Vec<ListedFile> {
+        self.files.iter().skip(from).take(FILES_PER_RESPONSE).cloned().collect()
+    }
+
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
+    }
+}
+
+fn describe(file: &StoreFile) -> Result<ListedFile, StoreError> {
+    check_name(&file.name)?;
+
+    let name = file.name.clone();
+    match &file.source {
+        FileSource::Inline(bytes) => {
+            Ok(ListedFile { name, bytes: bytes.len() as u64, hash: Some(xxh3_128(bytes)) })
+        }
+        FileSource::OnDisk { path, hash } => match path.metadata() {
+            Ok(metadata) => Ok(ListedFile { name, bytes: metadata.len(), hash: *hash }),
+            Err(cause) => Err(StoreError::io(path, "listing a file of a snapshot", &cause)),
+        },
+    }
+}
