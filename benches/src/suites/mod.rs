@@ -21,6 +21,8 @@ mod distance;
 #[cfg(feature = "cluster")]
 pub(crate) mod failover;
 #[cfg(feature = "cluster")]
+mod file_store;
+#[cfg(feature = "cluster")]
 pub(crate) mod group;
 mod latency;
 #[cfg(feature = "cluster")]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger_cluster::{Catalog, CatalogError, Change};
 use outrigger_net::ConfigVersion;
 use outrigger_replica::{
-    Conflict, DurableReport, Initiator, KeyRange, MemorySlots, Pair, Rules, StateStore, StoreError,
+    Conflict, DurableReport, FileSlots, Initiator, MemorySlots, Rules, StateStore, StoreError,
 };
 use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -53,8 +53,8 @@ fn sample_log() -> Log {
     log
 }
 
-fn hash(catalog: &Catalog) -> u128 {
-    catalog.hash(&KeyRange::all()).unwrap().hash
+fn hash(catalog: &Catalog) -> u64 {
+    catalog.fingerprint().unwrap().unwrap().run().unwrap()
 }
 
 #[test]
@@ -248,32 +248,21 @@ fn a_failed_checkpoint_is_final_and_keeps_the_previous_one() {
 }
 
 #[test]
-fn a_restore_is_complete_or_leaves_nothing() {
+fn a_snapshot_opens_in_a_directory_and_only_if_it_is_complete() {
     let source = catalog(&MemorySlots::default());
     source.apply(&sample_log().records).unwrap();
-    let pairs: Vec<Pair> =
-        source.snapshot(&KeyRange::all()).unwrap().collect::<Result<_, _>>().unwrap();
-    assert!(pairs.is_sorted_by(|a, b| a.0 < b.0));
 
-    let slots = MemorySlots::default();
-    let replica = catalog(&slots);
-    let broken = || Err(StoreError::Source { cause: "the link broke".to_owned() });
-    let mut half = pairs.iter().take(2).cloned().map(Ok).chain(std::iter::once_with(broken));
-    assert!(replica.restore(source.applied(), &mut half).is_err());
+    let dir = tempfile::tempdir().unwrap();
+    source.snapshot().unwrap().write_to(dir.path()).unwrap();
+    let replica =
+        Catalog::open(Box::new(FileSlots::new(dir.path(), "catalog")), Rules::all()).unwrap();
+    assert_eq!((replica.checkpointed(), hash(&replica)), (source.applied(), hash(&source)));
 
-    let mut unordered = pairs.iter().rev().chain(&pairs).cloned().map(Ok);
-    assert_eq!(replica.restore(source.applied(), &mut unordered), Err(StoreError::PairOrder));
-    let foreign = (Bytes::from_static(b"z"), pairs[0].1.clone());
-    let mut foreign = [Ok(foreign)].into_iter();
-    assert!(replica.restore(source.applied(), &mut foreign).is_err());
-    assert_eq!(hash(&replica), hash(&catalog(&slots)), "a failed restore leaves nothing");
-
-    replica.restore(source.applied(), &mut pairs.iter().cloned().map(Ok)).unwrap();
-    assert_eq!(hash(&replica), hash(&source));
-    assert_eq!(hash(&catalog(&slots)), hash(&source), "the restored catalog is durable");
-
-    let again = replica.restore(source.applied(), &mut pairs.into_iter().map(Ok));
-    assert!(matches!(again, Err(StoreError::NotEmpty { .. })));
+    let mut halves = source.snapshot().unwrap().into_memory().unwrap();
+    halves.values_mut().for_each(|file| file.truncate(file.len() / 2));
+    for files in [halves, BTreeMap::new()] {
+        Catalog::open(Box::new(Catalog::slots_from_files(&files)), Rules::all()).unwrap_err();
+    }
 }
 
 #[test]
@@ -282,11 +271,11 @@ fn a_snapshot_ignores_later_changes() {
     let log = sample_log();
     store.apply(&log.records[..3]).unwrap();
 
-    let early = store.snapshot(&KeyRange::all()).unwrap();
+    let early = store.snapshot().unwrap();
     let before = hash(&store);
     store.apply(&log.records).unwrap();
     assert_ne!(hash(&store), before);
-    assert_eq!(early.into_hash().unwrap().hash, before);
+    assert_eq!(hash(&catalog(&Catalog::slots_from_files(&early.into_memory().unwrap()))), before);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use outrigger_cluster::{
     Instance, MAX_HISTORY, MoveProgress, PartitionMap, Rebuild,
 };
 use outrigger_net::{ConfigVersion, MinInSync, ShardConfig};
-use outrigger_replica::{Initiator, KeyRange, MemorySlots, Rules, StateStore};
+use outrigger_replica::{Initiator, MemorySlots, Rules, StateStore};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use crate::support::{A, B, Log, SHARD, catalog, create, next, pair};
@@ -236,13 +236,11 @@ fn a_checkpoint_and_a_snapshot_hold_every_table() {
     let reopened = catalog(&slots);
     assert_eq!(state(&first), state(&reopened));
 
-    let second = catalog(&MemorySlots::default());
-    let mut pairs = first.snapshot(&KeyRange::all()).unwrap();
-    let at = pairs.at();
-    second.restore(at, &mut pairs).unwrap();
+    let files = first.snapshot().unwrap().into_memory().unwrap();
+    let second = catalog(&Catalog::slots_from_files(&files));
     assert_eq!(state(&first), state(&second));
 
-    let hash = |catalog: &Catalog| catalog.hash(&KeyRange::all()).unwrap().hash;
+    let hash = |catalog: &Catalog| catalog.fingerprint().unwrap().unwrap().run().unwrap();
     assert_eq!(hash(&first), hash(&second));
 }
 

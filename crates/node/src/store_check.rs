@@ -139,7 +139,7 @@ impl StoreCheck {
 #[cfg(test)]
 mod tests {
     use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-    use outrigger_replica::{Identity, KeyRange, Pair, PairStore, Snapshot};
+    use outrigger_replica::{Identity, PairStore, Snapshot};
     use outrigger_wal::disk::{DiskExt, FileId, PlainDisk, PlainOptions};
     use outrigger_wal::format::Record;
     use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -168,16 +168,8 @@ mod tests {
             Lsn::ZERO
         }
 
-        fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-            PairStore::default().snapshot(range)
-        }
-
-        fn restore(
-            &self,
-            _: Lsn,
-            _: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-        ) -> Result<(), StoreError> {
-            Ok(())
+        fn snapshot(&self) -> Result<Snapshot, StoreError> {
+            PairStore::default().snapshot()
         }
 
         fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {

@@ -103,12 +103,9 @@ pub use runtime::{
 pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]
 pub use store::PairStore;
-pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, StoreFiles, is_safe_name};
+pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, is_safe_name};
 pub use store::run::{MAX_LSN, batches};
-pub use store::{
-    FingerprintJob, Fingerprinter, KeyRange, Pair, RunError, Snapshot, StateHash, StateStore,
-    StoreError,
-};
+pub use store::{FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreError};
 pub use transfer::{
     BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,
     ReplicaSource, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse, TransferServer,

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, Event, Fingerprint, FingerprintJob, Identity, KeyRange,
-    LocalCluster, Pair, PairStore, Replica, ReplicaError, ReplicaOptions, Role, Snapshot,
-    StateStore, Status, StoreError,
+    CommitOutcome, ConfigStore, Event, Fingerprint, FingerprintJob, Identity, LocalCluster,
+    PairStore, Replica, ReplicaError, ReplicaOptions, Role, Snapshot, StateStore, Status,
+    StoreError,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
@@ -128,16 +128,8 @@ impl StateStore for GatedStore {
         self.inner.checkpointed()
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        self.inner.snapshot(range)
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        self.inner.restore(at, pairs)
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        self.inner.snapshot()
     }
 }
 

@@ -1,8 +1,7 @@
-//! Base backup: rebuilds a replica from its primary, compared with copying all rows from one store
-//! to another.
+//! Base backup: rebuilds a replica from its primary, compared with copying the files of its store.
 //!
 //! The replica is rebuilt as by `outrigger recover -F`. Chunks are fetched over TCP, verified and
-//! put into a new store, and then the log follows. [`outrigger_node::rebuild`] does that work.
+//! read back, and then the log follows. [`outrigger_node::rebuild`] does that work.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::DirEntry;
@@ -10,29 +9,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use outrigger_kv::{LsmOptions, LsmStore};
 use outrigger_node::{
     OpenStore, RebuildOptions, RebuildProgress, build_runtime, claim_directory, rebuild,
 };
-use outrigger_replica::{
-    Identity, KeyRange, PendingCommit, RebuildStep, Replica, StateStore, StoreError,
-};
+use outrigger_replica::{Identity, PendingCommit, RebuildStep, Replica};
 use outrigger_testkit::{Error, ensure, error_at};
-use outrigger_wal::{InstanceId, Lsn};
+use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 
 use super::catch_up::{compare_with_transfer, drop_page_cache};
-use super::file_store::FileStore;
 use super::lone_primary;
 use super::replay::{ROW_BYTES, row, value, with_dir};
 use super::replica_pair::ReplicaPair;
 use crate::suites::comparison::median;
+use crate::suites::file_store::{FileStore, cp_and_sync};
 use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, Row};
 
-/// Rows of the primary: 512 MB.
-const ROWS: u64 = (512 << 20) / ROW_BYTES as u64;
+const STATE_MEBIBYTES: u64 = 512;
+const ROWS: u64 = (STATE_MEBIBYTES << 20) / ROW_BYTES as u64;
 /// Rows of one append, and appends in flight.
 const ROWS_PER_APPEND: u64 = 1000;
 const IN_FLIGHT: usize = 8;
@@ -55,7 +50,9 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 
         let mut rows = run_rounds(pair, primary.replica(), &copy_dir)?;
         primary.close()?;
-        let primary = lone_primary::host(&home.join("files"), create_file_store(&home)?)?;
+
+        FileStore::create(&home, STATE_MEBIBYTES)?;
+        let primary = lone_primary::host(&home.join("files"), Arc::new(FileStore::open(&home)?))?;
         rows.push(transport_alone(pair, primary.replica(), &copy_dir, &home)?);
         primary.close()?;
         Ok(rows)
@@ -69,7 +66,7 @@ fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<
         pair.interrupts.check()?;
         with_dir(copy_dir, || {
             ours.push(rate(|| rebuild_replica(primary, copy_dir, None))?);
-            baseline.push(rate(|| copy_rows(copy_dir))?);
+            baseline.push(rate(|| cp_and_sync(&copy_dir.join("store"), &copy_dir.join("other")))?);
             Ok(())
         })?;
     }
@@ -78,7 +75,7 @@ fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<
     let row = Row {
         ours: median(ours),
         raw: Some(median(baseline)),
-        raw_method: Some("rows scanned from one store and inserted into another".to_owned()),
+        raw_method: Some("cp and sync of the store's files".to_owned()),
         ratios,
         note: Some(format!(
             "{} MB per round, until the replica can be started",
@@ -86,18 +83,7 @@ fn run_rounds(pair: &ReplicaPair, primary: &Replica, copy_dir: &Path) -> Result<
         )),
         ..Row::default()
     };
-    Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.7))])
-}
-
-/// Creates a file store with as many rows as the primary has.
-fn create_file_store(home: &Path) -> Result<Arc<FileStore>, Error> {
-    let store = FileStore::new(home);
-    let value = value();
-    let key = |number: u64| Bytes::copy_from_slice(&u128::from(number).to_be_bytes());
-    let filled =
-        store.restore(Lsn::ZERO, &mut (0..ROWS).map(|number| Ok((key(number), value.clone()))));
-    filled.map_err(|error| error_at(home, error))?;
-    Ok(Arc::new(store))
+    Ok(vec![row.with_aim("MB/s", Aim::Informational)])
 }
 
 /// Measures the transport alone: rows come from a file in `home`, and go to a file on the other
@@ -110,9 +96,10 @@ fn transport_alone(
 ) -> Result<Row, Error> {
     let mut row = compare_with_transfer(pair, || {
         drop_page_cache(home)?;
-        with_dir(copy_dir, || rebuild_replica(primary, copy_dir, Some(Arc::new(FileStore::open))))
+        let open: OpenStore = Arc::new(|dir| Ok(Arc::new(FileStore::open(dir)?)));
+        with_dir(copy_dir, || rebuild_replica(primary, copy_dir, Some(open)))
     })?;
-    row.note = Some("between files of rows, until all of them have arrived".to_owned());
+    row.note = Some("one file, until all of it has arrived".to_owned());
     Ok(row.with_aim("MB/s", Aim::RatioAtLeast(0.7)))
 }
 
@@ -211,19 +198,4 @@ fn rebuild_replica(
         began(RebuildStep::Fetching).zip(began(RebuildStep::Verifying)).map(|(from, to)| to - from);
     let seconds = took.map_or(f64::NAN, |took| took.as_secs_f64());
     Ok(as_f64(ROWS * ROW_BYTES as u64) / 1e6 / seconds)
-}
-
-/// Copies the rows of the rebuilt replica to another store.
-fn copy_rows(replica_dir: &Path) -> Result<(), Error> {
-    let from = replica_dir.join("store");
-    let to = replica_dir.join("other-store");
-    let failed = |dir: &Path, error: StoreError| error_at(dir, error);
-    let open = |dir: &Path| {
-        let store = LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
-        store.map_err(|error| failed(dir, error))
-    };
-    let source = open(&from)?;
-    let target = open(&to)?;
-    let mut rows = source.snapshot(&KeyRange::all()).map_err(|error| failed(&from, error))?;
-    target.restore(rows.at(), &mut rows).map_err(|error| failed(&to, error))
 }

@@ -11,8 +11,6 @@ mod baseline;
 mod catch_up;
 #[cfg(feature = "cluster")]
 mod checkpoints;
-#[cfg(feature = "cluster")]
-mod file_store;
 mod loads;
 #[cfg(feature = "cluster")]
 mod lone_primary;

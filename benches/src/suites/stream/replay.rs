@@ -24,7 +24,7 @@ use crate::suites::row::{Aim, Row};
 
 /// Rows of a round: 120 MB.
 const ROWS: u64 = 600_000;
-pub(super) const KEY_BYTES: usize = 16;
+const KEY_BYTES: usize = 16;
 /// Key and value.
 pub(super) const ROW_BYTES: usize = 200;
 const PLAIN_RECORDS: u64 = 1_000_000;

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::{ConfigVersion, ShardConfig, Tls};
 use outrigger_replica::{
-    ConfigSink, ConfigStore, Identity, KeyRange, Pair, Replica, ReplicaOptions, Snapshot,
-    StateStore, StoreError, StoreFiles,
+    ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, Snapshot, StateStore, StoreError,
 };
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
@@ -161,23 +160,9 @@ impl StateStore for NullStore {
         Lsn(self.checkpointed.load(Ordering::Acquire))
     }
 
-    fn snapshot(&self, _: &KeyRange) -> Result<Snapshot, StoreError> {
-        Ok(Snapshot::new(self.applied(), std::iter::empty()))
-    }
-
     // No benchmark rebuilds such a replica, so nothing opens this file.
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
         let at = self.applied();
-        Ok(Some(StoreFiles::inline(at, "at", at.0.to_le_bytes().to_vec())))
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        _: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        self.advance(at);
-        self.checkpoint()?;
-        Ok(())
+        Ok(Snapshot::inline(at, "at", at.0.to_le_bytes().to_vec()))
     }
 }

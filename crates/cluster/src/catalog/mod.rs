@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    ConfigError, DualSlotFile, FileKind, FingerprintJob, KeyRange, MemorySlots, Pair, Rules,
-    SlotStorage, Snapshot, StateStore, StoreError, StoreFiles, batches,
+    ConfigError, DualSlotFile, FileKind, FingerprintJob, MemorySlots, Rules, SlotStorage, Snapshot,
+    StateStore, StoreError, batches,
 };
 use outrigger_wal::format::Record as LogRecord;
 use outrigger_wal::{Lsn, ShardId};
@@ -242,43 +242,11 @@ impl StateStore for Catalog {
         self.inner.read().checkpointed
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        let inner = self.inner.read();
-        let mut pairs = image::pairs(&inner.state).map_err(other)?;
-        pairs.retain(|(key, _)| range.contains(key));
-        Ok(Snapshot::new(inner.applied, pairs.into_iter().map(Ok)))
-    }
-
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
         let inner = self.inner.read();
         let body = image::encode(&inner.state, inner.applied).map_err(other)?;
         let slot = FileKind::Catalog.encode_slot(&body);
-        Ok(Some(StoreFiles::inline(inner.applied, SNAPSHOT_FILE, slot)))
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut file = self.checkpoint_file.lock();
-        let mut inner = self.inner.write();
-        inner.check()?;
-
-        if inner.applied != Lsn::ZERO || inner.state != CatalogState::default() {
-            return Err(StoreError::NotEmpty { applied: inner.applied });
-        }
-
-        let state = image::restore(pairs)?;
-        let body = image::encode(&state, at).map_err(other)?;
-
-        // ORDER: the state is durable as a whole before it becomes visible. A crash before that
-        // leaves the catalog empty.
-        file.save(&body).map_err(|error| inner.fail(other(error)))?;
-        inner.state = state;
-        inner.applied = at;
-        inner.checkpointed = at;
-        Ok(())
+        Ok(Snapshot::inline(inner.applied, SNAPSHOT_FILE, slot))
     }
 }
 

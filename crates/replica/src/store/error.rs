@@ -91,30 +91,6 @@ pub enum StoreError {
         /// The key of the first of these rows.
         first_key: bytes::Bytes,
     },
-    /// A restore was requested for a store that is not empty.
-    #[error(
-        "cannot restore into a store that is not empty (its applied LSN is {applied}); \
-         remove its directory first"
-    )]
-    NotEmpty { applied: Lsn },
-    /// The pairs to restore are not in ascending key order.
-    #[error(
-        "the pairs to restore are not in key order; the backup is corrupt or was assembled \
-         incorrectly"
-    )]
-    PairOrder,
-    /// A pair to restore has a key of unknown kind.
-    #[error("a pair to restore has a key of unknown kind (first byte {first:?})")]
-    ForeignPair {
-        /// First byte of the key; `None` if the key is empty.
-        first: Option<u8>,
-    },
-    /// The source of the pairs to restore failed.
-    #[error("reading the pairs to restore failed: {cause}")]
-    Source {
-        /// Message of the underlying error.
-        cause: String,
-    },
     /// A command cannot be decoded, or applying it has panicked. It will do so again after a restart.
     #[error("cannot apply the record at LSN {lsn}: {cause}")]
     Command {

@@ -1,4 +1,4 @@
-//! The files of a store, for a base backup to a replica that has no state of its own.
+//! A snapshot: the files of a store at one LSN, for other replicas and for the archive.
 //!
 //! File names are relative and stay inside the store's directory. A file with a known hash is
 //! verified while it is read, and a mismatch ends the read with an error. [`crate::rebuild`]
@@ -27,15 +27,15 @@ const COPY_BYTES: usize = 256 << 10;
 /// Longest file name, in bytes.
 const MAX_NAME_BYTES: usize = 200;
 
-/// The files of a store at one LSN, in the order of transfer. They stay unchanged until this value
-/// is dropped.
-pub struct StoreFiles {
+/// The files of a store at one LSN. In an empty directory they open as that store. They stay
+/// unchanged until this value is dropped.
+pub struct Snapshot {
     at: Lsn,
     files: std::vec::IntoIter<StoreFile>,
     /// The remaining bytes of an inline file.
     pending: Option<FileChunk>,
     open_file: Option<OpenFile>,
-    _guard: Box<dyn Send>,
+    guard: Box<dyn Send>,
 }
 
 /// A file of a store.
@@ -88,7 +88,7 @@ struct OpenFile {
     hash: Option<u128>,
 }
 
-impl StoreFiles {
+impl Snapshot {
     /// Creates the list of the files with the state at `at`. They must exist unchanged until
     /// `guard` is dropped.
     #[must_use]
@@ -98,7 +98,7 @@ impl StoreFiles {
             files: files.into_iter(),
             pending: None,
             open_file: None,
-            _guard: Box::new(guard),
+            guard: Box::new(guard),
         }
     }
 
@@ -125,6 +125,12 @@ impl StoreFiles {
     pub fn inline(at: Lsn, name: impl Into<String>, bytes: impl Into<Bytes>) -> Self {
         let file = StoreFile { name: name.into(), source: FileSource::Inline(bytes.into()) };
         Self::new(at, vec![file], ())
+    }
+
+    /// Adds a guard, which is dropped after those that the snapshot has already.
+    #[must_use]
+    pub fn with_guard(self, guard: impl Send + 'static) -> Self {
+        Self { guard: Box::new((self.guard, guard)), ..self }
     }
 
     /// Returns the LSN of the state.
@@ -229,9 +235,9 @@ impl StoreFiles {
     }
 }
 
-impl fmt::Debug for StoreFiles {
+impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoreFiles").field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("Snapshot").field("at", &self.at).finish_non_exhaustive()
     }
 }
 
@@ -282,7 +288,7 @@ impl OpenFile {
 fn read_error(path: &Path, cause: &std::io::Error) -> StoreError {
     StoreError::Io {
         path: path.to_owned(),
-        operation: "reading a file for a base backup",
+        operation: "reading a file of a snapshot",
         cause: cause.to_string(),
     }
 }
@@ -315,7 +321,7 @@ mod tests {
     use super::*;
     use xxhash_rust::xxh3::xxh3_128;
 
-    fn read_all(mut files: StoreFiles, chunk_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
+    fn read_all(mut files: Snapshot, chunk_bytes: usize) -> Result<Vec<FileChunk>, StoreError> {
         std::iter::from_fn(|| files.next_chunk(chunk_bytes).transpose()).collect()
     }
 
@@ -339,7 +345,7 @@ mod tests {
                 source: FileSource::Inline(Bytes::from_static(b"here")),
             };
             let files = vec![small, file(&path, Some(xxh3_128(&bytes)))];
-            let found = read_all(StoreFiles::new(Lsn(5), files, ()), 100).unwrap();
+            let found = read_all(Snapshot::new(Lsn(5), files, ()), 100).unwrap();
             assert_eq!(&*found[0].bytes, b"here");
 
             let mut whole = Vec::new();
@@ -362,11 +368,11 @@ mod tests {
         let lengths = [("a/long", COPY_BYTES + 1), ("empty", 0), ("short", 1)];
         let files = lengths.map(|(name, len)| (name.to_owned(), Bytes::from(vec![7; len])));
         let inline = |(name, bytes)| StoreFile { name, source: FileSource::Inline(bytes) };
-        StoreFiles::new(Lsn(5), files.clone().map(inline).into(), ()).write_to(dir.path()).unwrap();
+        Snapshot::new(Lsn(5), files.clone().map(inline).into(), ()).write_to(dir.path()).unwrap();
 
-        let copy = StoreFiles::in_directory(Lsn(5), &dir, lengths.map(|(name, _)| name), ());
+        let copy = Snapshot::in_directory(Lsn(5), &dir, lengths.map(|(name, _)| name), ());
         assert_eq!(copy.into_memory().unwrap(), files.into());
-        StoreFiles::inline(Lsn(5), "../outside", "").write_to(&dir.path().join("a")).unwrap_err();
+        Snapshot::inline(Lsn(5), "../outside", "").write_to(&dir.path().join("a")).unwrap_err();
     }
 
     #[test]
@@ -379,13 +385,13 @@ mod tests {
             found[at] ^= 1;
             std::fs::write(&path, found).unwrap();
             let files = vec![file(&path, Some(xxh3_128(&written)))];
-            let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
+            let end = read_all(Snapshot::new(Lsn(5), files, ()), 100);
             assert!(matches!(end, Err(StoreError::Corrupt { .. })), "{end:?}");
         }
 
         std::fs::write(&path, &written[..200]).unwrap();
         let files = vec![file(&path, Some(xxh3_128(&written)))];
-        let end = read_all(StoreFiles::new(Lsn(5), files, ()), 100);
+        let end = read_all(Snapshot::new(Lsn(5), files, ()), 100);
         assert!(matches!(end, Err(StoreError::Corrupt { .. })), "{end:?}");
     }
 

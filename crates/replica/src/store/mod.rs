@@ -4,7 +4,6 @@
 //! [`crate::core`] decides when records are applied and when checkpoints are made.
 
 mod error;
-mod export;
 pub(crate) mod files;
 mod fingerprint;
 #[cfg(feature = "testing")]
@@ -12,16 +11,13 @@ mod pairs;
 pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
-pub(crate) use export::hash_pair;
-pub use export::{KeyRange, Pair, Snapshot, StateHash};
+pub use files::Snapshot;
 pub use fingerprint::{FingerprintJob, Fingerprinter};
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
-
-use files::StoreFiles;
 
 /// A state that is a deterministic function of the log.
 ///
@@ -97,65 +93,31 @@ pub trait StateStore: Send + Sync {
     /// Returns the LSN of the latest durable checkpoint, where replay starts after a crash.
     fn checkpointed(&self) -> Lsn;
 
-    /// Returns the pairs of `range` in key order, at one LSN. Records that are applied later do not
-    /// change them.
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError>;
-
-    /// Loads the pairs of a complete snapshot, in key order, into an empty store. The state is
-    /// durable when this returns. After an error or a crash the store is empty. The caller ensures
-    /// that nobody reads meanwhile.
+    /// Returns files that, in an empty directory, open as this store at [`Snapshot::at`]. Other
+    /// replicas and the archive get the state in this way. Later records and checkpoints must not
+    /// change the files while the snapshot exists.
+    ///
+    /// It may be the latest checkpoint or any later state, so the caller first retains the log from
+    /// [`checkpointed`](Self::checkpointed) on. A transfer skips the bytes that its target has under
+    /// the same name at the same offset, so keep the names from one snapshot to the next.
     ///
     /// # Errors
-    /// Fails if the store is not empty, if `pairs` returns an error or an invalid pair, or if the
-    /// disk fails.
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError>;
-
-    /// Returns the files of the store, for a base backup to a replica that has no state of its own.
-    /// In an empty directory, under the same names, they open as this store at [`StoreFiles::at`].
-    /// This spares both sides the conversion to pairs. The default is `None`: the store offers no
-    /// files.
-    ///
-    /// # Errors
-    /// Fails if the state cannot be made durable, or if its files cannot be listed.
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
-        Ok(None)
-    }
-
-    /// Returns whether pairs can restore this store. If not, it must offer [`files`](Self::files),
-    /// and a rebuild fetches all of them instead of the ranges that differ.
-    fn restores_from_pairs(&self) -> bool {
-        true
-    }
+    /// Fails if the files cannot be written or listed.
+    fn snapshot(&self) -> Result<Snapshot, StoreError>;
 
     /// Reads all durable data from its device and verifies its checksums. Calls `keep_going` after
     /// each chunk of at most 1 MiB, with its length in bytes. The check ends early if that returns
-    /// `false`. The default reads each pair once.
+    /// `false`. The default checks nothing.
     ///
     /// # Errors
     /// Reports data that is corrupt or cannot be read. The store remains usable.
-    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        for pair in self.snapshot(&KeyRange::all())? {
-            let (key, value) = pair?;
-            if !keep_going(key.len().saturating_add(value.len()) as u64) {
-                break;
-            }
-        }
+    fn verify(&self, _keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         Ok(())
     }
 
     /// Returns the approximate size of the state in bytes, or `None` if that is expensive to find
-    /// out. Used to report progress and to check for disk space.
+    /// out.
     fn approximate_bytes(&self) -> Option<u64> {
         None
-    }
-
-    /// Returns the hash of the pairs of a range, and the LSN at which it holds. Replicas of one log
-    /// have the same hash at the same LSN.
-    fn hash(&self, range: &KeyRange) -> Result<StateHash, StoreError> {
-        self.snapshot(range)?.into_hash()
     }
 }

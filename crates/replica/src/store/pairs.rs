@@ -11,8 +11,7 @@ use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::StoreFiles;
-use super::{FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, run};
+use super::{FingerprintJob, Snapshot, StateStore, StoreError, run};
 
 /// The only file of a checkpoint or a snapshot.
 const FILE: &str = "pairs";
@@ -53,7 +52,7 @@ impl PairStore {
         Ok(Self::at_checkpoint(saved, Some(dir.to_owned())))
     }
 
-    /// Opens a snapshot whose files are [in memory](StoreFiles::into_memory).
+    /// Opens a snapshot whose files are [in memory](Snapshot::into_memory).
     ///
     /// # Errors
     /// Fails if the file is missing or corrupt.
@@ -145,7 +144,7 @@ fn corrupt(path: &Path) -> StoreError {
     StoreError::Corrupt { place: path.display().to_string(), what }
 }
 
-fn decode(record: &Record) -> Option<Pair> {
+fn decode(record: &Record) -> Option<(Bytes, Bytes)> {
     let (key_len, rest) = record.body.split_first_chunk()?;
     let (key, value) = rest.split_at_checked(u64::from_le_bytes(*key_len).try_into().ok()?)?;
     // Copied, because a slice would keep the whole block in memory.
@@ -212,45 +211,13 @@ impl StateStore for PairStore {
         self.0.lock().saved.applied
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
         let live = &self.0.lock().live;
-        let pairs =
-            live.pairs.range(range.from.clone()..).take_while(|(key, _)| range.contains(key));
-        let pairs: Vec<_> = pairs.map(|(key, value)| Ok((key.clone(), value.clone()))).collect();
-        Ok(Snapshot::new(live.applied, pairs.into_iter()))
-    }
-
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
-        let live = &self.0.lock().live;
-        Ok(Some(StoreFiles::inline(live.applied, FILE, live.encode())))
+        Ok(Snapshot::inline(live.applied, FILE, live.encode()))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
         let live = &self.0.lock().live;
         Some(live.pairs.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum())
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut inner = self.0.lock();
-        if inner.live.applied != Lsn::ZERO {
-            return Err(StoreError::NotEmpty { applied: inner.live.applied });
-        }
-
-        let mut restored = BTreeMap::new();
-        for pair in pairs {
-            let (key, value) = pair?;
-            if restored.last_key_value().is_some_and(|(last, _)| *last >= key) {
-                return Err(StoreError::PairOrder);
-            }
-            restored.insert(key, value);
-        }
-
-        inner.saved = State { pairs: restored, applied: at };
-        inner.live = inner.saved.clone();
-        Ok(())
     }
 }

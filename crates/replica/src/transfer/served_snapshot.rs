@@ -6,19 +6,19 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunk::{ChunkRange, ChunkReader, ListedFile, MAX_CHUNK_BYTES};
 use crate::store::StoreError;
-use crate::store::files::{FileSource, StoreFile, StoreFiles, check_name};
+use crate::store::files::{FileSource, Snapshot, StoreFile, check_name};
 
 /// Maximum number of files in one response.
 const FILES_PER_RESPONSE: usize = 1024;
 
 pub(super) struct ServedSnapshot {
-    snapshot: StoreFiles,
+    snapshot: Snapshot,
     pub(super) files: Vec<ListedFile>,
     reader: ChunkReader,
 }
 
 impl ServedSnapshot {
-    pub(super) fn new(snapshot: StoreFiles) -> Result<Self, StoreError> {
+    pub(super) fn new(snapshot: Snapshot) -> Result<Self, StoreError> {
         let files = snapshot.files().iter().map(describe).collect::<Result<_, _>>()?;
         Ok(Self { snapshot, files, reader: ChunkReader::default() })
     }

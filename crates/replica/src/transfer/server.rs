@@ -256,9 +256,7 @@ impl TransferServer {
             store.checkpoint().map_err(TransferResponse::retry_later)?;
         }
 
-        let snapshot = store.files().map_err(TransferResponse::refused)?;
-        let snapshot =
-            snapshot.ok_or_else(|| TransferResponse::refused("the store has no files"))?;
+        let snapshot = store.snapshot().map_err(TransferResponse::refused)?;
         let at = snapshot.at();
         let snapshot = ServedSnapshot::new(snapshot).map_err(TransferResponse::refused)?;
 

@@ -4,9 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, Bytes};
-use outrigger_replica::{
-    FileSource, KeyRange, Pair, PairStore, Snapshot, StateStore, StoreError, StoreFile, StoreFiles,
-};
+use outrigger_replica::{FileSource, PairStore, Snapshot, StateStore, StoreError, StoreFile};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use xxhash_rust::xxh3::xxh3_128;
@@ -72,19 +70,6 @@ impl StateStore for FileStore {
         self.pairs.checkpointed()
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        self.pairs.snapshot(range)
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        self.pairs.restore(at, pairs)?;
-        self.write_table()
-    }
-
     fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         if self.dir.join("invalid").exists() {
             return Err(StoreError::other("the store has an invalid file"));
@@ -92,7 +77,7 @@ impl StateStore for FileStore {
         Ok(())
     }
 
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
         self.checkpoint()?;
         let (at, hash) = self.current()?;
         let name = format!("tables/{}", at.0);
@@ -103,6 +88,6 @@ impl StateStore for FileStore {
             StoreFile { name: "current".to_owned(), source: current },
         ];
         files.extend_from_slice(&self.extra_files);
-        Ok(Some(StoreFiles::new(at, files, ())))
+        Ok(Snapshot::new(at, files, ()))
     }
 }

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupGrant, BackupRefused, ControlFile, Identity, ListedFile, LogSource, PairStore, Fingerprint, FingerprintRound, ReplicaError,
-    RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, Rules, StagedFiles,
-    Staging, StateStore, StoreError, TransferRequest, TransferResponse, TransferServer,
-    TransferSource, UnrepairedRange, recover_log,
+    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, ListedFile,
+    LogSource, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaError,
+    ReplicaSummary, Rules, StagedFiles, Staging, StateStore, StoreError, TransferRequest,
+    TransferResponse, TransferServer, TransferSource, UnrepairedRange, recover_log,
 };
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
@@ -161,7 +161,7 @@ impl Primary {
 }
 
 pub fn files_of(store: &PairStore) -> BTreeMap<String, Bytes> {
-    store.files().unwrap().unwrap().into_memory().unwrap()
+    store.snapshot().unwrap().into_memory().unwrap()
 }
 
 pub fn apply(store: &dyn StateStore, block: &Block) {
