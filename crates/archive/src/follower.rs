@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, Replica, StateStore, StoreError};
+use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, Replica, StoreError};
 use outrigger_wal::format::{Block, RecordFlag};
 use outrigger_wal::{ClusterId, Epoch};
 use parking_lot::{Condvar, Mutex};
@@ -54,8 +54,6 @@ pub struct MarkCodec {
     /// Returns the record that raises a mark to a value. It is appended to batches of the source,
     /// and must not change their effect.
     pub record: fn(FollowMark, ClusterId, u64) -> Bytes,
-    /// Returns the value of a mark; 0 if it was never set.
-    pub read: fn(FollowMark, ClusterId, &dyn StateStore) -> std::result::Result<u64, StoreError>,
 }
 
 impl MarkCodec {
@@ -69,6 +67,18 @@ impl MarkCodec {
         ];
         marks.map(|(mark, value)| (self.record)(mark, cluster, value)).into()
     }
+}
+
+/// The marks in the open store of a replica.
+pub trait StoredMarks: Send + Sync {
+    /// Returns how they are written.
+    fn codec(&self) -> MarkCodec;
+
+    /// Returns the value of a mark at the applied LSN; 0 if it was never set.
+    ///
+    /// # Errors
+    /// The store has failed, or is closed.
+    fn read(&self, mark: FollowMark, cluster: ClusterId) -> std::result::Result<u64, StoreError>;
 }
 
 /// The order that a follower has.
@@ -127,8 +137,7 @@ impl Follower {
     /// No thread starts. Errors of the archive show in the status.
     pub fn start(
         replica: &Replica,
-        store: Arc<dyn StateStore>,
-        marks: MarkCodec,
+        marks: Arc<dyn StoredMarks>,
         archive: Archive,
         source: FollowSource,
         mode: FollowMode,
@@ -136,7 +145,6 @@ impl Follower {
         let shared = Arc::<Shared>::default();
         let task = Task {
             replica: replica.clone(),
-            store,
             marks,
             archive: archive.clone(),
             source,
@@ -167,8 +175,7 @@ impl Drop for Follower {
 
 struct Task {
     replica: Replica,
-    store: Arc<dyn StateStore>,
-    marks: MarkCodec,
+    marks: Arc<dyn StoredMarks>,
     archive: Archive,
     source: FollowSource,
     mode: FollowMode,
@@ -252,7 +259,7 @@ impl Task {
         self.append(&mut cursor, &[], FollowMark::Time, 0)?;
         self.wait_applied(&mut cursor)?;
 
-        let read = |mark| (self.marks.read)(mark, self.replica.identity().cluster, &*self.store);
+        let read = |mark| self.marks.read(mark, self.replica.identity().cluster);
         cursor.lsn = read(FollowMark::Lsn)?;
         cursor.time = Time(read(FollowMark::Time)?);
         cursor.stage = read(FollowMark::Stage)?;
@@ -319,7 +326,7 @@ impl Task {
         mark: FollowMark,
         value: u64,
     ) -> Result<()> {
-        let mark = (self.marks.record)(mark, self.replica.identity().cluster, value);
+        let mark = (self.marks.codec().record)(mark, self.replica.identity().cluster, value);
         let appended = self.replica.append_batch_in(cursor.epoch, &[batch, &[&mark]].concat());
         cursor.pending.push(appended.map_err(ArchiveError::local)?);
         Ok(())

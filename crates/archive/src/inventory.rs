@@ -59,7 +59,7 @@ impl ShardPlan {
     /// Returns the size of the snapshot plus the log space to replay, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
-        self.snapshot.bytes.saturating_add(self.end.lsn.saturating_sub(self.snapshot.at))
+        self.snapshot.bytes.saturating_add(self.end.lsn.saturating_sub(self.snapshot.from))
     }
 }
 

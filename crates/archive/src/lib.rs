@@ -14,6 +14,7 @@ mod archive;
 mod archiver;
 #[cfg(feature = "directory")]
 mod backend;
+mod chunker;
 mod clock;
 mod cluster_manifest;
 mod copy;
@@ -54,7 +55,7 @@ pub use cluster_manifest::{Cut, Layout, RestorePoint, RowMap};
 pub use detached::detached;
 pub use error::ArchiveError;
 pub use follow_source::{FollowSource, SourceActivity};
-pub use follower::{FollowMark, FollowMode, FollowStatus, Follower, MarkCodec};
+pub use follower::{FollowMark, FollowMode, FollowStatus, Follower, MarkCodec, StoredMarks};
 pub use health::Health;
 pub use inventory::{Inventory, Plan, ShardPlan, ShardSummary};
 pub use maintenance::Maintenance;

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use outrigger_replica::StateStore;
+
 use crate::archive::{Archive, ObjectRef, Rule, name_hash};
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
@@ -83,22 +85,40 @@ impl Maintenance {
         let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
         self.has_garbage = deleted.is_err();
         let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
-        if is_due {
-            self.take_snapshot(source, manifest, now)?;
-        }
+        let is_taken = is_due && self.take_snapshot(source, manifest, now)?;
 
         // A failed deletion is reported last, so that it prevents no snapshot.
         deleted?;
-        Ok(is_due)
+        Ok(is_taken)
     }
 
-    fn take_snapshot(&mut self, source: &dyn Source, manifest: Manifest, now: Time) -> Result<()> {
-        let (at, chunks) = snapshot::upload(&self.archive, &manifest, source.store())?;
+    /// Returns `false` if the store has no checkpoint yet that this timeline can use.
+    fn take_snapshot(
+        &mut self,
+        source: &dyn Source,
+        manifest: Manifest,
+        now: Time,
+    ) -> Result<bool> {
+        let store = source.store();
+        if needs_checkpoint(store, &manifest) {
+            store.checkpoint()?;
+        }
+
+        // ORDER: the commit LSN is read afterwards, so that the files hold nothing later.
+        let files = store.snapshot()?;
+        let from = files.at();
+        let at = source.view().commit.max(store.applied());
+        if from.0 < manifest.current.earliest_replay() {
+            return Ok(false);
+        }
+
+        let chunks = snapshot::upload(&self.archive, &manifest, files)?;
         snapshot::check(&chunks)
             .map_err(|flaw| ArchiveError::Local(format!("the store's snapshot {flaw}")))?;
 
         let index = self.archive.create_index(&manifest, &chunks)?;
         let snapshot = Snapshot {
+            from: from.0,
             at: at.0,
             sealed: now,
             taken: source.now(),
@@ -111,7 +131,7 @@ impl Maintenance {
             self.pending = Some(PendingSnapshot { seen: manifest, position, snapshot });
             self.record_snapshot()?;
         }
-        Ok(())
+        Ok(true)
     }
 
     fn is_snapshot_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
@@ -148,8 +168,9 @@ impl Maintenance {
             let is_newest = timeline.snapshots.last().is_none_or(|last| {
                 last.at < snapshot.at || (last.at == snapshot.at && manifest.wants_snapshot)
             });
+            let has_its_log = snapshot.from >= timeline.earliest_replay();
 
-            if is_valid && !is_waiting && fits && is_newest {
+            if is_valid && !is_waiting && fits && is_newest && has_its_log {
                 timeline.snapshots.push(Snapshot {
                     sealed: timeline.sealed_before(snapshot.at),
                     uptime: manifest.uptime.elapsed,
@@ -224,6 +245,18 @@ impl Maintenance {
         }
         Ok(needed)
     }
+}
+
+/// Returns whether the store's latest checkpoint is too old for the next snapshot. A new one may
+/// write the whole state, so the latest will do if it spares a restore half of the replay.
+fn needs_checkpoint(store: &dyn StateStore, manifest: &Manifest) -> bool {
+    let applied = store.applied().0;
+    let wanted = match manifest.current.snapshots.last() {
+        // A requested snapshot must not depend on earlier log, which may be what was lost.
+        Some(last) if !manifest.wants_snapshot => last.at.midpoint(applied),
+        _ => applied,
+    };
+    store.checkpointed().0 < wanted
 }
 
 /// The objects that a sweep must keep.

@@ -50,13 +50,13 @@ fn remove_oldest(timeline: &mut Timeline, count: usize, pins: &[Position]) {
     for pin in pins.iter().filter(|pin| timeline.contains(**pin)) {
         if let Some(index) = snapshots.iter().rposition(|snapshot| snapshot.at <= pin.lsn) {
             pinned_snapshots.push(index);
-            pinned_log.push(snapshots[index].at..pin.lsn);
+            pinned_log.push(snapshots[index].from..pin.lsn);
         }
     }
 
     let oldest_kept = snapshots.get(count);
     timeline.extents.retain(|extent| {
-        oldest_kept.is_some_and(|snapshot| extent.to > snapshot.at)
+        oldest_kept.is_some_and(|snapshot| extent.to > snapshot.from)
             || pinned_log.iter().any(|range| extent.to > range.start && extent.from < range.end)
     });
 

@@ -1,38 +1,35 @@
-//! Snapshots: the files or the pairs of a store, in chunks that are named by their contents.
+//! Snapshots: the files of a store, in chunks that are named by their contents.
 //!
-//! A chunk that the previous snapshot has is not sent again. Chunks of pairs end at keys that their
-//! hash selects, so a change in one place leaves the other chunks as they are.
+//! A chunk that the previous snapshot has is not sent again, whichever file it was in. Nor is one
+//! that an interrupted attempt has uploaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf, BufMut, Bytes};
-use outrigger_replica::{KeyRange, Pair, StateStore, is_safe_name};
-use outrigger_wal::Lsn;
+use outrigger_replica::is_safe_name;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::archive::{Archive, ObjectRef};
+use crate::chunker::Chunker;
 use crate::document::Flaw;
 use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::timeline::Snapshot;
 
-const CHUNK_BYTES: usize = 4 << 20;
-const MEAN_PAIR_CHUNK_BYTES: u64 = 1 << 20;
+const READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chunk {
-    /// The file and the offset in it; `None` for pairs.
-    pub(crate) place: Option<(String, u64)>,
+    pub(crate) file: String,
+    pub(crate) offset: u64,
     pub(crate) object: ObjectRef,
 }
 
-/// Uploads the state of a store, and returns its LSN and its chunks.
+/// Uploads the files of a store, and returns their chunks.
 pub(crate) fn upload(
     archive: &Archive,
     manifest: &Manifest,
-    store: &dyn StateStore,
-) -> Result<(Lsn, Vec<Chunk>)> {
+    mut files: outrigger_replica::Snapshot,
+) -> Result<Vec<Chunk>> {
     let mut known = previous_chunks(archive, manifest)?;
 
     // An earlier attempt may have uploaded most of the state.
@@ -41,7 +38,7 @@ pub(crate) fn upload(
 
     let mut uploaded = BTreeSet::new();
     let mut chunks = Vec::new();
-    let mut add = |place, payload: Vec<u8>| {
+    let mut add = |file: &str, offset, payload: Vec<u8>| {
         archive.check_running()?;
         let new = archive.hashed(manifest, "state", &payload)?;
         let object = known.get(&new.hash).cloned().unwrap_or(new);
@@ -54,35 +51,34 @@ pub(crate) fn upload(
             created?;
         }
 
-        chunks.push(Chunk { place, object });
+        chunks.push(Chunk { file: file.to_owned(), offset, object });
         Ok::<_, ArchiveError>(())
     };
 
-    if let Some(mut files) = store.files()? {
-        while let Some(chunk) = files.next_chunk(CHUNK_BYTES)? {
-            add(Some((chunk.position.name, chunk.position.offset)), chunk.bytes.into())?;
+    let mut chunker = Chunker::new();
+    let mut offset = 0;
+    let mut next = files.next_chunk(READ_BYTES)?;
+    while let Some(read) = next {
+        let file = &read.position.name;
+        let mut input = &read.bytes[..];
+        while let Some(payload) = chunker.next_chunk(&mut input) {
+            let len = payload.len() as u64;
+            add(file, offset, payload)?;
+            offset += len;
         }
-        return Ok((files.at(), chunks));
+
+        next = files.next_chunk(READ_BYTES)?;
+        let is_end_of_file = next.as_ref().is_none_or(|next| next.position.offset == 0);
+        if is_end_of_file {
+            // An empty file needs a chunk too, or a restore would not create it.
+            let rest = chunker.finish();
+            if !rest.is_empty() || offset == 0 {
+                add(file, offset, rest)?;
+            }
+            offset = 0;
+        }
     }
-
-    let pairs = store.snapshot(&KeyRange::all())?;
-    let at = pairs.at();
-    let mut payload = Vec::new();
-    for pair in pairs {
-        let (key, value) = pair?;
-        for field in [&key, &value] {
-            payload.put_u32_le(field.len().try_into().map_err(ArchiveError::local)?);
-            payload.put_slice(field);
-        }
-
-        let is_boundary = xxh3_64(&key) % MEAN_PAIR_CHUNK_BYTES < (key.len() + value.len()) as u64;
-        if is_boundary || payload.len() >= CHUNK_BYTES {
-            add(None, std::mem::take(&mut payload))?;
-        }
-    }
-
-    add(None, payload)?;
-    Ok((at, chunks))
+    Ok(chunks)
 }
 
 /// Returns the chunks of the previous snapshot that a new one may share, by their hashes.
@@ -115,44 +111,20 @@ impl Archive {
 pub(crate) fn check(chunks: &[Chunk]) -> std::result::Result<(), Flaw> {
     let mut seen = BTreeSet::new();
     let mut end = None;
-    for Chunk { place, object } in chunks {
-        let is_new = match place {
-            Some((name, _)) if !is_safe_name(name) => return Err("has an invalid file name"),
-            Some((name, 0)) => seen.insert(name),
-            Some((name, offset)) => end == Some((name, *offset)) && object.bytes > 0,
-            // Keys are unique, so no two chunks of pairs are equal.
-            None => seen.insert(&object.name),
+    for Chunk { file, offset, object } in chunks {
+        if !is_safe_name(file) {
+            return Err("has an invalid file name");
+        }
+
+        let is_new = match offset {
+            0 => seen.insert(file),
+            _ => end == Some((file, *offset)) && object.bytes > 0,
         };
         if !is_new {
             return Err("repeats or skips a part of the state");
         }
-        end = place.as_ref().map(|(name, offset)| (name, offset.saturating_add(object.bytes)));
+        end = Some((file, offset.saturating_add(object.bytes)));
     }
 
     Ok(())
-}
-
-/// Decodes a chunk of pairs.
-pub(crate) fn pairs(mut payload: Bytes) -> Result<Vec<Pair>> {
-    let mut pairs = Vec::new();
-    while !payload.is_empty() {
-        // A pair has at least 8 bytes, and only the last one may exceed the size of a chunk.
-        let max_pairs = CHUNK_BYTES / 8 + 1;
-        if pairs.len() >= max_pairs {
-            let cause = format!("has too many pairs: more than {max_pairs}");
-            return Err(ArchiveError::corrupt("a chunk of a snapshot", cause));
-        }
-        let key = take_field(&mut payload)?;
-        let value = take_field(&mut payload)?;
-        pairs.push((key, value));
-    }
-    Ok(pairs)
-}
-
-/// Takes a key or a value, with the length before it, from the front of a chunk.
-fn take_field(payload: &mut Bytes) -> Result<Bytes> {
-    match payload.try_get_u32_le() {
-        Ok(len) if len as usize <= payload.len() => Ok(payload.split_to(len as usize)),
-        _ => Err(ArchiveError::corrupt("a chunk of a snapshot", "cannot be decoded")),
-    }
 }

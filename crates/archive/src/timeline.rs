@@ -46,9 +46,13 @@ pub(crate) struct Extent {
     pub(crate) is_index: bool,
 }
 
-/// The state at one LSN.
+/// The files of a store, which give the state at one LSN together with the log before it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
+    /// The LSN at which the files open, and from which a restore replays.
+    pub(crate) from: u64,
+    /// The first LSN that it restores: the commit LSN once the files were taken. A checkpoint may
+    /// be fuzzy, so the files may hold parts of any record before that.
     pub(crate) at: u64,
     /// No block before `at` is later than this.
     pub(crate) sealed: Time,
@@ -183,6 +187,11 @@ impl Timeline {
             && self.tip.position(position.lsn) == position
     }
 
+    /// Returns the lowest [`Snapshot::from`] of a new snapshot. Retention keeps the log from there.
+    pub(crate) fn earliest_replay(&self) -> u64 {
+        self.snapshots.last().map_or(self.start, |last| last.from)
+    }
+
     /// Returns a time by which everything before `lsn` was sealed.
     pub(crate) fn sealed_before(&self, lsn: u64) -> Time {
         if lsn <= self.start {
@@ -196,6 +205,7 @@ impl Timeline {
     pub(crate) fn is_ordered(&self) -> bool {
         self.extents.iter().flat_map(|extent| [extent.from, extent.to]).is_sorted()
             && self.tip.epochs.is_sorted_by_key(|start| start.lsn)
+            && self.snapshots.iter().all(|snapshot| snapshot.from <= snapshot.at)
             && self.tip.repeated.is_bounded()
     }
 
@@ -207,14 +217,16 @@ impl Timeline {
         // The first and the last extent of each part of the log that has no hole.
         let runs = self.extents.chunk_by(|extent, next| extent.to == next.from);
         let runs: Vec<_> = runs.filter_map(|run| run.first().zip(run.last())).collect();
-        self.snapshots.iter().map(move |snapshot| {
+        self.snapshots.iter().filter_map(move |snapshot| {
             let run = runs.get(runs.partition_point(|(_, last)| last.to < snapshot.at));
             let (end, until) = match run {
-                Some((first, last)) if first.from <= snapshot.at => (last.to, last.sealed),
-                _ => (snapshot.at, Time::default()),
+                Some((first, last)) if first.from <= snapshot.from => (last.to, last.sealed),
+                _ if snapshot.from == snapshot.at => (snapshot.at, Time::default()),
+                // The log that completes its files is lost.
+                _ => return None,
             };
             let until = if end == self.tip.lsn { self.complete } else { until.min(self.complete) };
-            Window { timeline: self, snapshot, end, times: snapshot.sealed..=until }
+            Some(Window { timeline: self, snapshot, end, times: snapshot.sealed..=until })
         })
     }
 }

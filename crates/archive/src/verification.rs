@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use outrigger_replica::{KeyRange, StateHash};
+use outrigger_replica::{FingerprintJob, StateStore};
 use outrigger_wal::disk::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
@@ -271,8 +271,8 @@ impl ShardCheck<'_> {
 
 impl Verification {
     /// Restores every sound snapshot in `scratch`, and replays the log after it. The result must
-    /// equal the next snapshot. Returns the number of restores, without those that retention has
-    /// overtaken.
+    /// have the fingerprint of the next snapshot, if the store has fingerprints. Returns the number
+    /// of restores, without those that retention has overtaken.
     ///
     /// # Errors
     /// A restore fails. States that differ are a finding.
@@ -308,18 +308,20 @@ impl Replay<'_> {
         let mut restores = 0;
         let mut replayed = None;
 
-        for (index, window) in timeline.windows().enumerate() {
+        let mut windows = timeline.windows().peekable();
+        while let Some(window) = windows.next() {
             let plan = |lsn| ShardPlan::new(manifest, &window, timeline.tip.position(lsn));
-            let next = timeline.snapshots.get(index + 1);
+            let next = windows.peek().map(|next| next.snapshot);
             let start = plan(window.snapshot.at);
             let end = plan(next.map_or(window.end, |next| next.at.min(window.end)));
 
-            let result = self.window(&start, &end, replayed.take());
+            let previous = replayed.take().filter(|(at, _)| *at == start.end.lsn);
+            let result = self.window(&start, &end, previous.map(|(_, state)| state));
             remove_all(self.dir).map_err(ArchiveError::local)?;
 
             match result {
                 Ok(state) => {
-                    replayed = Some(state);
+                    replayed = state.map(|state| (end.end.lsn, state));
                     restores += 1;
                 }
 
@@ -331,22 +333,25 @@ impl Replay<'_> {
         Ok(restores)
     }
 
-    /// Restores `start`, compares it with the result of the previous replay, and returns the hash
-    /// of the state at `end`.
+    /// Restores `start`, compares it with the fingerprint that the previous replay has reached
+    /// there, and returns the fingerprint at `end`.
     fn window(
         &mut self,
         start: &ShardPlan,
         end: &ShardPlan,
-        previous: Option<StateHash>,
-    ) -> Result<StateHash> {
+        previous: Option<u64>,
+    ) -> Result<Option<u64>> {
         let store = restore::into_directory(self.archive, start, self.dir, self.open, &mut |_| {})?;
 
-        let found = store.hash(&KeyRange::all())?;
-        if previous.is_some_and(|previous| previous.at == found.at && previous.hash != found.hash) {
+        if fingerprint(&*store)?.zip(previous).is_some_and(|(found, replayed)| found != replayed) {
             self.findings.push(ArchiveError::corrupt(&state_name(&start.snapshot), WRONG_STATE));
         }
 
         restore::replay(self.archive, end, &*store, &mut |_| {})?;
-        Ok(store.hash(&KeyRange::all())?)
+        fingerprint(&*store)
     }
+}
+
+fn fingerprint(store: &dyn StateStore) -> Result<Option<u64>> {
+    Ok(store.fingerprint()?.map(FingerprintJob::run).transpose()?)
 }

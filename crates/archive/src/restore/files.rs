@@ -1,4 +1,4 @@
-//! The download of a snapshot that consists of files.
+//! The download of the files of a snapshot.
 //!
 //! Chunks that an earlier attempt has written are checked, and not fetched again.
 //! [`Archive::chunks`] has checked that no name leads out of the directory.
@@ -31,13 +31,13 @@ pub(super) fn download(
     dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
+    make_dir(dir).map_err(ArchiveError::local)?;
+
     let mut missing = Vec::new();
     let mut paths = BTreeSet::new();
     let mut done = 0;
-    for Chunk { place, object } in chunks {
-        let (name, offset) =
-            place.as_ref().ok_or_else(|| ArchiveError::corrupt(&object.name, "is in no file"))?;
-        let path = dir.join(name);
+    for Chunk { file, offset, object } in chunks {
+        let path = dir.join(file);
         let directory = path.parent().unwrap_or(dir);
         if paths.insert(directory.to_owned()) {
             make_dir(directory).map_err(ArchiveError::local)?;

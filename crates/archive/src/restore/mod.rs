@@ -6,10 +6,12 @@
 mod files;
 mod new_replica;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{create_private, make_dir, move_to, remove_all, replace, write_private};
@@ -21,7 +23,6 @@ use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
 use crate::log_reader::records;
 use crate::manifest::Manifest;
-use crate::snapshot;
 
 /// The file with the plan that a directory holds the work of. It also proves that a restore has
 /// created everything else in that directory.
@@ -33,7 +34,8 @@ const RUN_BYTES: u64 = 1 << 20;
 const CHECKPOINT_BYTES: u64 = 1 << 30;
 
 /// Opens a store in a directory, and creates the directory if it is missing.
-pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateStore>, StoreError>;
+pub type OpenStore<'a, S = dyn StateStore> =
+    &'a dyn Fn(&Path) -> std::result::Result<Arc<S>, StoreError>;
 
 /// Restores a shard into `dir/store`. `progress` gets how much of [`ShardPlan::bytes`] is done.
 ///
@@ -42,48 +44,49 @@ pub type OpenStore<'a> = &'a dyn Fn(&Path) -> std::result::Result<Arc<dyn StateS
 ///
 /// # Errors
 /// An object is corrupt or cannot be read, the directory has other files, or the local disk fails.
-pub fn into_directory(
+pub fn into_directory<S: StateStore + ?Sized>(
     archive: &Archive,
     plan: &ShardPlan,
     dir: &Path,
-    open: OpenStore<'_>,
+    open: OpenStore<'_, S>,
     progress: &mut dyn FnMut(u64),
-) -> Result<Arc<dyn StateStore>> {
+) -> Result<Arc<S>> {
     prepare(dir, &encode(plan, MAX_MANIFEST_BYTES)?)?;
     let directory = dir.join("store");
     let download = dir.join("download");
     if !directory.exists() {
         let chunks = archive.chunks(&plan.snapshot)?;
-        if chunks.iter().all(|chunk| chunk.place.is_some()) {
-            files::download(archive, &chunks, &download, progress)?;
-        } else {
-            remove_all(&download).map_err(ArchiveError::local)?;
-            make_dir(&download).map_err(ArchiveError::local)?;
-            load_pairs(archive, plan, &*open(&download)?, progress)?;
-        }
+        files::download(archive, &chunks, &download, progress)?;
 
         // ORDER: the snapshot is complete and durable before it has the store's name.
         move_to(&download, &directory).map_err(ArchiveError::local)?;
     }
 
     let store = open(&directory)?;
-
-    // A store in memory has forgotten the pairs.
-    if store.applied() == Lsn::ZERO {
-        load_pairs(archive, plan, &*store, progress)?;
-    }
-
     replay(archive, plan, &*store, progress)?;
     Ok(store)
 }
 
-/// Restores a shard whose snapshots consist of pairs into an empty store.
+/// Restores a shard without a disk, for tests and simulators. `open` gets the files by their names.
 ///
 /// # Errors
-/// As [`into_directory`].
-pub fn into_store(archive: &Archive, plan: &ShardPlan, store: &dyn StateStore) -> Result<()> {
-    load_pairs(archive, plan, store, &mut |_| {})?;
-    replay(archive, plan, store, &mut |_| {})
+/// An object is corrupt or cannot be read, or the store fails.
+pub fn into_memory<S: StateStore>(
+    archive: &Archive,
+    plan: &ShardPlan,
+    open: impl FnOnce(&BTreeMap<String, Bytes>) -> std::result::Result<S, StoreError>,
+) -> Result<S> {
+    let chunks = archive.chunks(&plan.snapshot)?;
+    let payloads = archive.read_each(chunks.iter().map(|chunk| chunk.object.clone()).collect());
+
+    let mut files = BTreeMap::<_, Vec<u8>>::new();
+    for (chunk, payload) in chunks.into_iter().zip(payloads) {
+        files.entry(chunk.file).or_default().extend_from_slice(&payload?);
+    }
+
+    let store = open(&files.into_iter().map(|(name, bytes)| (name, bytes.into())).collect())?;
+    replay(archive, plan, &store, &mut |_| {})?;
+    Ok(store)
 }
 
 /// Returns whether a restore has marked this directory as its own.
@@ -137,41 +140,6 @@ fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
     replace(&new, path).map_err(ArchiveError::local)
 }
 
-fn load_pairs(
-    archive: &Archive,
-    plan: &ShardPlan,
-    store: &dyn StateStore,
-    progress: &mut dyn FnMut(u64),
-) -> Result<()> {
-    let chunks = archive.chunks(&plan.snapshot)?;
-    if chunks.iter().any(|chunk| chunk.place.is_some()) {
-        return Err(another_program());
-    }
-    let mut failure = None;
-    let mut done = 0;
-    let objects = chunks.into_iter().map(|chunk| chunk.object).collect();
-    let mut pairs = archive.read_each(objects).flat_map(|payload| {
-        done += payload.as_ref().map_or(0, |payload| payload.len() as u64);
-        progress(done);
-        match payload.and_then(snapshot::pairs) {
-            Ok(pairs) => pairs.into_iter().map(Ok).collect(),
-            Err(error) => {
-                let cause = error.to_string();
-                failure = Some(error);
-                vec![Err(StoreError::Other { cause })]
-            }
-        }
-    });
-    let restored = store.restore(Lsn(plan.snapshot.at), &mut pairs);
-    drop(pairs);
-
-    // The store has seen an error of the archive only as text, so the original is returned.
-    match failure {
-        Some(error) => Err(error),
-        None => Ok(restored?),
-    }
-}
-
 fn another_program() -> ArchiveError {
     ArchiveError::local(
         "this store cannot open the snapshot; restore with the program that wrote the archive",
@@ -182,12 +150,12 @@ fn another_program() -> ArchiveError {
 pub(crate) fn replay(
     archive: &Archive,
     plan: &ShardPlan,
-    store: &dyn StateStore,
+    store: &(impl StateStore + ?Sized),
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
     let from = store.applied().0;
     let to = plan.end.lsn;
-    if from < plan.snapshot.at {
+    if from < plan.snapshot.from {
         return Err(another_program());
     }
 

@@ -2,30 +2,29 @@
 
 use std::sync::Arc;
 
-use outrigger_replica::{PairStore, StateStore};
+use bytes::Bytes;
+use outrigger_replica::Snapshot;
 use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::site::{Bucket, Site};
 use crate::{Archive, snapshot};
 
-/// Returns a store with one row. Two words of its chunk cancel the public constants of XXH3, so
+/// Returns a snapshot of one file. Two words of its chunk cancel the public constants of XXH3, so
 /// `first` and `second` can be exchanged without changing that hash.
-fn store(first: &[u8; 4], second: &[u8; 4]) -> PairStore {
-    let mut value = vec![b'.'; 400];
-    value[54..62].copy_from_slice(&[*b"\x7c\x01\x81\x2c", *first].concat());
-    value[118..126].copy_from_slice(&[*b"\xde\xd4\x6d\xe9", *second].concat());
-    let store = PairStore::default();
-    store.restore(Lsn(1), &mut [Ok(("rk".into(), value.into()))].into_iter()).unwrap();
-    store
+fn files(first: &[u8; 4], second: &[u8; 4]) -> Snapshot {
+    let mut value = vec![b'.'; 410];
+    value[64..72].copy_from_slice(&[*b"\x7c\x01\x81\x2c", *first].concat());
+    value[128..136].copy_from_slice(&[*b"\xde\xd4\x6d\xe9", *second].concat());
+    Snapshot::inline(Lsn(1), "state", Bytes::from(value))
 }
 
 #[test]
 fn a_client_cannot_make_an_old_chunk_pass_for_a_new_one() {
     let site = Site::new();
     let manifest = site.archive.manifest(0).unwrap();
-    let [old, new] = [store(b"0001", b"9999"), store(b"9999", b"0001")].map(|store| {
-        let (_, mut chunks) = snapshot::upload(&site.archive, &manifest, &store).unwrap();
+    let [old, new] = [files(b"0001", b"9999"), files(b"9999", b"0001")].map(|files| {
+        let mut chunks = snapshot::upload(&site.archive, &manifest, files).unwrap();
         site.archive.read_each(vec![chunks.remove(0).object]).next().unwrap().unwrap()
     });
     assert_eq!(xxh3_128(&old), xxh3_128(&new), "the values were chosen to collide");
@@ -46,8 +45,8 @@ fn the_name_of_a_chunk_depends_on_the_key() {
         });
 
         let archive = Archive::new(Arc::new(Bucket::default()), key_file);
-        let uploaded = snapshot::upload(&archive, &manifest, &store(b"0001", b"9999"));
-        uploaded.unwrap().1.remove(0).object.name
+        let uploaded = snapshot::upload(&archive, &manifest, files(b"0001", b"9999"));
+        uploaded.unwrap().remove(0).object.name
     };
     assert_eq!(name(Some("1")), name(Some("1")));
     assert_ne!(name(Some("1")), name(Some("2")));

@@ -3,7 +3,7 @@
 use outrigger_replica::{Identity, PairStore};
 use outrigger_wal::ClusterId;
 
-use super::site::{Site, time};
+use super::site::{Site, open_store, time};
 use crate::archive::ObjectRef;
 use crate::envelope::Keys;
 use crate::manifest::Manifest;
@@ -59,7 +59,7 @@ fn no_bytes_in_a_manifest_or_an_index_cause_a_panic() {
             inventory.shards().for_each(drop);
             for target in [Target::Latest, Target::Time(time(1015))] {
                 for plan in inventory.plan_nearest(&target).iter().flat_map(|plan| &plan.shards) {
-                    let restored = restore::into_store(&site.archive, plan, &PairStore::default());
+                    let restored = restore::into_memory(&site.archive, plan, PairStore::from_files);
                     restores += u32::from(restored.is_ok());
                 }
             }
@@ -104,7 +104,8 @@ fn a_small_object_cannot_expand_into_a_large_one() {
     let site = Site::new();
     let index = site.archive.manifest(0).unwrap().current.snapshots[0].index.name.clone();
     let chunks = (0..100_000).map(|_| Chunk {
-        place: Some(("file".to_owned(), 0)),
+        file: "file".to_owned(),
+        offset: 0,
         object: ObjectRef::new(String::new(), b""),
     });
     let plain = postcard::to_stdvec(&Vec::from_iter(chunks)).unwrap();
@@ -129,7 +130,8 @@ fn a_document_that_compresses_well_can_be_read_back() {
 #[test]
 fn an_index_cannot_make_a_restore_repeat_its_work() {
     let in_file = |chunk: &Chunk, name: &str, offset| Chunk {
-        place: Some((name.to_owned(), offset)),
+        file: name.to_owned(),
+        offset,
         ..chunk.clone()
     };
     type Forgery<'a> = &'a dyn Fn(&Chunk) -> Vec<Chunk>;
@@ -174,11 +176,6 @@ fn a_manifest_lists_each_range_of_the_log_once() {
 }
 
 #[test]
-fn a_chunk_of_empty_pairs_is_not_decoded() {
-    assert!(snapshot::pairs(vec![0; 8 << 20].into()).is_err());
-}
-
-#[test]
 fn the_length_of_an_index_is_checked_before_its_entries_are_decoded() {
     let site = Site::new();
     let manifest = site.archive.manifest(0).unwrap();
@@ -191,8 +188,7 @@ fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
     let site = Site::new();
     let dir = tempfile::tempdir().unwrap();
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let open = |_: &std::path::Path| Ok(std::sync::Arc::new(PairStore::default()) as _);
-    restore::stage(&site.archive, &plan, dir.path(), &open, &[], &mut |_| {}).unwrap();
+    restore::stage(&site.archive, &plan, dir.path(), &open_store, &[], &mut |_| {}).unwrap();
 
     let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
     let path = dir.path().join(restore::STAGING_DIR).join("complete");

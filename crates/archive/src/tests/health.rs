@@ -1,13 +1,11 @@
 //! Verification finds every loss and raises no false alarm, also in copies and beside retention.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::PairStore;
 
-use super::site::{Bucket, Site, time};
+use super::site::{Bucket, Site, open_store, store_with, time};
 use crate::*;
 
 fn losses(site: &Site) -> usize {
@@ -138,7 +136,7 @@ fn a_replay_skips_what_has_expired_and_fails_at_what_is_lost() {
     site.write([1050, 1100, 1150, 1200]);
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
-    let mut replay = || found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default())));
+    let mut replay = || found.replay_all(scratch.path(), &open_store);
     (1250..2000).step_by(50).for_each(|at| site.round(at).unwrap());
     assert_eq!(replay().unwrap(), 2);
 
@@ -230,15 +228,12 @@ fn a_shard_that_is_removed_during_a_stop_does_not_begin_again_unnoticed() {
 fn a_wrong_state_with_valid_checksums_is_reported_until_it_expires() {
     let mut site = Site::brief();
     let scratch = tempfile::tempdir().unwrap();
-    site.write([1050]);
-
-    let falsify = |manifest: &mut manifest::Manifest| {
-        manifest.current.snapshots[1].index = manifest.current.snapshots[0].index.clone();
-    };
-    site.archive.change(0, falsify).unwrap();
+    site.replica.commit(1, 1050);
+    site.replica.store = store_with(b"wrong", site.replica.end());
+    site.round(1050).unwrap();
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();
-    found.replay_all(scratch.path(), &|_| Ok(Arc::new(PairStore::default()))).unwrap();
+    found.replay_all(scratch.path(), &open_store).unwrap();
     site.archive.suspect(&Vec::from_iter(found.lost())).unwrap();
     assert_eq!([losses(&site), losses(&site)], [1, 1]);
 

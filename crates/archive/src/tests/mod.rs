@@ -8,12 +8,13 @@ mod forgery;
 mod generations;
 mod health;
 mod site;
+mod snapshots;
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, PairStore, StateStore};
-use outrigger_wal::{ClusterId, Lsn};
+use outrigger_replica::PairStore;
+use outrigger_wal::ClusterId;
 
-use self::site::{Site, time};
+use self::site::{Site, open_store, time};
 use crate::*;
 
 const DAY: u64 = 86_400;
@@ -245,39 +246,11 @@ fn a_restore_that_reads_ahead_has_every_row_or_stops_at_a_lost_object() {
     }
 
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let hash = |store: &PairStore| store.hash(&KeyRange::all()).unwrap().hash;
-    let store = PairStore::default();
-    restore::into_store(&site.archive, &plan, &store).unwrap();
-    assert_eq!(hash(&store), hash(&site.replica.store));
+    let restore = || restore::into_memory(&site.archive, &plan, PairStore::from_files);
+    assert_eq!(restore().unwrap().pairs(), site.replica.store.pairs());
 
     site.bucket.delete(vec![site.bucket.names("/log/").remove(0)]).unwrap();
-    restore::into_store(&site.archive, &plan, &PairStore::default()).unwrap_err();
-}
-
-/// Returns a store with 8 MiB of rows. `changed` has another length than the others.
-fn rows(at: Position, changed: u32) -> PairStore {
-    let store = PairStore::default();
-    let value = Bytes::from(vec![7; 16 << 10]);
-    let row = |key: u32| {
-        Ok((key.to_be_bytes().to_vec().into(), value.slice(usize::from(key == changed)..)))
-    };
-    store.restore(Lsn(at.lsn), &mut (0..512).map(row)).unwrap();
-    store
-}
-
-#[test]
-fn a_snapshot_sends_only_the_chunks_that_changed() {
-    let mut site = Site::new();
-    site.replica.store = rows(site.replica.end(), 0);
-    site.archive.request_snapshot(0).unwrap();
-    site.round(1010).unwrap();
-
-    let chunks = || site.bucket.names("/state/").len();
-    let before = chunks();
-    let mut manifest = site.archive.manifest(0).unwrap();
-    manifest.raise_series();
-    snapshot::upload(&site.archive, &manifest, &rows(site.replica.end(), u32::MAX)).unwrap();
-    assert!(before > 4 && chunks() == before + 1, "{before}, then {}", chunks());
+    restore().unwrap_err();
 }
 
 #[test]
@@ -310,7 +283,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
 fn a_restore_removes_no_file_that_it_has_not_written() {
     let site = Site::new();
     let plan = site.inventory().plan(&Target::Latest).unwrap().shards.remove(0);
-    let open: restore::OpenStore<'_> = &|_| Ok(std::sync::Arc::new(PairStore::default()));
+    let open = &open_store;
     for name in ["restore/notes", "download/notes"] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path();

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{Identity, PairStore, Replay, StateStore};
-use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
+use outrigger_replica::{Identity, PairStore, Replay, StateStore, StoreError};
+use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, Record, RecordFlag, Seal};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
@@ -16,6 +17,20 @@ use crate::*;
 
 pub(super) const fn time(seconds: u64) -> Time {
     Time(seconds * 1_000_000)
+}
+
+pub(super) fn open_store(dir: &Path) -> std::result::Result<Arc<dyn StateStore>, StoreError> {
+    Ok(Arc::new(PairStore::open(dir)?))
+}
+
+/// Returns a store that has only this row at an LSN.
+pub(super) fn store_with(value: &[u8], at: Position) -> PairStore {
+    let body = PairStore::record("key", value);
+    let record = Record { lsn: Lsn::ZERO, end: Lsn(at.lsn), flag: RecordFlag::Record, body };
+
+    let store = PairStore::default();
+    store.apply(&[record]).unwrap();
+    store
 }
 
 type Hook = Box<dyn FnMut(&str) -> Result<()> + Send>;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveError, Claimant, Failure, Follower, MarkCodec, Position, confirmed_position,
+    Archive, ArchiveError, Claimant, Failure, Follower, Position, StoredMarks, confirmed_position,
 };
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Reply, Service};
@@ -73,7 +73,7 @@ struct State {
 pub(crate) struct InstanceArchive {
     path: PathBuf,
     host: Arc<ReplicaHost>,
-    marks: Option<MarkCodec>,
+    marks: Option<Arc<dyn StoredMarks>>,
     /// `None` once the instance stops.
     state: Mutex<Option<State>>,
 }
@@ -92,7 +92,7 @@ impl InstanceArchive {
     pub(crate) fn start(
         dir: &Path,
         host: Arc<ReplicaHost>,
-        marks: Option<MarkCodec>,
+        marks: Option<Arc<dyn StoredMarks>>,
         settings: ArchiveSettings,
     ) -> Arc<Self> {
         let service = Self { path: dir.join(FILE_NAME), host, marks, state: Mutex::default() };
@@ -213,7 +213,11 @@ impl InstanceArchive {
     }
 
     fn start_missing(&self, state: &mut State) {
-        let Some(store) = self.host.store() else { return };
+        let is_closed = self.host.store().is_none();
+        if is_closed {
+            return;
+        }
+
         let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
         if let (Some(location), None) = (location, self.host.archiver()) {
             let archiver = Archive::open(&location).and_then(|archive| {
@@ -226,8 +230,7 @@ impl InstanceArchive {
             let follower = Archive::open(&location).and_then(|archive| {
                 Follower::start(
                     self.host.replica(),
-                    store,
-                    required(self.marks)?,
+                    required(self.marks.clone())?,
                     archive,
                     source,
                     mode,
@@ -238,7 +241,7 @@ impl InstanceArchive {
     }
 }
 
-pub(super) fn required(marks: Option<MarkCodec>) -> Result<MarkCodec, ArchiveError> {
+pub(super) fn required<T>(marks: Option<T>) -> Result<T, ArchiveError> {
     marks.ok_or_else(|| ArchiveError::Config("this program cannot run a second site".to_owned()))
 }
 

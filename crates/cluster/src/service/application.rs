@@ -6,7 +6,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use outrigger_archive::MarkCodec;
+use outrigger_archive::StoredMarks;
 use outrigger_net::Tls;
 use outrigger_net::rpc::Services;
 use outrigger_replica::{Replica, StateStore, StoreError};
@@ -24,7 +24,7 @@ pub struct Application {
     /// Answers the requests of clients.
     pub requests: Arc<dyn ApplicationRequests>,
     /// Without it, the instance cannot be part of a second site.
-    pub follow_marks: Option<MarkCodec>,
+    pub follow_marks: Option<Arc<dyn StoredMarks>>,
 }
 
 /// Answers the requests of an instance's clients.
