@@ -37,7 +37,7 @@ pub use protocol::{
 pub use store::{
     BucketOwnership, ClientId, FOLLOW_MARKS, MemoryStore, MoveToken, Op, Ownership,
     OwnershipChange, OwnershipError, OwnershipVersion, Rows, SCAN_BYTES, SessionLimits, Write,
-    WriteError, WriteStatus, row_key, row_range,
+    WriteError, WriteStatus,
 };
 
 use std::path::Path;
@@ -52,6 +52,7 @@ use outrigger_replica::{StateStore, StoreError};
 use router::{Router, RouterOptions, RouterRequests};
 use routes::RouteReceiver;
 use service::Service;
+use store::LsmMarks;
 use tokio::sync::watch;
 
 fn store_options(config: &InstanceConfig) -> LsmOptions {
@@ -69,7 +70,8 @@ pub fn open_application(
 ) -> Result<Application, StoreError> {
     let store = Arc::new(LsmStore::open(directory, store_options(config))?);
     let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>);
-    Ok(Application { store, requests, follow_marks: Some(FOLLOW_MARKS) })
+    let marks = Arc::new(LsmMarks(Arc::downgrade(&store)));
+    Ok(Application { store, requests, follow_marks: Some(marks) })
 }
 
 /// Returns a function that opens the store of an instance with this configuration.

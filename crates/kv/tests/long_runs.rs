@@ -4,11 +4,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write};
-use outrigger_replica::{KeyRange, StateStore};
+use outrigger_replica::StateStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
-use crate::store_support::record;
+use crate::store_support::{record, state_of};
 
 /// Puts, deletes, settlements and batches of a few clients with a few keys. Many names occur twice.
 fn history(seed: u64, records: u64) -> Vec<Record> {
@@ -72,8 +72,8 @@ fn long_runs_give_the_same_state_on_disk_as_in_memory() {
 
                 model.apply(&log[from..to]).unwrap();
                 store.apply(&log[from..to]).unwrap();
-                let expected = model.hash(&KeyRange::all()).unwrap();
-                let found = store.hash(&KeyRange::all()).unwrap();
+                let expected = state_of(&model);
+                let found = state_of(&store);
                 done.store(expected != found, Ordering::Relaxed);
                 assert_eq!(found, expected, "seed {seed}, records {from} to {to}");
                 from = to;
@@ -84,11 +84,11 @@ fn long_runs_give_the_same_state_on_disk_as_in_memory() {
 
         // After a kill the store has the state of a checkpoint. A replay from there reaches the
         // same state.
-        let expected = model.hash(&KeyRange::all()).unwrap();
+        let expected = state_of(&model);
         drop(store);
 
         let store = LsmStore::open(dir.path(), small).unwrap();
         store.apply(&log).unwrap();
-        assert_eq!(store.hash(&KeyRange::all()).unwrap(), expected, "seed {seed}, after replay");
+        assert_eq!(state_of(&store), expected, "seed {seed}, after replay");
     }
 }

@@ -7,7 +7,7 @@ use outrigger_kv::{
     ClientId, LsmOptions, LsmStore, MAX_KEY_BYTES, MemoryStore, Op, Rows, SessionLimits, Write,
     WriteStatus,
 };
-use outrigger_replica::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use tempfile::TempDir;
@@ -68,6 +68,14 @@ impl Kind {
         self.open(store.dir, Arc::new(store.memory.after_crash()))
     }
 
+    fn copy_through_snapshot(self, store: &TestStore) -> Outcome<TestStore> {
+        let dir = tempfile::tempdir().unwrap();
+        store.state.snapshot()?.write_to(dir.path())?;
+
+        let memory = MemoryStore::open(dir.path())?;
+        self.open(dir, Arc::new(memory))
+    }
+
     fn open(self, dir: TempDir, memory: Arc<MemoryStore>) -> Outcome<TestStore> {
         let state: Arc<dyn KvStore> = match self {
             Self::Memory => memory.clone(),
@@ -105,8 +113,8 @@ impl TestLog {
     }
 }
 
-fn hash(store: &TestStore) -> Outcome<u128> {
-    Ok(store.state.hash(&KeyRange::all())?.hash)
+fn hash(store: &TestStore) -> Outcome<u64> {
+    store.state.fingerprint()?.unwrap().run()
 }
 
 fn body(client: ClientId, sequence: u64, op: Op) -> Bytes {
@@ -316,12 +324,12 @@ fn sessions_survive(kind: Kind) -> Outcome {
 
     let outcomes = [1, 2].map(|sequence| store.state.write_status(CLIENT, sequence));
     let at = store.state.checkpoint()?;
-    let before = store.state.hash(&KeyRange::all())?;
+    let before = hash(&store)?;
     let store = kind.crash(store)?;
-    assert_eq!(store.state.hash(&KeyRange::all())?, before, "rows and sessions after a crash");
+    assert_eq!(hash(&store)?, before, "rows and sessions after a crash");
 
-    let replica = kind.create()?;
-    replica.state.restore(at, &mut store.state.snapshot(&KeyRange::all())?)?;
+    let replica = kind.copy_through_snapshot(&store)?;
+    assert_eq!([store.state.applied(), replica.state.applied()], [at, at]);
     for store in [&store, &replica] {
         let mut replay = TestLog::default();
         for record in &log.records {

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::Command;
 
 use outrigger_kv::{LsmOptions, LsmStore, MemoryStore};
-use outrigger_replica::{KeyRange, StateStore};
+use outrigger_replica::StateStore;
 use outrigger_testkit::Process;
 use outrigger_wal::format::Record;
 
-use crate::store_support::{put, record};
+use crate::store_support::{put, record, state_of};
 
 const DIR: &str = "OUTRIGGER_TEST_STORE_DIR";
 
@@ -64,7 +64,6 @@ fn a_kill_at_any_moment_falls_back_to_a_checkpoint() {
         let log: Vec<_> = (0..).map(nth).take_while(|record| record.end <= applied).collect();
         memory.apply(&log).unwrap();
         assert_eq!(memory.applied(), applied, "the applied LSN is the end of a record");
-        let all = KeyRange::all();
-        assert_eq!(store.hash(&all).unwrap(), memory.hash(&all).unwrap(), "round {round}");
+        assert_eq!(state_of(&store), state_of(&memory), "round {round}");
     }
 }

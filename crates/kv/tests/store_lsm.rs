@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write};
-use outrigger_replica::{KeyRange, Pair, StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
-use crate::store_support::{copy_dir, put, record};
+use crate::store_support::{copy_dir, put, record, state_of};
 
 fn open(path: &Path) -> LsmStore {
     LsmStore::open(path, LsmOptions::default()).unwrap()
@@ -53,11 +53,11 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
 
         let mut store = LsmStore::open(dir.path(), SMALL).unwrap();
         for (number, run) in log.chunks(150).enumerate() {
-            let before = memory.hash(&KeyRange::all()).unwrap();
-            let held = store.snapshot(&KeyRange::all()).unwrap();
+            let (_, before) = state_of(&memory);
+            let held = store.fingerprint().unwrap().unwrap();
             memory.apply(run).unwrap();
             store.apply(run).unwrap();
-            assert_eq!(held.into_hash().unwrap(), before, "a snapshot from before the run");
+            assert_eq!(held.run().unwrap(), before, "a fingerprint from before the run");
 
             if number % 4 == 3 {
                 drop(store);
@@ -66,8 +66,8 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
                 store.apply(&log[..(number + 1) * 150]).unwrap();
             }
 
-            let expected = memory.hash(&KeyRange::all()).unwrap();
-            let found = store.hash(&KeyRange::all()).unwrap();
+            let expected = state_of(&memory);
+            let found = state_of(&store);
             assert_eq!(found, expected, "seed {seed}, run {number}");
             assert_eq!(store.count().unwrap(), memory.count().unwrap());
 
@@ -83,13 +83,13 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
 fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir.path().join("live"));
-    let mut expected = store.hash(&KeyRange::all()).unwrap();
+    let mut expected = state_of(&store);
     for number in 0..3_u64 {
         let body = |value: &'static str| put(format!("key-{number}"), value);
         store.apply(&[record(2 * number, body("kept"))]).unwrap();
         if number > 0 {
             assert_eq!(store.checkpoint().unwrap(), store.applied());
-            expected = store.hash(&KeyRange::all()).unwrap();
+            expected = state_of(&store);
         }
 
         store.apply(&[record(2 * number + 1, body("lost"))]).unwrap();
@@ -98,40 +98,8 @@ fn the_directory_holds_exactly_the_checkpoint_at_any_time() {
 
         let replica = open(&replica);
         assert_eq!(replica.applied(), store.checkpointed());
-        assert_eq!(replica.hash(&KeyRange::all()).unwrap(), expected);
+        assert_eq!(state_of(&replica), expected);
     }
-}
-
-#[test]
-fn a_crash_in_the_middle_of_a_restore_leaves_an_empty_store() {
-    let dir = tempfile::tempdir().unwrap();
-    let live = dir.path().join("live");
-    let replica = dir.path().join("copy");
-    let store = LsmStore::open(&live, SMALL).unwrap();
-    let pairs = |number: u64| -> Pair {
-        (Bytes::from(format!("rkey-{number:05}")), Bytes::from(vec![b'v'; 100]))
-    };
-    let mut all = (0..500).map(|number| {
-        if number == 400 {
-            let tables = std::fs::read_dir(live.join("tables")).unwrap().count();
-            assert_eq!(tables, 2, "the marker of the restore, and the rows so far");
-            copy_dir(&live, &replica);
-        }
-        Ok::<_, StoreError>(pairs(number))
-    });
-    store.restore(Lsn(8192), &mut all).unwrap();
-    assert_eq!(store.count(), Ok(500));
-
-    let copy_store = LsmStore::open(&replica, SMALL).unwrap();
-    assert_eq!((copy_store.applied(), copy_store.count()), (Lsn::ZERO, Ok(0)));
-    let files = std::fs::read_dir(replica.join("tables")).unwrap().count();
-    assert_eq!(files, 0, "the files of the incomplete restore are deleted");
-
-    copy_store.restore(Lsn(8192), &mut (0..500).map(|number| Ok(pairs(number)))).unwrap();
-    drop(copy_store);
-    let copy_store = LsmStore::open(&replica, SMALL).unwrap();
-    let all = KeyRange::all();
-    assert_eq!(copy_store.hash(&all).unwrap(), store.hash(&all).unwrap());
 }
 
 #[test]

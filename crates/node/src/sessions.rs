@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use outrigger_replica::{Pair, StoreError};
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -235,7 +235,7 @@ impl<T> Sessions<T> {
 
 impl<T: Serialize + DeserializeOwned> Sessions<T> {
     /// Returns all pairs, in key order.
-    pub fn export(&self, prefix: u8) -> impl Iterator<Item = Pair> {
+    pub fn export(&self, prefix: u8) -> impl Iterator<Item = (Bytes, Bytes)> {
         let heads = self.open.iter().map(|(id, session)| (session_key(*id), session.head()));
         let writes = self.open.iter().flat_map(|(id, session)| {
             session.replies.iter().map(|(number, reply)| (write_key(*id, *number), reply.encode()))

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
 use outrigger_kv::{Op, Write, open_store};
-use outrigger_replica::{KeyRange, LocalCluster, Replica, RetainReason};
+use outrigger_replica::{FingerprintJob, LocalCluster, Replica, RetainReason};
 use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 
@@ -52,7 +52,7 @@ pub(super) fn run(
     let snapshot = dir.join("snapshot");
     write_rows(&replica, &rows, bench.rows_mib, interrupts)?;
 
-    let expected = store.hash(&KeyRange::all())?.hash;
+    let expected = store.fingerprint()?.map(FingerprintJob::run).transpose()?;
     let without_mib = peak_mib(|| {
         std::thread::sleep(IDLE_TIME);
         Ok(())
@@ -86,8 +86,9 @@ pub(super) fn run(
             Ok(())
         })?;
 
-        let is_equal = open_store(&output.join("store"))?.hash(&KeyRange::all())?.hash == expected;
-        ensure(is_equal, "the restored rows differ")?;
+        let restored = open_store(&output.join("store"))?;
+        let found = restored.fingerprint()?.map(FingerprintJob::run).transpose()?;
+        ensure(found.is_some() && found == expected, "the restored rows differ")?;
         Ok(rate)
     };
 

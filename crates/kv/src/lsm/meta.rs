@@ -21,8 +21,6 @@ const META_END: &[u8] = b"n";
 pub(super) struct Meta {
     /// The rows contain everything before this LSN.
     pub(super) applied: Lsn,
-    /// A restore has begun and is not complete.
-    pub(super) restoring: bool,
 }
 
 impl Meta {
@@ -59,7 +57,7 @@ mod tests {
 
     #[test]
     fn newer_and_truncated_metadata_are_refused() {
-        let meta = Meta { applied: Lsn(4711), restoring: true };
+        let meta = Meta { applied: Lsn(4711) };
         let bytes = meta.encode();
         let path = Path::new("store");
         assert_eq!(Meta::decode(&bytes, path), Ok(meta));

@@ -29,18 +29,16 @@ use bytes::Bytes;
 use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
-use outrigger_replica::{
-    FingerprintJob, KeyRange, MAX_LSN, Pair, Snapshot, StateStore, StoreError, StoreFiles,
-};
+use outrigger_replica::{FingerprintJob, MAX_LSN, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::free_bytes;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
-use tree::{FIRST_SEQNO, Tree, seqno};
+use tree::{Tree, seqno};
 
 use crate::store::{
-    self, BucketOwnership, Change, ClientId, ClientSessions, OWNERSHIP_PREFIX, PairKind,
-    ROW_PREFIX, Rows, SESSION_PREFIX, SessionLimits, WriteStatus, take_rows,
+    self, BucketOwnership, Change, ClientId, ClientSessions, OWNERSHIP_PREFIX, ROW_PREFIX, Rows,
+    SESSION_PREFIX, SessionLimits, WriteStatus, take_rows,
 };
 
 const OWNERSHIP_END: u8 = OWNERSHIP_PREFIX + 1;
@@ -121,17 +119,8 @@ impl LsmStore {
     /// Fails if the directory cannot be read or created, is corrupt, or was written by a newer
     /// release.
     pub fn open(path: &Path, options: LsmOptions) -> Result<Self, StoreError> {
-        let mut tree = Tree::open(path, options.cache_bytes)?;
-        let mut meta = Meta::read(&tree, path)?;
-        if meta.restoring {
-            tracing::warn!(path = %path.display(), "a restore into this store was interrupted; \
-                                                    the store starts empty");
-            tree.clear()?;
-            // Reopening the tree deletes the files of the interrupted restore.
-            drop(tree);
-            tree = Tree::open(path, options.cache_bytes)?;
-            meta = Meta::default();
-        }
+        let tree = Tree::open(path, options.cache_bytes)?;
+        let meta = Meta::read(&tree, path)?;
 
         let mut sessions = ClientSessions::new(options.sessions);
         for pair in tree.newest_range(&[SESSION_PREFIX], &[SESSIONS_END]) {
@@ -163,6 +152,17 @@ impl LsmStore {
         let compactor = Arc::new(Compactor::start(Arc::clone(&shared))?);
         let flusher = Flusher::start(Arc::clone(&shared), Arc::clone(&compactor))?;
         Ok(Self { flusher, _compactor: compactor, shared })
+    }
+
+    /// Returns all rows in key order. Records that are applied later do not change them.
+    pub fn rows(&self) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
+        let rows = self.shared.tree.range(&[ROW_PREFIX], &[ROWS_END]);
+        rows.map(|row| row.map(|(key, value)| (key.slice(1..), value)))
+    }
+
+    /// Returns the value of a follower's mark.
+    pub(crate) fn mark(&self, client: ClientId) -> Option<u64> {
+        self.shared.writer.lock().sessions.mark(client)
     }
 }
 
@@ -286,50 +286,11 @@ impl Writer {
             tree.insert(&key, Some(&value), number)?;
         }
 
-        let meta = Meta { applied: at, restoring: false };
+        let meta = Meta { applied: at };
         tree.insert(META_KEY, Some(&meta.encode()), number)?;
         tree.seal()?;
         self.sealed = at;
         Ok(())
-    }
-
-    /// Loads the pairs. Meanwhile the tree has a marker that a restore is in progress.
-    fn restore(
-        &mut self,
-        shared: &Shared,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let tree = &shared.tree;
-        let mut order = store::PairOrder::default();
-        let mark = Meta { applied: Lsn::ZERO, restoring: true };
-        tree.insert(META_KEY, Some(&mark.encode()), FIRST_SEQNO)?;
-
-        // ORDER: the marker is durable before any row. It is then compacted into the last level, so
-        // that the rows can follow it there unchanged. Two runs in the first level would be merged,
-        // which writes all rows again.
-        tree.seal()?;
-        tree.flush()?;
-        tree.compact()?;
-
-        let sessions = &mut self.sessions;
-        let mut import_or_pass = |pair: Result<Pair, StoreError>| {
-            let (key, value) = pair?;
-            match order.check_next(&key)? {
-                PairKind::Row => {}
-                PairKind::Session => sessions.import(&key, &value)?,
-                // These keys sort before the marker, so they are left to `seal`.
-                PairKind::Ownership => {
-                    shared.ownership.import(&key, &value)?;
-                    return Ok(None);
-                }
-            }
-            Ok(Some((key, value)))
-        };
-        tree.ingest(&mut pairs.filter_map(|pair| import_or_pass(pair).transpose()))?;
-        tree.compact()?;
-        self.seal(tree, &shared.ownership, at)?;
-        tree.flush()
     }
 }
 
@@ -348,10 +309,6 @@ impl StateStore for LsmStore {
         self.shared.tree.visible()
     }
 
-    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        Ok(Some(FingerprintJob::of_entries(self.snapshot(&KeyRange::all())?)))
-    }
-
     fn advance(&self, to: Lsn) {
         let _writer = self.shared.writer.lock();
         self.shared.tree.publish(to.min(MAX_LSN));
@@ -367,65 +324,31 @@ impl StateStore for LsmStore {
         self.shared.checkpointed()
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
         // Under this lock, the client sessions are those of the visible LSN.
         let writer = self.shared.writer.lock();
-        let at = self.shared.tree.visible();
-        let ownership = self.shared.ownership.export().into_iter();
-        let other_pairs: Vec<_> = ownership
-            .chain(writer.sessions.export(range))
-            .filter(|(key, _)| range.contains(key))
-            .map(Ok)
-            .collect();
+        let mut other_pairs = self.shared.ownership.export();
+        other_pairs.extend(writer.sessions.export());
 
-        let from = range.from.as_ref().max(&[ROW_PREFIX]);
-        let to = range.to.as_deref().unwrap_or(&[ROWS_END]).min(&[ROWS_END]);
-        let rows = self.shared.tree.range(from, to);
-        Ok(Snapshot::new(at, other_pairs.into_iter().chain(rows)))
+        let rows = self.shared.tree.range(&[ROW_PREFIX], &[ROWS_END]);
+        Ok(Some(FingerprintJob::of_entries(other_pairs.into_iter().map(Ok).chain(rows))))
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         self.shared.tree.verify(keep_going)
     }
 
-    fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
         // Otherwise the data that is only in memory would have to be sent as log.
         self.checkpoint()?;
         let _unchanged = self.shared.durable.lock();
         let at = self.shared.checkpointed();
         let (files, guard) = self.shared.tree.files()?;
-        Ok(Some(StoreFiles::new(at, files, guard)))
+        Ok(Snapshot::new(at, files, guard))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
         Some(self.shared.tree.file_bytes())
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let shared = &*self.shared;
-        shared.check_not_failed()?;
-        let mut writer = shared.writer.lock();
-        store::check_empty(shared.tree.visible(), shared.tree.is_empty())?;
-
-        if at > MAX_LSN {
-            let fault = outrigger_replica::RunError::LsnTooLarge;
-            return Err(StoreError::InvalidRun { lsn: at, fault });
-        }
-        if let Err(error) = writer.restore(shared, at, pairs) {
-            writer.sessions = ClientSessions::new(shared.options.sessions);
-            writer.sealed = Lsn::ZERO;
-            shared.ownership.clear();
-            shared.tree.clear().map_err(|error| shared.set_failed(error))?;
-            return Err(error);
-        }
-
-        shared.tree.publish(at);
-        shared.checkpointed.store(at.0, Ordering::Release);
-        Ok(())
     }
 }
 

@@ -36,7 +36,7 @@ use lsm_tree::compaction::Leveled;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, Guard, SeqNo, SequenceNumberCounter,
 };
-use outrigger_replica::{FileSource, Pair, StoreError, StoreFile};
+use outrigger_replica::{FileSource, StoreError, StoreFile};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::make_dir;
 use parking_lot::RwLock;
@@ -44,13 +44,10 @@ use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::manifest::{self, CURRENT, TABLES};
-use crate::store::MAX_KEY_BYTES;
+use crate::store::{MAX_KEY_BYTES, Pair};
 
 /// Lowest sequence number of a reader. The numbers of file versions stay below it.
 const SEQNO_BASE: u64 = 16;
-
-/// Lower than the number of any record: anything written later replaces such an entry.
-pub(super) const FIRST_SEQNO: SeqNo = 1;
 
 /// Number of tables in level 0 at which they are merged into level 1.
 pub(super) const LEVEL0_TABLES: u8 = 4;
@@ -156,23 +153,6 @@ impl Tree {
             self.tree.flush(&lock, threshold)?;
             Ok(())
         })
-    }
-
-    /// Writes entries, in ascending key order, into tables of their own, without the memtable. They
-    /// become durable all together when this returns. Entries that are written later replace them.
-    pub(super) fn ingest(
-        &self,
-        entries: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut tables = self.call("loading", || self.tree.ingestion())?;
-        for entry in entries {
-            let (key, value) = entry?;
-            self.call("loading", || tables.write(key.as_ref(), value.as_ref()))?;
-        }
-
-        // The new version and the sequence number of its entries are below any reader's.
-        self.versions.set(0);
-        self.call("loading", || tables.finish())
     }
 
     /// Runs one compaction if one is due. Returns whether the files changed.
@@ -297,12 +277,6 @@ impl Tree {
 
     pub(super) fn file_bytes(&self) -> u64 {
         self.tree.disk_space()
-    }
-
-    /// Removes everything, durably.
-    pub(super) fn clear(&self) -> Result<(), StoreError> {
-        self.versions.set(0);
-        self.call("clearing", || self.tree.clear())
     }
 
     /// Returns the visible value of a key.

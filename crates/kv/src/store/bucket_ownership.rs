@@ -475,21 +475,6 @@ impl BucketOwnership {
         self.table.write().set(bucket, Some(ownership));
         Ok(())
     }
-
-    /// Removes all records of ownership.
-    pub fn clear(&self) {
-        let mut table = self.table.write();
-        let version = table.version.wrapping_add(1);
-        *table = Table { version, ..Table::default() };
-    }
-
-    /// Replaces the ownership by that of `other`.
-    pub fn assign_from(&self, other: &Self) {
-        let other = other.table.read().clone();
-        let mut table = self.table.write();
-        let version = table.version.wrapping_add(1);
-        *table = Table { version, ..other };
-    }
 }
 
 fn export_key(bucket: u16) -> Bytes {

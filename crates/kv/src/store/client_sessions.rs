@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
-use outrigger_replica::{KeyRange, Pair, StoreError};
+use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientId, SESSION_PREFIX};
+use super::{ClientId, Pair, SESSION_PREFIX};
 
 /// Start of the exported key of a mark. It sorts before the pairs of the sessions.
 const MARK_PREFIX: [u8; 2] = [SESSION_PREFIX, 0];
@@ -117,13 +117,8 @@ impl ClientSessions {
         }
     }
 
-    pub(super) fn mark(&self, client: ClientId) -> Option<u64> {
+    pub(crate) fn mark(&self, client: ClientId) -> Option<u64> {
         self.marks.get(&client).copied()
-    }
-
-    /// Returns the range of the marks in the exported state.
-    pub(super) fn mark_range() -> KeyRange {
-        KeyRange { from: MARK_PREFIX.to_vec().into(), to: Some(vec![SESSION_PREFIX, 1].into()) }
     }
 
     fn mark_pairs(&self) -> impl Iterator<Item = Pair> {
@@ -133,15 +128,9 @@ impl ClientSessions {
         })
     }
 
-    /// Returns the exported pairs of a range, in key order.
-    pub(crate) fn export(&self, range: &KeyRange) -> impl Iterator<Item = Pair> {
-        // The table can be large, so it is not encoded for a range that lies before or after it.
-        let is_before = |key: &Bytes| range.to.as_ref().is_none_or(|to| key < to);
-        let is_wanted = range.from.first() <= Some(&SESSION_PREFIX);
-        let pairs = self.mark_pairs().chain(self.sessions.export(SESSION_PREFIX));
-        pairs
-            .take_while(move |(key, _)| is_wanted && is_before(key))
-            .filter(|(key, _)| range.contains(key))
+    /// Returns the exported pairs, in key order.
+    pub(crate) fn export(&self) -> impl Iterator<Item = Pair> {
+        self.mark_pairs().chain(self.sessions.export(SESSION_PREFIX))
     }
 
     /// Returns the pairs that changed since the last call, and the marks. Pairs without a value are

@@ -4,15 +4,18 @@
 //! effect, so a batch and its position in the archive are committed together. The id depends on the
 //! cluster, so a restored cluster ignores the marks of its source.
 
+use std::sync::Weak;
+
 use bytes::Bytes;
-use outrigger_archive::{FollowMark, MarkCodec};
-use outrigger_replica::{StateStore, StoreError};
+use outrigger_archive::{FollowMark, MarkCodec, StoredMarks};
+use outrigger_replica::StoreError;
 use outrigger_wal::ClusterId;
 
-use super::{ClientId, ClientSessions, Op, Rows, Write, WriteStatus};
+use super::{ClientId, Op, Rows, Write, WriteStatus};
+use crate::lsm::LsmStore;
 
 /// How a key-value store keeps the marks of a follower.
-pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record, read };
+pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record };
 
 const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
     // The lower half of the id has 62 bits of the cluster's id, and two for the kind of the mark.
@@ -26,13 +29,18 @@ fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
     write.encode().unwrap_or_default()
 }
 
-fn read(mark: FollowMark, cluster: ClusterId, store: &dyn StateStore) -> Result<u64, StoreError> {
-    let mut sessions = ClientSessions::default();
-    for pair in store.snapshot(&ClientSessions::mark_range())? {
-        let (key, value) = pair?;
-        sessions.import(&key, &value)?;
+/// The marks of an instance. They do not keep its store open.
+pub(crate) struct LsmMarks(pub(crate) Weak<LsmStore>);
+
+impl StoredMarks for LsmMarks {
+    fn codec(&self) -> MarkCodec {
+        FOLLOW_MARKS
     }
-    Ok(sessions.mark(client(mark, cluster)).unwrap_or(0))
+
+    fn read(&self, mark: FollowMark, cluster: ClusterId) -> Result<u64, StoreError> {
+        let store = self.0.upgrade().ok_or_else(|| StoreError::other("the store is closed"))?;
+        Ok(store.mark(client(mark, cluster)).unwrap_or(0))
+    }
 }
 
 /// Returns whether these rows follow an archive. Once this is false, it stays false.
@@ -46,7 +54,7 @@ pub(crate) fn is_following(cluster: ClusterId, rows: &dyn Rows) -> bool {
 mod tests {
     use outrigger_wal::Lsn;
 
-    use super::super::SessionLimits;
+    use super::super::{ClientSessions, SessionLimits};
     use super::*;
     use crate::store::client_sessions::WriteOutcome;
 

@@ -5,20 +5,33 @@
 //! number.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::Bound;
+use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::{
-    FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, batches,
-};
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketOwnership, ClientId, ClientSessions, PairKind, PairOrder, Rows, SessionLimits,
-    WriteStatus, check_empty, decide, row_key, take_rows,
+    BucketOwnership, ClientId, ClientSessions, Pair, Rows, SessionLimits, WriteStatus, decide,
+    row_key, take_rows,
 };
+use crate::encoding;
+
+/// The only file of a snapshot.
+const FILE: &str = "state";
+
+#[derive(Serialize, Deserialize)]
+struct SnapshotFile {
+    applied: Lsn,
+    ownership: Vec<Pair>,
+    sessions: Vec<Pair>,
+    rows: Vec<Pair>,
+}
 
 #[derive(Clone, Debug, Default)]
 struct State {
@@ -40,7 +53,6 @@ struct Inner {
 /// An in-memory key-value store.
 #[derive(Debug, Default)]
 pub struct MemoryStore {
-    limits: SessionLimits,
     inner: RwLock<Inner>,
     ownership: BucketOwnership,
 }
@@ -49,26 +61,75 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
-        Self::from_state(
-            limits,
-            &State { sessions: ClientSessions::new(limits), ..State::default() },
-        )
+        Self::from_state(&State { sessions: ClientSessions::new(limits), ..State::default() })
     }
 
-    fn from_state(limits: SessionLimits, state: &State) -> Self {
+    /// Opens the snapshot in a directory, or an empty store if there is none. It has the default
+    /// limits, and never writes to the directory.
+    ///
+    /// # Errors
+    /// The snapshot cannot be read or decoded.
+    pub fn open(dir: &Path) -> Result<Self, StoreError> {
+        match std::fs::read(dir.join(FILE)) {
+            Ok(bytes) => Self::decode(&bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(StoreError::Io {
+                path: dir.to_owned(),
+                operation: "reading the snapshot",
+                cause: error.to_string(),
+            }),
+        }
+    }
+
+    /// Opens the files of a snapshot, with the default limits.
+    ///
+    /// # Errors
+    /// They are not those of this store.
+    pub fn from_files(files: &BTreeMap<String, Bytes>) -> Result<Self, StoreError> {
+        Self::decode(&files.get(FILE).cloned().unwrap_or_default())
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
+        let file: SnapshotFile = encoding::decode(bytes).map_err(|error| StoreError::Corrupt {
+            place: FILE.to_owned(),
+            what: error.to_string(),
+        })?;
+
+        let rows = file.rows.into_iter().map(|(key, value)| (row_key(&key), value)).collect();
+        let mut state = State { rows, applied: file.applied, ..State::default() };
+        for (key, value) in file.ownership {
+            state.ownership.import(&key, &value)?;
+        }
+        for (key, value) in file.sessions {
+            state.sessions.import(&key, &value)?;
+        }
+        Ok(Self::from_state(&state))
+    }
+
+    fn from_state(state: &State) -> Self {
         let inner = Inner { live: state.clone(), saved: state.clone(), failed: None };
-        Self { limits, inner: RwLock::new(inner), ownership: state.ownership.clone() }
+        Self { inner: RwLock::new(inner), ownership: state.ownership.clone() }
     }
 
     /// Returns the store that a restart would find after a crash now: the state of the latest
     /// checkpoint.
     #[must_use]
     pub fn after_crash(&self) -> Self {
-        Self::from_state(self.limits, &self.inner.read().saved)
+        Self::from_state(&self.inner.read().saved)
+    }
+
+    /// Returns all rows at the applied LSN, in key order.
+    #[must_use]
+    pub fn rows(&self) -> Vec<(Bytes, Bytes)> {
+        self.inner.read().live.rows_without_prefix()
     }
 }
 
 impl State {
+    fn rows_without_prefix(&self) -> Vec<Pair> {
+        self.rows.iter().map(|(key, value)| (key.slice(1..), value.clone())).collect()
+    }
+
     fn rows_from<'a>(&'a self, from: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Bytes)> {
         self.rows.range::<[u8], _>((Bound::Included(from), Bound::Unbounded))
     }
@@ -110,10 +171,6 @@ impl StateStore for MemoryStore {
         self.inner.read().live.applied
     }
 
-    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        Ok(Some(FingerprintJob::of_entries(self.snapshot(&KeyRange::all())?)))
-    }
-
     fn advance(&self, to: Lsn) {
         let mut inner = self.inner.write();
         inner.live.applied = inner.live.applied.max(to);
@@ -132,58 +189,29 @@ impl StateStore for MemoryStore {
         self.inner.read().saved.applied
     }
 
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        let inner = self.inner.read();
-        let state = &inner.live;
-        let rows = state.rows_from(&range.from).map(|(key, value)| (key.clone(), value.clone()));
-        let pairs: Vec<_> = self
-            .ownership
-            .export()
-            .into_iter()
-            .chain(state.sessions.export(range))
-            .filter(|(key, _)| range.contains(key))
-            .chain(rows.take_while(|(key, _)| range.contains(key)))
-            .map(Ok)
-            .collect();
-        Ok(Snapshot::new(state.applied, pairs.into_iter()))
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        let saved = &self.inner.read().saved;
+        let file = SnapshotFile {
+            applied: saved.applied,
+            ownership: saved.ownership.export(),
+            sessions: saved.sessions.export().collect(),
+            rows: saved.rows_without_prefix(),
+        };
+        Ok(Snapshot::inline(saved.applied, FILE, encoding::encode(&file)))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let live = &self.inner.read().live;
+        let mut pairs = self.ownership.export();
+        pairs.extend(live.sessions.export());
+        pairs.extend(live.rows.clone());
+        Ok(Some(FingerprintJob::of_entries(pairs.into_iter().map(Ok))))
     }
 
     fn approximate_bytes(&self) -> Option<u64> {
         let inner = self.inner.read();
         let bytes = |(key, value): (&Bytes, &Bytes)| (key.len() + value.len()) as u64;
         Some(inner.live.rows.iter().map(bytes).sum())
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let mut inner = self.inner.write();
-        if let Some(error) = &inner.failed {
-            return Err(error.clone());
-        }
-
-        check_empty(inner.live.applied, inner.live.rows.is_empty())?;
-        let mut state =
-            State { sessions: ClientSessions::new(self.limits), applied: at, ..State::default() };
-        let mut order = PairOrder::default();
-
-        for pair in pairs {
-            let (key, value) = pair?;
-            match order.check_next(&key)? {
-                PairKind::Row => {
-                    state.rows.insert(key, value);
-                }
-                PairKind::Session => state.sessions.import(&key, &value)?,
-                PairKind::Ownership => state.ownership.import(&key, &value)?,
-            }
-        }
-
-        self.ownership.assign_from(&state.ownership);
-        inner.saved = state.clone();
-        inner.live = state;
-        Ok(())
     }
 }
 

@@ -5,7 +5,8 @@
 //! [`MemoryStore`] and [`crate::lsm`] keep the rows.
 //!
 //! # The exported state
-//! Pairs in key order. The first byte of a key tells the kind of the pair:
+//! Pairs in key order, which the stores save and their fingerprints cover. The first byte of a key
+//! tells the kind of the pair:
 //!
 //! | first byte | rest of the key | value |
 //! |---|---|---|
@@ -30,14 +31,15 @@ pub(crate) use codec::MAX_KEY_BYTES;
 pub use codec::{ClientId, Op, Write, WriteError};
 pub(crate) use decide::{Change, decide};
 pub use follow_mark::FOLLOW_MARKS;
-pub(crate) use follow_mark::is_following;
+pub(crate) use follow_mark::{LsmMarks, is_following};
 pub use memory::MemoryStore;
 pub use outrigger_node::SessionLimits;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use outrigger_wal::Lsn;
+use outrigger_replica::StoreError;
 
-use outrigger_replica::{KeyRange, StoreError};
+/// An exported key and its value.
+pub(crate) type Pair = (Bytes, Bytes);
 
 /// First byte of the exported key of a bucket's ownership.
 pub(crate) const OWNERSHIP_PREFIX: u8 = b'h';
@@ -47,56 +49,11 @@ pub(crate) const SESSION_PREFIX: u8 = b'o';
 pub(crate) const ROW_PREFIX: u8 = b'r';
 
 /// Returns the exported key of a row.
-#[must_use]
-pub fn row_key(key: &[u8]) -> Bytes {
+pub(crate) fn row_key(key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(key.len() + 1);
     out.put_u8(ROW_PREFIX);
     out.put_slice(key);
     out.freeze()
-}
-
-/// Returns the range of all rows in the exported state.
-#[must_use]
-pub fn row_range() -> KeyRange {
-    KeyRange::prefix(ROW_PREFIX)
-}
-
-/// Returns an error unless the store is empty, as a restore requires.
-pub(crate) const fn check_empty(applied: Lsn, no_rows: bool) -> Result<(), StoreError> {
-    if applied.0 == 0 && no_rows { Ok(()) } else { Err(StoreError::NotEmpty { applied }) }
-}
-
-/// Kind of an exported pair.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PairKind {
-    /// Which buckets the shard owns.
-    Ownership,
-    /// The table of a client session.
-    Session,
-    Row,
-}
-
-/// Checks that pairs to restore are in key order and of a known kind.
-#[derive(Debug, Default)]
-pub(crate) struct PairOrder {
-    last: Option<Bytes>,
-}
-
-impl PairOrder {
-    /// Checks the key of the next pair and returns the kind of the pair.
-    pub(crate) fn check_next(&mut self, key: &Bytes) -> Result<PairKind, StoreError> {
-        if self.last.as_ref().is_some_and(|last| last >= key) {
-            return Err(StoreError::PairOrder);
-        }
-
-        self.last = Some(key.clone());
-        match key.first().copied() {
-            Some(ROW_PREFIX) if key.len() <= MAX_KEY_BYTES + 1 => Ok(PairKind::Row),
-            Some(SESSION_PREFIX) => Ok(PairKind::Session),
-            Some(OWNERSHIP_PREFIX) => Ok(PairKind::Ownership),
-            first => Err(StoreError::ForeignPair { first }),
-        }
-    }
 }
 
 /// Read access to the rows of a key-value store, at its applied LSN.

@@ -32,3 +32,8 @@ pub fn record(n: u64, body: Bytes) -> Record {
     let lsn = Lsn(4096 + n * 1024);
     Record { lsn, end: Lsn(lsn.0 + 1000), flag: RecordFlag::Record, body }
 }
+
+/// Returns the applied LSN of a store, and its fingerprint there.
+pub fn state_of(store: &dyn outrigger_replica::StateStore) -> (Lsn, u64) {
+    (store.applied(), store.fingerprint().unwrap().unwrap().run().unwrap())
+}

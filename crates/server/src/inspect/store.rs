@@ -7,7 +7,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use outrigger_kv::{LsmOptions, LsmStore, row_range};
+use outrigger_kv::{LsmOptions, LsmStore};
 use outrigger_replica::StateStore;
 use outrigger_wal::disk::DirLock;
 use serde::Serialize;
@@ -47,21 +47,20 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let _lock = DirLock::acquire(dir)?;
     let failed = |error| Error::at(&directory, error);
     let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
-    let rows = store.snapshot(&row_range()).map_err(failed)?;
+    let applied = store.applied();
     let mut lines = Lines::new();
-    let head = Head { applied_lsn: rows.at().0 };
+    let head = Head { applied_lsn: applied.0 };
 
     if json {
         lines.json(&head)?;
     } else {
-        lines.text(format_args!("applied LSN {} ({})", rows.at(), head.applied_lsn))?;
+        lines.text(format_args!("applied LSN {applied} ({})", head.applied_lsn))?;
     }
 
-    for pair in rows {
+    for pair in store.rows() {
         let (key, value) = pair.map_err(failed)?;
-        let key = key.get(1..).unwrap_or_default();
         if json {
-            let (key, key_encoding) = readable(key);
+            let (key, key_encoding) = readable(&key);
             let (value, value_encoding) = readable(&value);
             lines.json(&Row { key, value, key_encoding, value_encoding })?;
         } else {

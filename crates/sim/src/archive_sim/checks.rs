@@ -13,10 +13,9 @@ use outrigger_archive::{
     Archive, ArchiveError, Inventory, Position, RestorePoint, Source, Target, Time, restore, verify,
 };
 use outrigger_kv::MemoryStore;
-use outrigger_replica::{KeyRange, StateStore};
 
 use super::KEEP;
-use super::replicas::Shard;
+use super::replicas::{Shard, fingerprint};
 use super::scheduler::Scheduler;
 
 type Checked<T> = Result<T, Box<dyn Error>>;
@@ -109,16 +108,15 @@ impl Checker {
 
     fn restore(&self, inventory: &Inventory, shard: &Shard, target: &Target) -> Checked<Position> {
         let plan = inventory.plan(target)?;
-        let store = MemoryStore::default();
         let end = plan.shards[0].end;
-        restore::into_store(&self.archive, &plan.shards[0], &store)?;
+        let store = restore::into_memory(&self.archive, &plan.shards[0], MemoryStore::from_files)?;
 
         let (committed, hash) =
             shard.history.get(&end).ok_or("the restored position was never committed")?;
 
         // With lost commits, the history is a tree, and the next entry may be on another branch.
         let next = if shard.accepts_losses { None } else { shard.history.range(end..).nth(1) };
-        let problem = if *hash != Some(store.hash(&KeyRange::all())?.hash) {
+        let problem = if hash.is_none() || *hash != fingerprint(&store) {
             "has a state that the shard never had there"
         } else if matches!(target, Target::Time(time) if committed > time) {
             "has a later commit"

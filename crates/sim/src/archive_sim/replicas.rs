@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use outrigger_archive::{ArchiveError, Position, Source, Time, View};
 use outrigger_kv::{MemoryStore, Op, Write};
-use outrigger_replica::{Identity, KeyRange, Replay, StateStore};
+use outrigger_replica::{Identity, Replay, StateStore};
 use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES};
 use parking_lot::Mutex;
@@ -21,6 +21,8 @@ pub(super) const CLUSTER: ClusterId = ClusterId(1);
 const LOG: LogId = LogId(2);
 /// The budget of the archive's slot.
 const SLOT_BYTES: u64 = 50 * PAGE_BYTES;
+/// The archive takes such a checkpoint if it is recent, and then needs the log after it.
+const BLOCKS_PER_CHECKPOINT: usize = 7;
 
 #[derive(Default)]
 struct Log {
@@ -58,7 +60,12 @@ impl Replica {
 
     fn push(&self, epoch: Epoch, block: Block) {
         assert!(Replay::new().apply(&self.store, std::slice::from_ref(&block)).is_ok());
-        self.log.lock().blocks.push((epoch, block));
+        let mut log = self.log.lock();
+        log.blocks.push((epoch, block));
+
+        if log.blocks.len().is_multiple_of(BLOCKS_PER_CHECKPOINT) {
+            assert!(self.store.checkpoint().is_ok());
+        }
     }
 
     fn catch_up(&self, primary: &Self) {
@@ -143,7 +150,7 @@ pub(super) struct Shard {
     is_forked: bool,
     pub(super) accepts_losses: bool,
     /// The time of each commit, and the hash of the state after it.
-    pub(super) history: BTreeMap<Position, (Time, Option<u128>)>,
+    pub(super) history: BTreeMap<Position, (Time, Option<u64>)>,
 }
 
 impl Shard {
@@ -263,7 +270,10 @@ impl Shard {
 
         let position = Position::new(epoch, block.end());
         replica.push(epoch, block);
-        let hash = replica.store.hash(&KeyRange::all()).ok().map(|state| state.hash);
-        self.history.insert(position, (now, hash));
+        self.history.insert(position, (now, fingerprint(&replica.store)));
     }
+}
+
+pub(super) fn fingerprint(store: &MemoryStore) -> Option<u64> {
+    store.fingerprint().ok()??.run().ok()
 }

@@ -1,8 +1,8 @@
 //! The shards of a simulated cluster keep their rows in the store of the key-value server.
 
 use bytes::Bytes;
-use outrigger_kv::{ClientId, MemoryStore, Rows, row_range};
-use outrigger_replica::{Pair, StateStore, StoreError};
+use outrigger_kv::{ClientId, MemoryStore, Rows};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
@@ -22,10 +22,8 @@ impl RowStore for MemoryStore {
         Rows::get(self, key)
     }
 
-    fn all_rows(&self) -> Result<Vec<Pair>, StoreError> {
-        // The first byte of an exported key only says that the pair is a row.
-        let without_prefix = |(key, value): Pair| (key.slice(1..), value);
-        self.snapshot(&row_range())?.map(|pair| pair.map(without_prefix)).collect()
+    fn all_rows(&self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(self.rows())
     }
 
     fn write_status(&self, write: WriteId) -> WriteStatus {

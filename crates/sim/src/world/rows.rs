@@ -2,11 +2,14 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
-use outrigger_replica::{KeyRange, Pair, PairStore, StateStore, StoreError};
+use outrigger_replica::{PairStore, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
 use crate::effects::{WriteId, WriteStatus};
+
+/// A key and its value.
+pub(super) type Pair = (Bytes, Bytes);
 
 /// A record of a simulated client.
 ///
@@ -75,10 +78,10 @@ pub(crate) trait RowStore {
     /// Returns the store as its last checkpoint has it.
     fn after_crash(&self) -> Box<dyn RowStore>;
 
-    /// Returns the store for its positions and snapshots.
+    /// Returns the store for its positions and its fingerprint.
     fn as_store(&self) -> &dyn StateStore;
 
-    /// Returns the part of the state that those snapshots leave out.
+    /// Returns the part of the state that this fingerprint leaves out.
     fn other_pairs(&self) -> Vec<Pair> {
         Vec::new()
     }
@@ -126,7 +129,7 @@ impl RowStore for LibraryRows {
     }
 
     fn all_rows(&self) -> Result<Vec<Pair>, StoreError> {
-        self.rows.snapshot(&KeyRange::all())?.collect()
+        Ok(self.rows.pairs().into_iter().collect())
     }
 
     fn write_status(&self, write: WriteId) -> WriteStatus {

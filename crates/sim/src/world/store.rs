@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};
 use xxhash_rust::xxh3::xxh3_64;
@@ -246,9 +246,11 @@ impl Store {
             return ours.read(|ours| theirs.read(|theirs| ours == theirs));
         }
 
-        let hash = |store: &Self| store.state.as_store().hash(&KeyRange::all()).ok();
+        let fingerprint = |store: &Self| store.state.as_store().fingerprint().ok()??.run().ok();
         let other_pairs = |store: &Self| store.state.rows().map(RowStore::other_pairs);
-        hash(self) == hash(other) && other_pairs(self) == other_pairs(other)
+        self.applied() == other.applied()
+            && fingerprint(self).is_some_and(|ours| fingerprint(other) == Some(ours))
+            && other_pairs(self) == other_pairs(other)
     }
 
     /// Returns the digest of each row's value.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::placement::CATALOG;
-use outrigger_kv::{LsmOptions, LsmStore, Op, Rows, Write, row_range};
+use outrigger_kv::{LsmOptions, LsmStore, Op, Rows, Write};
 use outrigger_replica::StateStore;
 use outrigger_wal::disk::{PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, RecordFlag};
@@ -308,12 +308,11 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
     let dir = dir.join("store");
     let failed = |cause| error_at(&dir, cause);
     let store = LsmStore::open(&dir, LsmOptions::default()).map_err(failed)?;
-    let rows = store.snapshot(&row_range()).map_err(failed)?;
-    let lsn = rows.at();
+    let lsn = store.applied();
     let mut count = 0;
     let mut hash = Xxh3::new();
 
-    for pair in rows {
+    for pair in store.rows() {
         let (key, value) = pair.map_err(failed)?;
         count += 1;
         for part in [&key, &value] {

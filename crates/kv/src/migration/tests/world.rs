@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_cluster::PartitionMap;
-use outrigger_replica::{KeyRange, StateStore};
+use outrigger_replica::StateStore;
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, Micros, ShardId};
 
@@ -526,10 +526,7 @@ impl World {
         drop(lost);
 
         // The other replica was once rebuilt from a snapshot.
-        let replica = MemoryStore::default();
-        let mut pairs = shard.store.snapshot(&KeyRange::all()).unwrap();
-        replica.restore(shard.store.applied(), &mut pairs).unwrap();
-        shard.store = replica;
+        shard.store = copy_through_snapshot(&shard.store);
         shard.epoch += 1;
         shard.end = Lsn(shard.end.0 + 1_000);
     }
@@ -551,17 +548,15 @@ impl World {
         self.maps.push(self.map.clone());
     }
 
-    /// Returns the pairs of each shard.
-    pub(crate) fn states(&self) -> Vec<Vec<(Bytes, Bytes)>> {
-        let pairs = |shard: &Shard| shard.store.snapshot(&KeyRange::all()).unwrap();
-        self.shards.iter().map(|shard| pairs(shard).map(Result::unwrap).collect()).collect()
+    /// Returns a copy of each shard's store.
+    pub(crate) fn states(&self) -> Vec<MemoryStore> {
+        self.shards.iter().map(|shard| copy_through_snapshot(&shard.store)).collect()
     }
 
     /// Promotes a replica of a shard that has only this earlier state.
-    pub(crate) fn accept_loss(&mut self, at: usize, state: Vec<(Bytes, Bytes)>) {
+    pub(crate) fn accept_loss(&mut self, at: usize, stale: MemoryStore) {
         let shard = &mut self.shards[at];
-        let stale = MemoryStore::default();
-        stale.restore(shard.store.applied(), &mut state.into_iter().map(Ok)).unwrap();
+        stale.advance(shard.store.applied());
         shard.store = stale;
         shard.epoch += 1;
     }
@@ -888,4 +883,9 @@ impl World {
         let there = self.clients.values().filter(|client| client.acked.is_some()).count();
         assert_eq!(count, there);
     }
+}
+
+fn copy_through_snapshot(store: &MemoryStore) -> MemoryStore {
+    store.checkpoint().unwrap();
+    MemoryStore::from_files(&store.snapshot().unwrap().into_memory().unwrap()).unwrap()
 }

@@ -2,11 +2,13 @@
 //!
 //! Both restore one content at a time into a temporary directory.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use clap::Args;
 use outrigger_archive::{Archive, Inventory, Plan, Target, restore};
 use outrigger_cluster::PartitionMap;
-use outrigger_kv::{Buckets, row_key, row_range, row_to_json, to_export_line};
-use outrigger_replica::KeyRange;
+use outrigger_kv::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
 
 use super::Source;
 use crate::Error;
@@ -66,13 +68,9 @@ impl PastState {
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
         let reader = self.open(None)?;
-        let from = row_key(key.as_bytes());
-        let mut found = None;
-        let range = KeyRange { to: Some([&*from, &[0]].concat().into()), from };
-        reader.read(reader.owner(key.as_bytes()), &range, |_, value| {
-            found = Some(value.to_vec());
-            Ok(())
-        })?;
+        let dir = super::scratch_dir()?;
+        let store = reader.restore(reader.owner(key.as_bytes()), dir.path())?;
+        let found = store.get(key.as_bytes()).map_err(|error| Error::at(dir.path(), error))?;
 
         let Some(value) = found else {
             return Err(Error::Partial(format!("no row {key:?} at {}", self.to)));
@@ -93,12 +91,22 @@ impl PastState {
 
         let mut lines = Lines::new();
         for shard in shards {
-            reader.read(shard, &row_range(), |key, value| {
-                if self.source.client.json {
-                    return lines.json(&row_to_json(key, value));
+            let dir = super::scratch_dir()?;
+            let store = reader.restore(shard, dir.path())?;
+
+            for row in store.rows() {
+                let (key, value) = row.map_err(|error| Error::at(dir.path(), error))?;
+                // During an expansion, a second content may hold a copy.
+                if reader.owner(&key) != shard {
+                    continue;
                 }
-                lines.text(format_args!("{}", to_export_line(key, value)))
-            })?;
+
+                if self.source.client.json {
+                    lines.json(&row_to_json(&key, &value))?;
+                } else {
+                    lines.text(format_args!("{}", to_export_line(&key, &value)))?;
+                }
+            }
         }
         lines.finish()
     }
@@ -109,36 +117,14 @@ impl Reader {
         self.buckets.shard_of(key).0
     }
 
-    fn read(
-        &self,
-        shard: i32,
-        range: &KeyRange,
-        mut take: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
-    ) -> Result<(), Error> {
+    fn restore(&self, shard: i32, dir: &Path) -> Result<Arc<LsmStore>, Error> {
         let plan = self.plan.shards.iter().find(|plan| plan.shard == shard);
         let plan = plan.ok_or_else(|| Error::Option {
             option: "--content",
             cause: format!("that state has no content {shard}"),
         })?;
-        let dir = super::scratch_dir()?;
-        let store = restore::into_directory(
-            &self.archive,
-            plan,
-            dir.path(),
-            &outrigger_kv::open_store,
-            &mut |_| {},
-        )?;
 
-        let failed = |error| Error::at(dir.path(), error);
-        for pair in store.snapshot(range).map_err(failed)? {
-            let (key, value) = pair.map_err(failed)?;
-            // During an expansion, a second content may hold a copy.
-            if let Some(key) = key.get(1..)
-                && self.owner(key) == shard
-            {
-                take(key, &value)?;
-            }
-        }
-        Ok(())
+        let open = |dir: &Path| LsmStore::open(dir, LsmOptions::default()).map(Arc::new);
+        Ok(restore::into_directory(&self.archive, plan, dir, &open, &mut |_| {})?)
     }
 }
