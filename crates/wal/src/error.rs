@@ -153,7 +153,7 @@ pub enum Error {
         /// Start of the log.
         start: Lsn,
     },
-    /// The position is not the start of a record or block.
+    /// The position is neither the start nor the end of a record or block.
     #[error("LSN {lsn} is not the start of a {what}")]
     NotABoundary {
         /// Requested position.

@@ -107,6 +107,39 @@ fn twenty_segments_are_read_back_from_memory_and_from_disk() {
 }
 
 #[test]
+fn reader_resumes_at_the_end_of_any_record() {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = Wal::open(dir.path(), &options()).unwrap();
+
+    let mut places = Vec::new();
+    for n in 0..200 {
+        // Nothing follows the last record yet, and it may not even be sealed.
+        let mut early = wal.reader(wal.end()).unwrap();
+        let at = wal.append(body(n, n as usize % 5 * 6_000)).unwrap();
+        if n % 7 < 2 {
+            assert_eq!(early.next_blocking().unwrap().lsn, at.start);
+        }
+        places.push(at);
+    }
+    wal.close().unwrap();
+
+    let wal = Wal::open(dir.path(), &options()).unwrap();
+    for (n, at) in places.iter().enumerate() {
+        let next = wal.reader(at.end).unwrap().next().unwrap();
+        assert_eq!(next.map(|record| record.lsn), places.get(n + 1).map(|at| at.start));
+    }
+
+    // The end of the last record of a block is a place to read from, but none to truncate at.
+    let last = wal.append_durable(b"last").unwrap().end;
+    assert_eq!(wal.truncate(last).unwrap_err(), Error::NotABoundary { lsn: last, what: "block" });
+
+    assert!(wal.recycle_below(last).unwrap() > Lsn::ZERO);
+    let mut reader = wal.reader(last).unwrap();
+    wal.append(b"later").unwrap();
+    assert_eq!(reader.next_blocking().unwrap().body, "later");
+}
+
+#[test]
 fn reader_starts_only_at_record_boundaries() {
     let dir = tempfile::tempdir().unwrap();
     for options in [options_without_memory_tail(), options()] {

@@ -328,8 +328,9 @@ impl Wal {
         self.shared().with_core(|core| Ok(core.ok_or(Error::Closed)?.log.start()))
     }
 
-    /// Returns a reader that starts at `from` and follows the tail. `from` must be the start of a
-    /// record or a block boundary, such as [`Wal::start_lsn`] or a durable LSN.
+    /// Returns a reader that starts at `from` and follows the tail. `from` must be the start or
+    /// the end of a record, or a block boundary, such as [`Wal::start_lsn`] or a durable LSN. At
+    /// the end of a record, the reader resumes with the next one, even if that is appended later.
     ///
     /// # Errors
     /// [`Error::Recycled`], [`Error::NotABoundary`], [`Error::Closed`], [`Error::Corrupt`], and
@@ -355,6 +356,9 @@ impl Wal {
     ///
     /// This handle and its clones are closed, because LSNs that they returned after `to` have lost
     /// their meaning. Continue with the returned handle.
+    ///
+    /// This costs as much as a recovery, and cannot split a block. To discard single records, as a
+    /// Raft follower does, append a record that says so, and let your readers skip them.
     ///
     /// # Errors
     /// - [`Error::NotABoundary`], [`Error::BelowCommit`], and [`Error::Recycled`] for a position at

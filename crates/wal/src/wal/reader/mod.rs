@@ -81,7 +81,7 @@ impl Reader {
     /// # Errors
     /// - [`Error::Recycled`]: the position was recycled meanwhile.
     /// - [`Error::NotABoundary`]: the requested start was not durable yet when the reader was
-    ///   created, and no record starts there.
+    ///   created, and no record starts or ends there.
     /// - [`Error::Closed`], [`Error::Corrupt`], and disk errors.
     #[expect(
         clippy::should_implement_trait,
@@ -216,13 +216,18 @@ impl Reader {
         Ok(true)
     }
 
-    /// Advances to the record at `from` in the open block. Returns `false` if none starts there.
+    /// Advances to `from` in the open block. Returns `false` if no record starts or ends there.
     fn seek_in_block(&mut self, from: Lsn) -> Result<bool, Error> {
         while let Some(open) = &self.open {
             let before = open.frames.clone();
-            let is_found = self.next_frame()?.is_some_and(|frame| frame.lsn == from);
+            let Some(frame) = self.next_frame()? else { break };
 
-            if is_found && let Some(open) = &mut self.open {
+            if frame.end == from {
+                return Ok(true);
+            }
+            if frame.lsn == from
+                && let Some(open) = &mut self.open
+            {
                 // Step back, so that this record is read next.
                 open.frames = before;
                 return Ok(true);
