@@ -79,7 +79,6 @@ macro_rules! take_number {
     };
 }
 
-#[expect(missing_docs, reason = "the name of most methods is the field that they read")]
 impl<'a> FieldReader<'a> {
     #[must_use]
     pub const fn new(rest: &'a [u8]) -> Self {
@@ -326,7 +325,6 @@ macro_rules! put_number {
     };
 }
 
-#[expect(missing_docs, reason = "the name of most methods is the field that they write")]
 impl FieldWriter {
     /// Creates a writer that appends to `bytes`.
     #[must_use]

@@ -40,18 +40,17 @@
 //!
 //! [`RpcClient`]: crate::rpc::RpcClient
 //! [`Services`]: crate::rpc::Services
-#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 mod codec;
 mod error;
 mod frame;
 mod handshake;
-
 mod log_limit;
 mod message;
 mod path_monitor;
 mod peer_identity;
+mod platform;
 mod receiver;
 pub mod rpc;
 mod sender;

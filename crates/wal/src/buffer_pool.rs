@@ -14,10 +14,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 
 use crate::lsn::PAGE;
-
-mod huge_pages;
-
-use huge_pages::allocate;
+use crate::platform::platform;
 
 /// Size of the first buffer, unless a block needs more.
 const FIRST_BUFFER_BYTES: usize = 1 << 20;
@@ -77,7 +74,7 @@ impl BufferPool {
             self.has_shared = true;
             return align_to_page(BytesMut::with_capacity(FIRST_BUFFER_BYTES + PAGE));
         }
-        align_to_page(self.reuse().unwrap_or_else(|| allocate(BUFFER_BYTES + PAGE)))
+        align_to_page(self.reuse().unwrap_or_else(|| platform().allocate(BUFFER_BYTES + PAGE)))
     }
 
     /// Takes back the rest of the buffer before the latest one.

@@ -21,8 +21,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A position in the log is an [`Lsn`]. The log grows until you call [`Wal::recycle_below`] with
-//! the oldest position that you still need.
+//! A position in the log is an [`Lsn`]. To continue reading later, save the `end` of the last
+//! record that you have processed, and pass it to [`Wal::reader`]. The log grows until you call
+//! [`Wal::recycle_below`] with the oldest position that you still need.
 //!
 //! After a crash, [`Wal::open`] removes a write that was cut short. If bytes that were already
 //! durable fail their checksum, it returns an error instead, because truncating there would
@@ -45,6 +46,7 @@ pub mod format;
 mod index;
 mod log;
 mod lsn;
+mod platform;
 mod recover;
 mod salvage;
 mod scrub;
@@ -64,6 +66,9 @@ pub use log::{Fetch, Log, LogOptions};
 pub use lsn::{
     Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
 };
+/// Shared with the platform module of `outrigger-net`; no API for embedders.
+#[doc(hidden)]
+pub use platform::is_portable_forced;
 pub use recover::{
     CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, SavedRange,
     recover,

@@ -6,7 +6,8 @@
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 
 pub(crate) use parking_lot::Mutex;
-use rustix::thread::futex;
+
+use crate::platform::platform;
 
 /// Number of futex words on which threads sleep. It is high enough that all pages in flight have a
 /// word each. Records of 16 KiB lie four pages apart; with 32 shared words, each wake-up woke eight
@@ -15,13 +16,10 @@ pub(crate) const WORDS: u64 = 512;
 
 /// Sleeps while `word` holds `seen`. It may return early.
 pub(crate) fn sleep_while(word: &AtomicU32, seen: u32) {
-    // The value changed, or a signal or wake-up came. The caller checks its condition each time.
-    let (Ok(()) | Err(_)) = futex::wait(word, futex::Flags::PRIVATE, seen, None);
+    platform().sleep_while(word, seen);
 }
 
 /// Wakes all threads that sleep on `word`.
 pub(crate) fn wake_all(word: &AtomicU32) {
-    const ALL: u32 = i32::MAX.unsigned_abs();
-    // This fails only for an invalid address.
-    let (Ok(_) | Err(_)) = futex::wake(word, futex::Flags::PRIVATE, ALL);
+    platform().wake_all(word);
 }

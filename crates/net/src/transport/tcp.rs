@@ -6,17 +6,17 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
 use super::connection_task::{Side, new_shared};
 use super::establish::establish_and_run;
 use super::outbox::Shared;
 use super::{OnEvent, TransportConfig};
+use crate::platform::platform;
 
 /// Length of the queue of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
@@ -27,7 +27,7 @@ const PROBES: u32 = 3;
 /// to the kernel.
 ///
 /// The defaults are for 10 Gbit/s within one data centre. `docs/operating/settings.md` explains
-/// them, and has values for other links.
+/// them, and has values for other links. On other systems than Linux, only `keepalive` applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TcpOptions {
@@ -94,16 +94,6 @@ pub(super) fn prepare(stream: &TcpStream, options: &TcpOptions, shared: &Shared)
     }
 }
 
-/// Returns the largest send and receive buffer that a process may request, in bytes.
-fn max_kernel_buffers() -> (u64, u64) {
-    static ALLOWED: OnceLock<(u64, u64)> = OnceLock::new();
-    let read = |name: &str| {
-        let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}"));
-        text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
-    };
-    *ALLOWED.get_or_init(|| (read("wmem_max"), read("rmem_max")))
-}
-
 impl TcpOptions {
     /// Sets all options on a socket.
     pub fn apply_to(&self, stream: &TcpStream) {
@@ -119,7 +109,7 @@ impl TcpOptions {
 
         // With fixed buffer sizes, an MPTCP connection stalls for seconds: the kernel must size the
         // buffers of its subflows.
-        let (send, receive) = if self.multipath { (0, 0) } else { max_kernel_buffers() };
+        let (send, receive) = if self.multipath { (0, 0) } else { platform().max_buffers() };
         note("no-delay", socket.set_tcp_nodelay(true));
         if (1..=send).contains(&u64::from(self.send_buffer_bytes)) {
             note("send buffer", socket.set_send_buffer_size(size(self.send_buffer_bytes)));
@@ -129,12 +119,12 @@ impl TcpOptions {
         }
 
         if self.unsent_bytes > 0 {
-            note("not-sent-low-water", socket.set_tcp_notsent_lowat(self.unsent_bytes));
+            note("not-sent-low-water", platform().set_unsent_bytes(&socket, self.unsent_bytes));
         }
 
         if !self.user_timeout.is_zero() {
-            let timeout = Some(self.user_timeout.max(Duration::from_secs(1)));
-            note("user timeout", socket.set_tcp_user_timeout(timeout));
+            let timeout = self.user_timeout.max(Duration::from_secs(1));
+            note("user timeout", platform().set_user_timeout(&socket, timeout));
         }
 
         if !self.keepalive.is_zero() {
@@ -149,7 +139,7 @@ impl TcpOptions {
 /// Creates an MPTCP socket; `None` if the kernel does not support MPTCP.
 fn multipath(to: SocketAddr) -> Option<Socket> {
     let create = || -> io::Result<Socket> {
-        let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::MPTCP))?;
+        let socket = platform().multipath_socket(Domain::for_address(to))?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     };
@@ -207,6 +197,7 @@ mod tests {
         (here.unwrap(), there.unwrap().0)
     }
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_socket_has_what_is_configured() {
         let options = TcpOptions { unsent_bytes: 70_000, ..TcpOptions::default() };

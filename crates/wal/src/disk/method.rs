@@ -9,7 +9,7 @@ use std::str::FromStr;
 /// Mechanism that submits writes to the operating system.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Backend {
-    /// Threads that block in `pwritev2`.
+    /// Threads that block in a vectored write.
     Plain,
     /// An io_uring for durable writes; threads do everything else.
     IoUring,
@@ -18,9 +18,10 @@ pub enum Backend {
 /// Mechanism that makes a write durable.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum SyncMode {
-    /// The write itself, with `RWF_DSYNC`.
+    /// The write itself, with `RWF_DSYNC`. Where a system lacks that, as macOS does, this works
+    /// like [`SyncMode::Fdatasync`].
     Dsync,
-    /// A call of `fdatasync` after the write.
+    /// A call of `fdatasync` after the write, or of `F_FULLFSYNC` on macOS.
     Fdatasync,
 }
 

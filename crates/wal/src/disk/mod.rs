@@ -28,6 +28,7 @@ pub(crate) mod plain;
 mod private;
 mod probe;
 
+pub use crate::platform::{evict, read_ahead};
 pub use blocking::{BlockingDisk, DiskExt};
 pub use lock::{DirLock, LOCK_NAME, LockError};
 #[cfg(feature = "testing")]

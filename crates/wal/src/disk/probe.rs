@@ -13,6 +13,7 @@ use rustix::fs::OFlags;
 
 use super::plain::no_follow;
 use crate::lsn::PAGE;
+use crate::platform::platform;
 
 /// Name of the probe's file. [`super::DiskOp::List`] does not report it as a foreign file.
 pub const PROBE_NAME: &str = "probe";
@@ -31,7 +32,7 @@ impl Probe {
     /// Opens or creates the probe's file in `dir` and writes it once.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let path = dir.join(PROBE_NAME);
-        match Self::open_with(&path, OFlags::DIRECT) {
+        match Self::open_with(&path, platform().direct_io().unwrap_or(OFlags::empty())) {
             // No `O_DIRECT` here: some file systems report that at the open, others at the first
             // write.
             Err(error) if error.kind() == ErrorKind::InvalidInput => {
@@ -83,7 +84,9 @@ impl Probe {
 
 /// Returns whether a direct write to a new file at this path succeeds, and removes the file.
 pub(super) fn supports_direct_io(scratch: &Path) -> bool {
-    let is_supported = Probe::open_with(scratch, OFlags::DIRECT).is_ok();
+    let Some(direct) = platform().direct_io() else { return false };
+
+    let is_supported = Probe::open_with(scratch, direct).is_ok();
     // The file does not exist if the probe could not even create it.
     std::fs::remove_file(scratch).ok();
     is_supported

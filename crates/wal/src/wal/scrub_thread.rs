@@ -20,6 +20,7 @@ use super::reader::read_at;
 use crate::buffer_pool::BufferPool;
 use crate::disk::{DiskError, FileId};
 use crate::lsn::{LogId, Lsn, Micros};
+use crate::platform::platform;
 use crate::scrub::{CorruptRange, Scrub, ScrubStep};
 
 /// A running scrub.
@@ -167,7 +168,8 @@ impl ScrubWorker {
         let mut buffer = BufferPool::default().acquire(len);
         buffer.resize(len, 0);
 
-        let filled = match self.read_into(&mut buffer, file, at, OFlags::DIRECT) {
+        let direct = platform().direct_io().unwrap_or(OFlags::empty());
+        let filled = match self.read_into(&mut buffer, file, at, direct) {
             // This file system does not support reads past the page cache.
             Err(error) if error.kind() == ErrorKind::InvalidInput => {
                 self.read_into(&mut buffer, file, at, OFlags::empty())?

@@ -23,8 +23,10 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
 
-use memmap2::{Advice, Mmap, MmapOptions};
-use rustix::fs::{Advice as FileAdvice, Mode, OFlags, fadvise, open};
+use memmap2::{Mmap, MmapOptions};
+use rustix::fs::{Mode, OFlags, open};
+
+use crate::platform::{platform, read_ahead};
 
 /// The kernel reads ahead no more per call than the device takes in one request.
 const READ_AHEAD_PIECE_BYTES: u64 = 256 << 10;
@@ -62,9 +64,9 @@ impl Mapping {
     /// Reads this part into memory, so that an access does not wait for the device.
     ///
     /// # Errors
-    /// Device errors, and kernels before 5.14, which cannot do this.
+    /// Device errors, and Linux before 5.14, which cannot do this.
     pub(super) fn populate(&self, from: usize, bytes: usize) -> io::Result<()> {
-        self.map.advise_range(Advice::PopulateRead, from, bytes)
+        platform().populate(&self.file, &self.map, from, bytes)
     }
 
     /// Starts to read this part from the device in the background.
@@ -74,9 +76,7 @@ impl Mapping {
         while at < end {
             let piece = READ_AHEAD_PIECE_BYTES.min(end - at);
             // This is only advice. Parts that were not read ahead are read when they are requested.
-            if fadvise(&self.file, at, piece.try_into().ok(), FileAdvice::WillNeed).is_err() {
-                return;
-            }
+            read_ahead(&self.file, at..at + piece);
             at += piece;
         }
     }

@@ -22,6 +22,7 @@ use crate::disk::method::SyncMode;
 use crate::disk::plain::aligned::{AlignedBuffer, are_page_aligned, covers_pages};
 use crate::disk::{DiskError, FileId};
 use crate::lsn::PAGE_BYTES;
+use crate::platform::platform;
 
 impl Handle {
     pub(super) fn new(file: File) -> Self {
@@ -125,7 +126,8 @@ impl Files {
             return None;
         }
 
-        let opened = handle.direct.get_or_init(|| match self.reopen(file, OFlags::DIRECT) {
+        let direct = platform().direct_io()?;
+        let opened = handle.direct.get_or_init(|| match self.reopen(file, direct) {
             Ok(opened) => Some(opened),
             Err(error) => {
                 tracing::debug!(

@@ -6,11 +6,11 @@
 
 use std::io;
 
-use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::Files;
 use crate::disk::{DiskError, FileId};
+use crate::platform::platform;
 
 impl Files {
     /// Returns when no direct write of a dead process is on its way to the file.
@@ -19,9 +19,7 @@ impl Files {
         file: FileId,
     ) -> Result<(), DiskError> {
         self.with_file(file, "wait for earlier writes", |handle| {
-            // The first byte is allocated already, so this changes nothing. But file systems that
-            // support direct I/O wait for such writes first.
-            match fallocate(&handle.file, FallocateFlags::KEEP_SIZE, 0, 1) {
+            match platform().wait_for_orphaned_writes(&handle.file) {
                 Ok(()) => Ok(()),
                 Err(error @ (Errno::OPNOTSUPP | Errno::NOSYS)) => {
                     tracing::debug!(

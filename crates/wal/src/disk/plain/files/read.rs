@@ -12,18 +12,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{AtFlags, OFlags, StatxFlags, fstatfs, statx};
+use rustix::fs::OFlags;
 use rustix::io::{Errno, pread};
 
 use super::Files;
 use crate::disk::{DiskError, FileId};
 use crate::lsn::{PAGE, PAGE_BYTES};
-
-/// Magic numbers of the file systems with this behaviour: XFS and ext4 (also ext2 and ext3, whose
-/// code it shares).
-const KNOWN_MAGICS: [u64; 2] = [0xEF53, 0x5846_5342];
-/// Major number of loop devices: there is another page cache below them.
-const LOOP_MAJOR: u32 = 7;
+use crate::platform::platform;
 
 /// Reads up to `len` bytes from offset `at`; fewer at the end of the file.
 pub(super) fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
@@ -50,37 +45,14 @@ impl Files {
     /// Reads up to `len` bytes from offset `at`, from the device itself.
     pub(super) fn read_device(&self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
         let path = self.path(file)?;
-        let flags = OFlags::NOFOLLOW | OFlags::DIRECT;
+        let flags = OFlags::NOFOLLOW | platform().direct_io().unwrap_or(OFlags::empty());
         let opened =
             OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(&path);
         let failed = |error| super::disk_error(&path, "direct read", &error);
         let opened = opened.map_err(failed)?;
-        check_reads_reach_device(&opened).map_err(failed)?;
+        platform().check_reads_reach_device(&opened).map_err(failed)?;
         read_pages(&opened, at, len).map_err(failed)
     }
-}
-
-/// Fails unless a direct read of the file is known to return the bytes of the device.
-fn check_reads_reach_device(file: &File) -> io::Result<()> {
-    let unknown = |cause| Err(io::Error::new(ErrorKind::Unsupported, cause));
-    let stat = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
-
-    // A file system can accept `O_DIRECT` and still read through the page cache. ext4 does so for
-    // files whose data it journals, and says so only in this field.
-    let is_reported = StatxFlags::from_bits_retain(stat.stx_mask).contains(StatxFlags::DIOALIGN);
-    let fits = |align: u32| align > 0 && PAGE_BYTES.is_multiple_of(u64::from(align));
-    if !is_reported || !fits(stat.stx_dio_offset_align) || !fits(stat.stx_dio_mem_align) {
-        return unknown("the kernel does not report direct I/O support for this file");
-    }
-
-    let magic = u64::try_from(fstatfs(file)?.f_type).unwrap_or_default();
-    if !KNOWN_MAGICS.contains(&magic) {
-        return unknown("the behaviour of direct reads on this file system is unknown");
-    }
-    if stat.stx_dev_major == LOOP_MAJOR {
-        return unknown("a loop device has another page cache below it");
-    }
-    Ok(())
 }
 
 fn read_pages(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
@@ -138,11 +110,11 @@ mod tests {
         let bytes: Vec<u8> = (0..5 * PAGE + 100).map(|n| u8::try_from(n % 251).unwrap()).collect();
         std::fs::write(&path, &bytes).unwrap();
 
-        let flags = OFlags::DIRECT.bits().cast_signed();
+        let flags = platform().direct_io().unwrap_or(OFlags::empty()).bits().cast_signed();
         let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(&path) else {
             return;
         };
-        if let Err(error) = check_reads_reach_device(&file) {
+        if let Err(error) = platform().check_reads_reach_device(&file) {
             assert_eq!(error.kind(), ErrorKind::Unsupported);
             return;
         }
@@ -153,12 +125,5 @@ mod tests {
         assert_eq!(read_pages(&file, 1 << 20, 4096).unwrap(), "");
         assert_eq!(read_pages(&file, 7, 4096).unwrap_err().kind(), ErrorKind::InvalidInput);
         assert_eq!(read_pages(&file, 0, 100).unwrap_err().kind(), ErrorKind::InvalidInput);
-    }
-
-    #[test]
-    fn a_file_system_without_a_device_is_an_error() {
-        // `/proc` is in memory: it rejects `O_DIRECT`, or does not report its behaviour.
-        let file = File::open("/proc/self/stat").unwrap();
-        assert!(check_reads_reach_device(&file).is_err());
     }
 }

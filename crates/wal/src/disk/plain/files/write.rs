@@ -2,13 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, IoSlice};
-use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use rustix::fs::{Advice, fadvise};
-use rustix::io::{Errno, ReadWriteFlags, pwritev2};
+use rustix::io::Errno;
 
 use crate::disk::method::SyncMode;
+use crate::platform::{evict, platform};
 
 /// Largest number of buffers in one system call (`IOV_MAX`).
 const MAX_SLICES: usize = 1024;
@@ -27,9 +26,15 @@ pub(super) fn write_all(
     let total = parts.iter().fold(0_u64, |sum, part| sum.saturating_add(part.len() as u64));
     super::end_of_write(at, total)?;
     let dsync = sync_mode == Some(SyncMode::Dsync);
-    let flags = if dsync { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
+    let written = write_slices(at, parts, |slices, at| {
+        if dsync {
+            platform().write_dsync(file, slices, at)
+        } else {
+            platform().write(file, slices, at)
+        }
+    });
 
-    match write_slices(at, parts, |slices, at| pwritev2(file, slices, at, flags)) {
+    match written {
         // File systems and kernels without `RWF_DSYNC` report that before they write anything.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) if dsync => {
             write_all(file, at, parts, Some(SyncMode::Fdatasync))
@@ -44,7 +49,7 @@ pub(super) fn write_all(
 pub(super) fn start_writeback(file: &File, at: u64, parts: &[Bytes]) {
     let len = parts.iter().fold(0_u64, |sum, part| sum.saturating_add(part.len() as u64));
     // Only a hint: without it, the sync does all the work.
-    fadvise(file, at, NonZeroU64::new(len), Advice::DontNeed).ok();
+    evict(file, at..at.saturating_add(len));
 }
 
 /// Calls `write` until all bytes are written, and continues short writes where they stopped.

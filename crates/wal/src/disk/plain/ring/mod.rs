@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::pool::{Completion, Pool};
 use crate::disk::{DiskOp, DiskOutput, OpId};
+use crate::platform::{CompletionEntry, WriteQueue, is_interrupted, platform};
 
 mod ring_write;
-mod uring;
 
 use ring_write::RingWrite;
-use uring::{CompletionEntry, Uring};
 
 /// Capacity of the ring in writes; further ones go to the pool.
 const ENTRIES: u32 = 32;
@@ -26,7 +26,7 @@ const WAKE: u64 = u64::MAX;
 
 /// An io_uring and the thread that waits for its completions.
 pub(super) struct Ring {
-    uring: Uring,
+    uring: Box<dyn WriteQueue>,
     pool: Arc<Pool>,
     writes: Mutex<RingWrites>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -47,7 +47,7 @@ impl Ring {
     /// The error of the operating system: io_uring can be forbidden or unsupported.
     pub(super) fn start(pool: &Arc<Pool>) -> io::Result<Arc<Self>> {
         let ring = Arc::new(Self {
-            uring: Uring::new(ENTRIES)?,
+            uring: platform().write_queue(ENTRIES)?,
             pool: Arc::clone(pool),
             writes: Mutex::default(),
             thread: Mutex::default(),
@@ -101,7 +101,7 @@ impl Ring {
         let write = entry.insert(write);
 
         // Under the lock: the ring allows one submitter at a time.
-        let submitted = self.uring.write(write, slot as u64);
+        let submitted = write.submit(&*self.uring, slot as u64);
         if submitted.is_ok() {
             return;
         }
@@ -221,10 +221,10 @@ impl Ring {
 
             // The rest of a short write, or an interrupted one.
             Ok(_) => self.resubmit(entry, write, slot),
-            Err(error) if uring::is_interrupted(&error) => self.resubmit(entry, write, slot),
+            Err(error) if is_interrupted(&error) => self.resubmit(entry, write, slot),
             Err(error) => {
                 drop(writes);
-                if uring::is_refusal(&error) {
+                if is_refusal(&error) {
                     self.give_to_pool(*write);
                 } else {
                     done.push(self.failed(*write, &error));
@@ -235,7 +235,7 @@ impl Ring {
 
     fn resubmit(&self, entry: &mut Option<Box<RingWrite>>, write: Box<RingWrite>, slot: usize) {
         let write = entry.insert(write);
-        if self.uring.write(write, slot as u64).is_err()
+        if write.submit(&*self.uring, slot as u64).is_err()
             && let Some(write) = entry.take()
         {
             self.give_to_pool(*write);
@@ -263,6 +263,18 @@ impl Ring {
         }
         self.pool.complete_all(&mut done);
     }
+}
+
+/// Whether the write was rejected before it began, so that a thread can do it instead.
+///
+/// `ECANCELED` and `EFAULT` say nothing about the write or the disk. The kernel performs a write in
+/// the context of the thread that submitted it. It cancels the write if signals keep it from
+/// starting a worker for that thread, and reports a bad address if the thread has exited.
+fn is_refusal(error: &io::Error) -> bool {
+    let code = error.raw_os_error();
+    [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::CANCELED, Errno::FAULT]
+        .iter()
+        .any(|errno| code == Some(errno.raw_os_error()))
 }
 
 /// Runs when the ring's thread exits. If a hook panicked on it, this fails the writes in flight,

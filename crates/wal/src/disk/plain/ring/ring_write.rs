@@ -1,18 +1,13 @@
 //! A write that the io_uring may be performing: owns all memory that the kernel reads.
 
+use std::io;
+
 use bytes::Bytes;
 
 use crate::disk::plain::aligned::{AlignedBuffer, covers_pages};
 use crate::disk::plain::files::{DirectFile, Files};
 use crate::disk::{DiskOp, FileId, OpId};
-
-/// A memory range in the kernel's layout (`struct iovec`).
-#[repr(C)]
-#[derive(Clone, Copy, Debug)]
-pub(super) struct IoVec {
-    base: usize,
-    len: usize,
-}
+use crate::platform::{IoVec, WriteQueue};
 
 /// The part of a write that is not written yet.
 #[derive(Debug)]
@@ -107,18 +102,11 @@ impl RingWrite {
         self.file
     }
 
-    pub(super) const fn descriptor(&self) -> i32 {
-        self.descriptor
-    }
-
-    /// Returns the file offset of the unwritten part.
-    pub(super) const fn offset(&self) -> u64 {
-        self.at.saturating_add(self.remaining.done_bytes)
-    }
-
-    /// Returns the unwritten ranges. They stay in place until the write is advanced or dropped.
-    pub(super) fn remaining(&self) -> &[IoVec] {
-        self.remaining.iovecs()
+    /// Submits the unwritten part. If this succeeds, the write must be neither advanced nor dropped
+    /// before its completion has arrived.
+    pub(super) fn submit(&self, queue: &dyn WriteQueue, user_data: u64) -> io::Result<()> {
+        let at = self.at.saturating_add(self.remaining.done_bytes);
+        queue.write(self.descriptor, self.remaining.iovecs(), at, user_data)
     }
 
     /// Advances by `wrote` bytes, and returns whether the write is complete.

@@ -11,18 +11,9 @@ use std::io;
 
 use io_uring::{IoUring, opcode, types};
 use parking_lot::Mutex;
-use rustix::io::{Errno, ReadWriteFlags};
+use rustix::io::ReadWriteFlags;
 
-use super::ring_write::RingWrite;
-
-/// Completion of one entry.
-#[derive(Debug)]
-pub(super) struct CompletionEntry {
-    /// Value that the entry was submitted with.
-    pub(super) user_data: u64,
-    /// Number of bytes written.
-    pub(super) result: io::Result<u32>,
-}
+use crate::platform::{CompletionEntry, IoVec, WriteQueue, is_interrupted};
 
 pub(super) struct Uring {
     ring: IoUring,
@@ -36,38 +27,6 @@ impl Uring {
         // submitting thread. If that thread computes, nobody would see the completion before the
         // next timer tick.
         Ok(Self { ring: IoUring::new(entries)?, reap_lock: Mutex::default() })
-    }
-
-    /// Submits a write. The caller holds the lock that makes it the only submitter. If this
-    /// succeeds, the caller keeps the write unchanged until the completion with `user_data` has
-    /// arrived.
-    ///
-    /// # Errors
-    /// The ring accepts no entry now, and the write has not started.
-    pub(super) fn write(&self, write: &RingWrite, user_data: u64) -> io::Result<()> {
-        let remaining = write.remaining();
-        let count = u32::try_from(remaining.len()).map_err(io::Error::other)?;
-
-        // One write with `RWF_DSYNC` is faster than separate entries for write and sync.
-        let flags = ReadWriteFlags::DSYNC;
-        let entry = opcode::Writev::new(
-            types::Fd(write.descriptor()),
-            remaining.as_ptr().cast(),
-            count.min(1024),
-        )
-        .offset(write.offset())
-        .rw_flags(flags.bits().cast_signed())
-        .build()
-        .user_data(user_data);
-        self.push(&entry)
-    }
-
-    /// Makes [`Uring::wait`] return. The caller must be the only submitter.
-    ///
-    /// # Errors
-    /// The ring accepts no entry now.
-    pub(super) fn wake(&self, user_data: u64) -> io::Result<()> {
-        self.push(&opcode::Nop::new().build().user_data(user_data))
     }
 
     fn push(&self, entry: &io_uring::squeue::Entry) -> io::Result<()> {
@@ -95,9 +54,28 @@ impl Uring {
             }
         }
     }
+}
 
-    /// Reaps the completions that are available.
-    pub(super) fn reap(&self, into: &mut Vec<CompletionEntry>) {
+impl WriteQueue for Uring {
+    fn write(&self, descriptor: i32, iovecs: &[IoVec], at: u64, user_data: u64) -> io::Result<()> {
+        let count = u32::try_from(iovecs.len()).map_err(io::Error::other)?;
+
+        // One write with `RWF_DSYNC` is faster than separate entries for write and sync.
+        let flags = ReadWriteFlags::DSYNC;
+        let entry =
+            opcode::Writev::new(types::Fd(descriptor), iovecs.as_ptr().cast(), count.min(1024))
+                .offset(at)
+                .rw_flags(flags.bits().cast_signed())
+                .build()
+                .user_data(user_data);
+        self.push(&entry)
+    }
+
+    fn wake(&self, user_data: u64) -> io::Result<()> {
+        self.push(&opcode::Nop::new().build().user_data(user_data))
+    }
+
+    fn reap(&self, into: &mut Vec<CompletionEntry>) {
         let _guard = self.reap_lock.lock();
 
         // SAFETY: the lock allows one reaper at a time, so this is the only view of the queue.
@@ -111,8 +89,7 @@ impl Uring {
         }));
     }
 
-    /// Waits for at least one completion, unless other threads reap them all.
-    pub(super) fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()> {
+    fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()> {
         const GETEVENTS: u32 = 1;
 
         loop {
@@ -131,22 +108,4 @@ impl Uring {
             }
         }
     }
-}
-
-/// Whether repeating the same call can succeed.
-pub(super) fn is_interrupted(error: &io::Error) -> bool {
-    let code = error.raw_os_error();
-    [Errno::INTR, Errno::AGAIN, Errno::BUSY].iter().any(|errno| code == Some(errno.raw_os_error()))
-}
-
-/// Whether the write was rejected before it began, so that a thread can do it instead.
-///
-/// `ECANCELED` and `EFAULT` say nothing about the write or the disk. The kernel performs a write in
-/// the context of the thread that submitted it. It cancels the write if signals keep it from
-/// starting a worker for that thread, and reports a bad address if the thread has exited.
-pub(super) fn is_refusal(error: &io::Error) -> bool {
-    let code = error.raw_os_error();
-    [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::CANCELED, Errno::FAULT]
-        .iter()
-        .any(|errno| code == Some(errno.raw_os_error()))
 }

@@ -1,0 +1,83 @@
+//! The socket options that only Linux has. Elsewhere, a connection works without them, as it does
+//! when a kernel rejects them.
+//!
+//! As in `outrigger-wal`, the platform is a value, so that the tests can run both on Linux.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use socket2::{Domain, Socket};
+
+pub(crate) fn platform() -> &'static dyn Platform {
+    #[cfg(target_os = "linux")]
+    if !outrigger_wal::is_portable_forced() {
+        return &linux::Linux;
+    }
+    &Portable
+}
+
+pub(crate) trait Platform {
+    /// Returns the largest send and receive buffer that a process may request, in bytes, or zero if
+    /// that is unknown.
+    fn max_buffers(&self) -> (u64, u64);
+
+    fn set_unsent_bytes(&self, socket: &Socket, bytes: u32) -> io::Result<()>;
+
+    fn set_user_timeout(&self, socket: &Socket, timeout: Duration) -> io::Result<()>;
+
+    fn multipath_socket(&self, domain: Domain) -> io::Result<Socket>;
+}
+
+struct Portable;
+
+impl Platform for Portable {
+    fn max_buffers(&self) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn set_unsent_bytes(&self, _: &Socket, _: u32) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    fn set_user_timeout(&self, _: &Socket, _: Duration) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    fn multipath_socket(&self, _: Domain) -> io::Result<Socket> {
+        Err(ErrorKind::Unsupported.into())
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod linux {
+    use std::io;
+    use std::sync::OnceLock;
+    use std::time::Duration;
+
+    use socket2::{Domain, Protocol, Socket, Type};
+
+    pub(super) struct Linux;
+
+    impl super::Platform for Linux {
+        fn max_buffers(&self) -> (u64, u64) {
+            static ALLOWED: OnceLock<(u64, u64)> = OnceLock::new();
+            let read = |name: &str| {
+                let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}"));
+                text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+            };
+            *ALLOWED.get_or_init(|| (read("wmem_max"), read("rmem_max")))
+        }
+
+        fn set_unsent_bytes(&self, socket: &Socket, bytes: u32) -> io::Result<()> {
+            socket.set_tcp_notsent_lowat(bytes)
+        }
+
+        fn set_user_timeout(&self, socket: &Socket, timeout: Duration) -> io::Result<()> {
+            socket.set_tcp_user_timeout(Some(timeout))
+        }
+
+        fn multipath_socket(&self, domain: Domain) -> io::Result<Socket> {
+            Socket::new(domain, Type::STREAM, Some(Protocol::MPTCP))
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Everything that the log does differently on Linux than on other Unix systems, such as macOS.
+//!
+//! The platform is a value and not only a `cfg`, so that the tests can run the portable code on
+//! Linux without a second build.
+//!
+//! Syncs are not part of it, because [`File::sync_data`] and [`File::sync_all`] are right
+//! everywhere. On macOS both are `F_FULLFSYNC`, whereas `fsync` and `O_DSYNC` leave the bytes in
+//! the cache of the drive there.
+
+#[cfg(target_os = "linux")]
+mod linux;
+mod portable;
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::sync::LazyLock;
+use std::sync::atomic::AtomicU32;
+
+use bytes::BytesMut;
+use memmap2::Mmap;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
+pub(crate) fn platform() -> &'static dyn Platform {
+    #[cfg(target_os = "linux")]
+    if !is_portable_forced() {
+        return &linux::Linux;
+    }
+    &portable::Portable
+}
+
+/// Returns whether `OUTRIGGER_PORTABLE` is set, in a build with debug assertions.
+#[must_use]
+pub fn is_portable_forced() -> bool {
+    static IS_SET: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os("OUTRIGGER_PORTABLE").is_some());
+    cfg!(debug_assertions) && *IS_SET
+}
+
+/// Asks the system to read these bytes of a file into the page cache, without waiting for it.
+///
+/// This is a hint, which only Linux takes.
+pub fn read_ahead(file: &File, range: Range<u64>) {
+    platform().read_ahead(file, range);
+}
+
+/// Asks the system to drop these bytes of a file from the page cache. Pages that are not on the
+/// device yet stay, but their write-back starts, so that a later sync waits less. The range may
+/// extend past the end of the file.
+///
+/// This is a hint, which only Linux takes.
+pub fn evict(file: &File, range: Range<u64>) {
+    platform().evict(file, range);
+}
+
+pub(crate) trait Platform {
+    /// Returns the flag that opens a file for direct I/O, if there is one. A file system may still
+    /// reject it.
+    fn direct_io(&self) -> Option<OFlags>;
+
+    /// Makes one vectored write, which may be short.
+    fn write(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno>;
+
+    /// Makes one vectored write that is durable when it returns. Where there is no such call, this
+    /// writes nothing and fails with `NOSYS` or `OPNOTSUPP`.
+    fn write_dsync(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno>;
+
+    /// Creates a queue with room for this many writes.
+    fn write_queue(&self, entries: u32) -> io::Result<Box<dyn WriteQueue>>;
+
+    /// Returns when no write from the [`WriteQueue`] of a dead process is on its way to the file.
+    fn wait_for_orphaned_writes(&self, file: &File) -> Result<(), Errno>;
+
+    /// Fails unless a direct read of the file is known to return the bytes of the device.
+    fn check_reads_reach_device(&self, file: &File) -> io::Result<()>;
+
+    fn read_ahead(&self, file: &File, range: Range<u64>);
+
+    fn evict(&self, file: &File, range: Range<u64>);
+
+    /// Reads a part of a mapped file into memory, so that a fault of the device is an error here
+    /// and not a signal later.
+    fn populate(&self, file: &File, map: &Mmap, from: usize, bytes: usize) -> io::Result<()>;
+
+    /// Allocates a large buffer from which the disk will write.
+    fn allocate(&self, bytes: usize) -> BytesMut;
+
+    /// Sleeps while `word` holds `seen`. It may return early.
+    fn sleep_while(&self, word: &AtomicU32, seen: u32);
+
+    /// Wakes all threads that sleep on `word`, which the caller has changed.
+    fn wake_all(&self, word: &AtomicU32);
+}
+
+/// A queue in the kernel for durable writes, for which no thread blocks: an io_uring.
+pub(crate) trait WriteQueue: Send + Sync {
+    /// Submits a write. The caller holds the lock that makes it the only submitter. If this
+    /// succeeds, the caller keeps the file open, and `iovecs` and their memory unchanged, until the
+    /// completion with `user_data` has arrived.
+    ///
+    /// # Errors
+    /// The queue accepts no entry now, and the write has not started.
+    fn write(&self, descriptor: i32, iovecs: &[IoVec], at: u64, user_data: u64) -> io::Result<()>;
+
+    /// Makes [`WriteQueue::wait`] return. The caller must be the only submitter.
+    ///
+    /// # Errors
+    /// The queue accepts no entry now.
+    fn wake(&self, user_data: u64) -> io::Result<()>;
+
+    /// Reaps the completions that are available.
+    fn reap(&self, into: &mut Vec<CompletionEntry>);
+
+    /// Waits for at least one completion, unless other threads reap them all.
+    fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()>;
+}
+
+/// A memory range in the kernel's layout (`struct iovec`).
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IoVec {
+    pub(crate) base: usize,
+    pub(crate) len: usize,
+}
+
+/// Completion of one entry of a [`WriteQueue`].
+#[derive(Debug)]
+pub(crate) struct CompletionEntry {
+    /// Value that the entry was submitted with.
+    pub(crate) user_data: u64,
+    /// Number of bytes written.
+    pub(crate) result: io::Result<u32>,
+}
+
+/// Whether repeating the same call or entry of a [`WriteQueue`] can succeed.
+pub(crate) fn is_interrupted(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::INTR | Errno::AGAIN | Errno::BUSY))
+}
