@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub use outrigger_net::TcpOptions;
+pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
     ApplyContext, Blocking, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind,

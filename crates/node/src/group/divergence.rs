@@ -18,6 +18,9 @@ use crate::node_core::Input;
 const PAUSE_FACTOR: u32 = 50;
 /// How long the mark that begins a round may take to be applied.
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
+/// How long a round is put off while the store is busy, and how often that is checked.
+const BUSY_LIMIT: Duration = Duration::from_secs(600);
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn watch(member: &Arc<Member>, tasks: &Handle) {
     let inbox = member.local.inbox.clone();
@@ -59,6 +62,16 @@ async fn lead_round(
 
     let is_over = |round: &FingerprintRound| round.own != Fingerprint::Running;
     rounds.wait_for(is_over).await.ok()?;
+
+    // During a snapshot, a state in memory is hashed without a clone, and writes would wait for
+    // that. If the store is busy all the time, they have to.
+    let is_busy = || Some(member.upgrade()?.host.store()?.is_busy());
+    let idle = async {
+        while is_busy() == Some(true) {
+            sleep(BUSY_INTERVAL).await;
+        }
+    };
+    timeout(BUSY_LIMIT, idle).await.ok();
     let at = replica()?.request_fingerprints().ok()?;
 
     // Waiting for the commit would keep the replica of a dropped node open. So this waits for the

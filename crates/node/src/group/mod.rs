@@ -302,7 +302,7 @@ impl<S: ReplicatedState> Node<S> {
     /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
     ///
     /// Every level works on any node with data, and waits through a failover. If `look` is slow,
-    /// commands go on with a clone of a state in memory.
+    /// commands go on with a clone of a state in memory, unless it has a clone already.
     ///
     /// # Errors
     /// - [`ErrorKind::Timeout`] if the state is not recent enough within

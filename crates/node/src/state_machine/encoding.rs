@@ -4,11 +4,14 @@
 //! stored by name. Commands and replies are encoded for every write, where CBOR would cost more
 //! than 5 % of the write rate (docs/design/performance.md).
 
+use std::io::{self, ErrorKind, Read, Write};
+
 use outrigger_replica::StoreError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fingerprint::fingerprint;
+use super::large_map::abridged;
 
 /// Encodes a command or a reply.
 pub(crate) fn encode_message(message: &impl Serialize) -> postcard::Result<Vec<u8>> {
@@ -34,24 +37,39 @@ pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Mes
     Ok(message)
 }
 
+/// Why a state cannot be encoded or decoded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StateError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The fault is in the state or its types.
+    #[error("{0}")]
+    Invalid(String),
+}
+
 /// What a state was before it was encoded.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Original {
+    /// The fingerprint of the [`abridged`] state.
     fingerprint: u64,
+    /// That of the entries which it lacks.
+    left_out: u64,
 }
 
 impl Original {
-    /// Decodes the state, and checks that it is the one that was encoded.
+    /// Decodes the state, as [`decode_state`], and checks that it is the one that was encoded.
     pub(super) fn read_back<T: Serialize + DeserializeOwned>(
         self,
-        encoded: &[u8],
-    ) -> Result<T, StoreError> {
-        let state = decode_state(encoded).map_err(unreadable)?;
-        if fingerprint(&state).map_err(unreadable)? == self.fingerprint {
-            return Ok(state);
+        encoded: impl Read,
+        max_bytes: u64,
+    ) -> Result<(), StateError> {
+        let (state, left_out) = abridged(|| decode_state::<T>(encoded, max_bytes));
+        let decoded = Self { fingerprint: fingerprint(&state?).map_err(invalid)?, left_out };
+        if decoded == self {
+            return Ok(());
         }
 
-        Err(unreadable(
+        Err(invalid(
             "it decodes to another state, as happens with `Some(None)`, `Some(())`, \
              `Some(Value::Null)` and with untagged variants that look alike",
         ))
@@ -60,21 +78,31 @@ impl Original {
 
 /// Encodes a state. Nothing may depend on the bytes before they have passed
 /// [`Original::read_back`].
-pub(super) fn encode_state(state: &impl Serialize) -> Result<(Vec<u8>, Original), StoreError> {
-    let mut encoded = Vec::new();
-    ciborium::into_writer(state, &mut encoded).map_err(unreadable)?;
-    Ok((encoded, Original { fingerprint: fingerprint(state).map_err(unreadable)? }))
+pub(super) fn encode_state(state: &impl Serialize, to: impl Write) -> Result<Original, StateError> {
+    ciborium::into_writer(state, to).map_err(|error| match error {
+        ciborium::ser::Error::Io(cause) => StateError::Io(cause),
+        ciborium::ser::Error::Value(reason) => StateError::Invalid(reason),
+    })?;
+
+    let (fingerprint, left_out) = abridged(|| fingerprint(state));
+    Ok(Original { fingerprint: fingerprint.map_err(invalid)?, left_out })
 }
 
-/// Decodes a state, or returns the reason why this program cannot.
-pub(super) fn decode_state<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, String> {
+/// Decodes a state whose encoding is no longer than `max_bytes`.
+pub(super) fn decode_state<T: DeserializeOwned>(
+    encoded: impl Read,
+    max_bytes: u64,
+) -> Result<T, StateError> {
+    use ciborium::de::Error;
+
     // The decoder refuses a borrowed string that does not fit into its buffer. Pages of the buffer
     // that no string reaches take no memory.
-    let mut buffer = vec![0; encoded.len()];
+    let mut buffer = vec![0; usize::try_from(max_bytes).map_err(invalid)?];
     ciborium::de::from_reader_with_buffer(encoded, &mut buffer).map_err(|error| match error {
-        ciborium::de::Error::Semantic(_, reason) => reason,
-        ciborium::de::Error::RecursionLimitExceeded => "it has more than 256 levels".to_owned(),
-        other => other.to_string(),
+        Error::Io(cause) if cause.kind() != ErrorKind::UnexpectedEof => StateError::Io(cause),
+        Error::Semantic(_, reason) => StateError::Invalid(reason),
+        Error::RecursionLimitExceeded => invalid("it has more than 256 levels"),
+        other => invalid(other),
     })
 }
 
@@ -83,10 +111,15 @@ pub(super) fn decode_state<T: DeserializeOwned>(encoded: &[u8]) -> Result<T, Str
 /// # Errors
 /// [`StoreError::UnreadableSnapshot`] if a node would refuse that snapshot.
 pub fn copy_through_snapshot<S: Serialize + DeserializeOwned>(state: &S) -> Result<S, StoreError> {
-    let (encoded, original) = encode_state(state)?;
-    original.read_back(&encoded)
+    let copy = || {
+        let mut encoded = Vec::new();
+        let original = encode_state(state, &mut encoded)?;
+        original.read_back::<S>(&*encoded, encoded.len() as u64)?;
+        decode_state(&*encoded, encoded.len() as u64)
+    };
+    copy().map_err(|error| StoreError::UnreadableSnapshot { reason: error.to_string() })
 }
 
-fn unreadable(reason: impl ToString) -> StoreError {
-    StoreError::UnreadableSnapshot { reason: reason.to_string() }
+fn invalid(reason: impl ToString) -> StateError {
+    StateError::Invalid(reason.to_string())
 }

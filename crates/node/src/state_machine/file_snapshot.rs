@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{FileSource, StoreError, StoreFile, StoreFiles, is_safe_name};
+use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile, is_safe_name};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{create_private, make_dir, remove_all};
 
@@ -47,7 +47,7 @@ impl SnapshotDir {
         &self.0
     }
 
-    pub(super) fn into_files(self, at: Lsn) -> Result<StoreFiles, StoreError> {
+    pub(super) fn into_files(self, at: Lsn) -> Result<Snapshot, StoreError> {
         let file = |name: PathBuf| match name.to_str().filter(|name| is_safe_name(name)) {
             Some(name) => {
                 let source = FileSource::OnDisk { path: self.0.join(name), hash: None };
@@ -59,7 +59,7 @@ impl SnapshotDir {
             ))),
         };
         let files = file_names(&self.0)?.into_iter().map(file).collect::<Result<_, _>>()?;
-        Ok(StoreFiles::new(at, files, self))
+        Ok(Snapshot::new(at, files, self))
     }
 }
 

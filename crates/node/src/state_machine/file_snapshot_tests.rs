@@ -138,12 +138,12 @@ fn files_are_offered_only_if_they_open_as_the_state_and_no_copy_stays_behind() {
     let store = open(&dir, SumOptions::default()).unwrap();
     store.advance(Lsn(10));
 
-    let files = store.files().unwrap().unwrap();
+    let files = store.snapshot().unwrap();
     assert_eq!((files.at(), copies()), (Lsn(10), 1));
 
     // As if the process was killed.
     std::mem::forget(files);
     let store = open(&dir, SumOptions { writes_no_files: true, ..SumOptions::default() }).unwrap();
-    store.files().unwrap_err();
+    store.snapshot().unwrap_err();
     assert_eq!(copies(), 0);
 }

@@ -1,5 +1,8 @@
 //! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
 
+#[cfg(test)]
+mod clone_tests;
+mod clone_thread;
 mod context;
 pub(crate) mod encoding;
 pub(crate) mod entry;
@@ -10,6 +13,7 @@ mod fingerprint;
 mod history;
 #[cfg(test)]
 mod history_tests;
+pub mod large_map;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
@@ -49,8 +53,9 @@ pub use write::write_locally;
 /// order of a `HashMap`. [`ApplyContext`] has a time that is the same on all replicas.
 ///
 /// Snapshots are encoded from a clone, in the background. Commands wait while the state is cloned,
-/// so a large state should be cheap to clone. A snapshot is CBOR, with fields and variants stored
-/// by name, and it replaces the previous one only after it was read back unchanged.
+/// so keep a large one in persistent collections, such as those of `imbl`, and see [`large_map`].
+/// A snapshot is CBOR, with fields and variants stored by name, and it replaces the previous one
+/// only after it was read back unchanged.
 ///
 /// ```
 /// use outrigger_node::StateMachine;

@@ -499,9 +499,6 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     }
 
     fn files(&self) -> Result<Option<StoreFiles>, StoreError> {
-        if self.restores_from_pairs() {
-            return Ok(None);
-        }
         let dir = SnapshotDir::create(&self.dir)?;
         // ORDER: the copy is closed before its files are listed.
         let at = self.upkeep.run(|| self.copy_through_snapshot(dir.path()))?.applied();

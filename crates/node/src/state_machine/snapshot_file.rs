@@ -1,4 +1,7 @@
-//! Durable snapshot of a state machine: one file that is replaced atomically.
+//! The snapshot of a state in memory: one file, which serves restarts, new replicas and the archive.
+//!
+//! It is written and read as a stream, so the encoded state is never in memory. A new file replaces
+//! it atomically, and nothing changes it in place.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -7,21 +10,26 @@
 //! | any | the encoded state |
 //! | 16 | XXH3-128 of all bytes before, little-endian |
 
-use std::fs;
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Take, Write};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use outrigger_replica::StoreError;
+use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, make_dir, replace};
-use rustix::fs::{Advice, fadvise};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use outrigger_wal::disk::{DiskError, create_private, evict, make_dir, remove_all, replace};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::encoding::{Original, StateError, decode_state, encode_state};
+use super::file_snapshot::SnapshotDir;
 
 const FILE: &str = "snapshot";
 const NEW_FILE: &str = "snapshot-new";
 const MAGIC: [u8; 7] = *b"OUTRSNP";
 const VERSION: u8 = 2;
+const CHECKSUM_BYTES: u64 = 16;
+const BUFFER_BYTES: usize = 256 << 10;
 /// Bytes between two syncs of a new file.
 const SYNC_BYTES: usize = 4 << 20;
 
@@ -30,105 +38,256 @@ pub(super) struct SnapshotFile {
     dir: PathBuf,
 }
 
+/// A snapshot whose checksum is right.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Checked {
+    pub(super) at: Lsn,
+    pub(super) bytes: u64,
+    /// XXH3-128 of the whole file.
+    hash: u128,
+}
+
 impl SnapshotFile {
     /// Creates the directory if it does not exist.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
         make_dir(dir).map_err(StoreError::other)?;
+        SnapshotDir::remove_abandoned(dir)?;
+        remove_all(&dir.join(NEW_FILE)).map_err(StoreError::other)?;
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// Returns the LSN and the encoded state; `None` if no snapshot was written yet.
-    pub(super) fn load(&self) -> Result<Option<(Lsn, Bytes)>, StoreError> {
-        let path = self.dir.join(FILE);
-        match fs::read(&path) {
-            Ok(file) => self.parse(&path, &file.into()).map(Some),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(cause) => Err(self.error("reading the snapshot", &cause)),
+    /// Decodes the state; `None` if no snapshot was written yet.
+    pub(super) fn load<T: DeserializeOwned>(&self) -> Result<Option<(Checked, T)>, StoreError> {
+        let Some(path) = self.existing()? else { return Ok(None) };
+
+        match read_state(&path, |body, bytes| decode_state(body, bytes))? {
+            (checked, Ok(state)) => Ok(Some((checked, state))),
+            // The checksum is right, so this is not corruption.
+            (_, Err(reason)) => Err(StoreError::other(format_args!(
+                "this program cannot decode the snapshot in {}: {reason}; run the release that \
+                 wrote it, or one whose state can read it",
+                self.dir.display()
+            ))),
         }
     }
 
-    fn parse(&self, path: &Path, file: &Bytes) -> Result<(Lsn, Bytes), StoreError> {
-        let corrupt = |what: &str| StoreError::Corrupt {
-            place: path.display().to_string(),
-            what: what.to_owned(),
-        };
-
-        let checked = match file.split_last_chunk() {
-            Some((checked, checksum)) if xxh3_128(checked) == u128::from_le_bytes(*checksum) => {
-                checked
-            }
-            _ => return Err(corrupt("its checksum does not match")),
-        };
-
-        let head = checked.strip_prefix(&MAGIC).and_then(<[u8]>::split_first_chunk::<9>);
-        let (&[version, at @ ..], body) = head.ok_or_else(|| corrupt("it is no snapshot"))?;
-        if version != VERSION {
-            return Err(StoreError::NewerFormat { path: self.dir.clone(), found: version.into() });
-        }
-        Ok((Lsn(u64::from_le_bytes(at)), file.slice_ref(body)))
-    }
-
-    /// Writes a new snapshot, reads it back, and gives its body to `decode`. Only if that succeeds
-    /// does it replace the previous one. It is durable when this returns.
-    pub(super) fn save<T>(
+    /// Writes a new snapshot, and lets it replace the previous one if it is read back as the same
+    /// state. It is durable when this returns.
+    pub(super) fn save<T: Serialize + DeserializeOwned>(
         &self,
         at: Lsn,
-        body: Vec<u8>,
-        decode: impl FnOnce(&[u8]) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        state: T,
+    ) -> Result<Checked, StoreError> {
         let new = self.dir.join(NEW_FILE);
-        let failed = |cause: io::Error| self.error("writing the snapshot", &cause);
-        write(&new, at, &body).map_err(failed)?;
-        drop(body);
-
-        let decoded = match self.read_back(&new).and_then(|body| decode(&body)) {
-            Ok(decoded) => decoded,
-            Err(error) => {
-                // A file that stays only takes space, and the caller needs the first error.
-                fs::remove_file(&new).ok();
-                return Err(error);
-            }
-        };
+        let checked = self.write_and_read_back(&new, at, state).inspect_err(|_| {
+            // A file that stays only takes space, and the caller needs the first error.
+            fs::remove_file(&new).ok();
+        })?;
 
         replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
-            DiskError::NoSpace { .. } => failed(ErrorKind::StorageFull.into()),
-            other => failed(io::Error::other(other.to_string())),
+            DiskError::NoSpace { .. } => self.write_error(&ErrorKind::StorageFull.into()),
+            other => self.write_error(&io::Error::other(other.to_string())),
         })?;
-        Ok(decoded)
+        Ok(checked)
     }
 
-    fn read_back(&self, path: &Path) -> Result<Bytes, StoreError> {
-        let file =
-            fs::read(path).map_err(|cause| self.error("reading the new snapshot", &cause))?;
-        let (_, body) = self.parse(path, &file.into())?;
-        Ok(body)
+    /// Verifies the checksum, as [`StateStore::verify`](outrigger_replica::StateStore::verify).
+    pub(super) fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        let Some(path) = self.existing()? else { return Ok(()) };
+
+        let mut reader = Reader::open(&path)?;
+        while let bytes @ 1.. = reader.skip_chunk()? {
+            if !keep_going(bytes as u64) {
+                return Ok(());
+            }
+        }
+        reader.finish().map(drop)
     }
 
-    fn error(&self, operation: &'static str, cause: &io::Error) -> StoreError {
-        StoreError::io(&self.dir, operation, cause)
+    /// Returns the snapshot under a second name, which outlives its replacement by the next one;
+    /// `None` if there is no intact snapshot.
+    pub(super) fn share(&self) -> Result<Option<Snapshot>, StoreError> {
+        let Some(original) = self.existing()? else { return Ok(None) };
+        let dir = SnapshotDir::create(&self.dir)?;
+        let path = dir.path().join(FILE);
+
+        // Some file systems have no hard links.
+        if fs::hard_link(&original, &path).is_err() {
+            fs::copy(&original, &path)
+                .map_err(|cause| StoreError::io(&self.dir, "copying the snapshot", &cause))?;
+        }
+
+        let Checked { at, hash, .. } = match Reader::open(&path).and_then(Reader::finish) {
+            Err(StoreError::Corrupt { what, .. }) => {
+                tracing::warn!(path = %original.display(), "the snapshot is corrupt: {what}");
+                return Ok(None);
+            }
+            checked => checked?,
+        };
+
+        let source = FileSource::OnDisk { path, hash: Some(hash) };
+        Ok(Some(Snapshot::new(at, vec![StoreFile { name: FILE.to_owned(), source }], dir)))
+    }
+
+    fn existing(&self) -> Result<Option<PathBuf>, StoreError> {
+        let path = self.dir.join(FILE);
+        let exists = path.try_exists().map_err(read_error(&path))?;
+        Ok(exists.then_some(path))
+    }
+
+    fn write_and_read_back<T: Serialize + DeserializeOwned>(
+        &self,
+        path: &Path,
+        at: Lsn,
+        state: T,
+    ) -> Result<Checked, StoreError> {
+        let original = write(path, at, &state).map_err(|error| match error {
+            StateError::Io(cause) => self.write_error(&cause),
+            StateError::Invalid(reason) => StoreError::UnreadableSnapshot { reason },
+        })?;
+
+        // The decoded state takes its place in memory.
+        drop(state);
+
+        match read_state(path, |body, bytes| original.read_back::<T>(body, bytes))? {
+            (checked, Ok(())) => Ok(checked),
+            (_, Err(reason)) => Err(StoreError::UnreadableSnapshot { reason }),
+        }
+    }
+
+    fn write_error(&self, cause: &io::Error) -> StoreError {
+        StoreError::io(&self.dir, "writing the snapshot", cause)
     }
 }
 
-fn write(path: &Path, at: Lsn, body: &[u8]) -> io::Result<()> {
-    let mut file = create_private(path)?;
-    let mut checksum = Xxh3::new();
-    let head = [&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat();
-    checksum.update(&head);
-    checksum.update(body);
-    file.write_all(&head)?;
+fn write(path: &Path, at: Lsn, state: &impl Serialize) -> Result<Original, StateError> {
+    let file = NewFile { file: create_private(path)?, checksum: Xxh3::new(), unsynced_bytes: 0 };
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
+    writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
+    let original = encode_state(state, &mut writer)?;
 
-    // ORDER: synced in parts. Otherwise the log's own writes would wait behind all of it.
-    let mut parts = body.chunks_exact(SYNC_BYTES);
-    for part in &mut parts {
-        file.write_all(part)?;
-        file.sync_data()?;
-    }
-
-    file.write_all(parts.remainder())?;
+    let NewFile { mut file, checksum, .. } = writer.into_inner().map_err(io::Error::from)?;
     file.write_all(&checksum.digest128().to_le_bytes())?;
     file.sync_data()?;
 
     // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
-    fadvise(&file, 0, None, Advice::DontNeed).ok();
-    Ok(())
+    evict(&file, 0..file.metadata()?.len());
+    Ok(original)
+}
+
+struct NewFile {
+    file: File,
+    checksum: Xxh3,
+    unsynced_bytes: usize,
+}
+
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // ORDER: synced in parts. Otherwise the log's own writes would wait for all of it.
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.file.sync_data()?;
+            self.unsynced_bytes = 0;
+        }
+
+        let written = self.file.write(&bytes[..bytes.len().min(SYNC_BYTES)])?;
+        self.checksum.update(&bytes[..written]);
+        self.unsynced_bytes += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Gives the encoded state and the size of its file to `decode`. The inner error is the reason why
+/// an intact file could not be decoded.
+fn read_state<T>(
+    path: &Path,
+    decode: impl FnOnce(&mut BufReader<Contents>, u64) -> Result<T, StateError>,
+) -> Result<(Checked, Result<T, String>), StoreError> {
+    // The checksum gets a pass of its own, because the embedder's types may panic on corrupt bytes,
+    // or allocate memory for a corrupt length.
+    Reader::open(path)?.finish()?;
+
+    let mut reader = Reader::open(path)?;
+    let decoded = match decode(&mut reader.contents, reader.bytes) {
+        Ok(state) => Ok(state),
+        Err(StateError::Invalid(reason)) => Err(reason),
+        Err(StateError::Io(cause)) => return Err(read_error(path)(cause)),
+    };
+    Ok((reader.finish()?, decoded))
+}
+
+/// One pass over a snapshot. What it reads counts only once [`Reader::finish`] has succeeded.
+struct Reader<'a> {
+    path: &'a Path,
+    bytes: u64,
+    head: [[u8; 8]; 2],
+    contents: BufReader<Contents>,
+}
+
+impl<'a> Reader<'a> {
+    fn open(path: &'a Path) -> Result<Self, StoreError> {
+        let file = File::open(path).map_err(read_error(path))?;
+        let bytes = file.metadata().map_err(read_error(path))?.len();
+        let file = file.take(bytes.saturating_sub(CHECKSUM_BYTES));
+        let contents = Contents { file, checksum: Xxh3::new() };
+        let mut contents = BufReader::with_capacity(BUFFER_BYTES, contents);
+
+        let mut head = [[0; 8]; 2];
+        contents.read_exact(head.as_flattened_mut()).map_err(read_error(path))?;
+        Ok(Self { path, bytes, head, contents })
+    }
+
+    /// Returns the number of bytes that it has skipped, which is zero at the end.
+    fn skip_chunk(&mut self) -> Result<usize, StoreError> {
+        let bytes = self.contents.fill_buf().map_err(read_error(self.path))?.len();
+        self.contents.consume(bytes);
+        Ok(bytes)
+    }
+
+    fn finish(mut self) -> Result<Checked, StoreError> {
+        while self.skip_chunk()? > 0 {}
+
+        let Self { path, bytes, head: [[magic @ .., version], at], contents } = self;
+        let Contents { file, mut checksum } = contents.into_inner();
+        let mut stored = [0; 16];
+        file.into_inner().read_exact(&mut stored).map_err(read_error(path))?;
+
+        let corrupt = |what: &str| StoreError::Corrupt {
+            place: path.display().to_string(),
+            what: what.to_owned(),
+        };
+        if checksum.digest128() != u128::from_le_bytes(stored) {
+            return Err(corrupt("its checksum does not match"));
+        }
+        if magic != MAGIC {
+            return Err(corrupt("it is no snapshot"));
+        }
+        if version != VERSION {
+            return Err(StoreError::NewerFormat { path: path.to_owned(), found: version.into() });
+        }
+
+        checksum.update(&stored);
+        Ok(Checked { at: Lsn(u64::from_le_bytes(at)), bytes, hash: checksum.digest128() })
+    }
+}
+
+/// The bytes of a file before its checksum.
+struct Contents {
+    file: Take<File>,
+    checksum: Xxh3,
+}
+
+impl Read for Contents {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.read(buffer)?;
+        self.checksum.update(&buffer[..read]);
+        Ok(read)
+    }
+}
+
+fn read_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+    move |cause| StoreError::io(path, "reading the snapshot", &cause)
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use serde::de::DeserializeOwned;
@@ -50,6 +50,12 @@ fn set<T: Held>(store: &MachineStore<Holder<T>>, value: T) {
 
 fn load<T: Held>(dir: &Path) -> Result<T, StoreError> {
     MachineStore::<Holder<T>>::open(dir)?.read(|holder| holder.0[0].clone())
+}
+
+fn unpack(snapshot: Snapshot) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    snapshot.write_to(dir.path()).unwrap();
+    dir
 }
 
 fn save<T: Held>(value: T) -> tempfile::TempDir {
@@ -142,8 +148,7 @@ fn check_refused<T: Held + PartialEq + std::fmt::Debug>(readable: T, unreadable:
     set(&store, unreadable);
     assert!(matches!(store.checkpoint(), Err(StoreError::UnreadableSnapshot { .. })));
 
-    let exported = store.snapshot(&KeyRange::all());
-    assert!(matches!(exported, Err(StoreError::UnreadableSnapshot { .. })));
+    assert_eq!(load(unpack(store.snapshot().unwrap()).path()), Ok(readable.clone()));
     assert_eq!(store.checkpointed(), Lsn(10), "the log after it is still needed");
     assert_eq!(load(dir.path()), Ok(readable.clone()));
 
@@ -172,11 +177,71 @@ fn a_snapshot_that_decodes_to_another_state_does_not_replace_the_previous_one() 
 }
 
 #[test]
-fn a_received_snapshot_that_cannot_be_decoded_leaves_the_store_empty() {
-    let source = save("text".to_owned());
-    let dir = tempfile::tempdir().unwrap();
-    let source = MachineStore::<Holder<String>>::open(source.path()).unwrap();
-    let store = MachineStore::<Holder<Tagged>>::open(dir.path()).unwrap();
-    store.restore(Lsn(10), &mut source.snapshot(&KeyRange::all()).unwrap()).unwrap_err();
-    assert_eq!((store.applied(), dir.path().read_dir().unwrap().count()), (Lsn::ZERO, 0));
+fn a_snapshot_that_this_program_cannot_decode_is_not_corrupt_and_stays() {
+    let dir = save("text".to_owned());
+    assert!(matches!(load::<Tagged>(dir.path()), Err(StoreError::Other { .. })));
+    assert_eq!(load(dir.path()), Ok("text".to_owned()));
+}
+
+#[test]
+fn others_get_the_file_of_the_latest_snapshot_even_if_it_is_replaced_meanwhile() {
+    // It takes several buffers and syncs.
+    let long = "x".repeat(9 << 20);
+    let dir = save(long.clone());
+    let store = MachineStore::open(dir.path()).unwrap();
+    set(&store, "later".to_owned());
+
+    let files = store.snapshot().unwrap();
+    assert_eq!((files.at(), store.checkpoint()), (Lsn(10), Ok(Lsn(20))));
+    assert!(load(unpack(files).path()) == Ok(long));
+    assert_eq!(dir.path().join("outrigger-snapshots").read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_snapshot_that_has_rotted_is_written_again_for_others() {
+    let dir = save(5_u64);
+    let store = MachineStore::<Holder<u64>>::open(dir.path()).unwrap();
+    std::fs::write(dir.path().join("snapshot"), [7; 100]).unwrap();
+    assert!(matches!(store.verify(&mut |_| true), Err(StoreError::Corrupt { .. })));
+
+    assert_eq!(load(unpack(store.snapshot().unwrap()).path()), Ok(5_u64));
+    assert_eq!(store.verify(&mut |_| true), Ok(()));
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(bound = "K: Held, V: Held")]
+struct Large<K: Ord, V>(#[serde(with = "super::large_map")] BTreeMap<K, V>);
+
+fn numbered<V>(values: impl IntoIterator<Item = V>) -> Large<u8, V> {
+    Large((0..).zip(values).collect())
+}
+
+#[test]
+fn a_large_map_comes_back_whole_and_is_encoded_like_any_map() {
+    let nested = numbered([3, 0, 1, 4].map(|length| numbered(0_u8..length)));
+    assert_eq!(load(save(nested.clone()).path()), Ok(nested));
+    assert_eq!(load(save(numbered(0..9).0).path()), Ok(numbered(0..9)));
+}
+
+#[test]
+fn any_entry_of_a_large_map_that_decodes_to_another_one_is_found() {
+    let sound = [Some(Some(1_u8)); 3];
+    for index in 0..sound.len() {
+        let mut lossy = sound;
+        lossy[index] = Some(None);
+        check_refused(numbered(sound), numbered(lossy));
+        check_refused(numbered([]), numbered([numbered(sound), numbered(lossy)]));
+    }
+}
+
+#[test]
+fn keys_of_a_large_map_that_a_restart_would_merge_are_found() {
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+    struct Key {
+        #[serde(skip)]
+        version: u8,
+    }
+
+    let versions = |count| Large((0..count).map(|version| (Key { version }, 0_u8)).collect());
+    check_refused(versions(1), versions(2));
 }

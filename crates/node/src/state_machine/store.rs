@@ -1,30 +1,27 @@
 //! Store that drives a state machine from the log, and hands out its replies.
 
+use std::fs::File;
+use std::io::BufReader;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use outrigger_replica::{
-    FingerprintJob, KeyRange, Pair, Snapshot, StateStore, StoreError, batches,
-};
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
-use parking_lot::{Mutex, RwLock};
-use serde::de::DeserializeOwned;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
 use super::StateMachine;
-use super::encoding::{decode_state, encode_state};
+use super::clone_thread::CloneThread;
+use super::encoding::decode_state;
 use super::fingerprint::fingerprint;
 use super::history::History;
 use super::replies::Replies;
 use super::snapshot_file::SnapshotFile;
 use super::upkeep::Upkeep;
 
-/// Size of the pairs in which the state is exported.
-const CHUNK_BYTES: usize = 256 << 10;
 /// How long commands wait for readers at least, before they go on with a clone of the state.
 const READER_PATIENCE: Duration = Duration::from_millis(10);
 
@@ -55,17 +52,6 @@ impl<S: Clone> Live<S> {
         State { machine: self.machine.read().clone(), history: self.history.clone() }
     }
 
-    /// Makes sure that nobody reads `machine`. Waiting is cheaper than a clone until it has taken
-    /// as long as one.
-    fn leave_readers(&mut self) {
-        if self.machine.try_write_for(self.clone_time.max(READER_PATIENCE)).is_none() {
-            let began = Instant::now();
-            let clone = self.machine.read().clone();
-            self.machine = Arc::new(RwLock::new(clone));
-            self.clone_time = began.elapsed();
-        }
-    }
-
     /// Returns the state, unless a command has failed halfway.
     fn intact(&self) -> Result<&Self, StoreError> {
         match &self.failed {
@@ -80,17 +66,41 @@ impl<S: Clone> Live<S> {
 /// Checkpoints are snapshots in a file, so the log can be recycled, and a restart replays only what
 /// is after the last one. A snapshot that does not decode to the same state is refused with
 /// [`StoreError::UnreadableSnapshot`], and the previous one stays.
+///
+/// At most one clone of the state exists at a time, whether for a snapshot, for a fingerprint or
+/// for a slow reader.
 pub struct MachineStore<S: StateMachine> {
-    live: RwLock<Live<S>>,
-    file: SnapshotFile,
-    /// LSN of the durable snapshot. The thread that applies commands reads it, so it needs no lock.
-    checkpointed: AtomicU64,
-    /// Locked while a snapshot is written.
-    snapshotting: Mutex<()>,
-    /// The state as it was exported last, and its LSN.
-    exported: Mutex<Option<(Lsn, Bytes)>>,
+    live: Arc<RwLock<Live<S>>>,
+    durable: Arc<Durable>,
+    clones: CloneThread,
     upkeep: Upkeep,
     pub(super) replies: Replies<S::Reply>,
+}
+
+/// The latest snapshot. The thread that applies commands reads its numbers, so they have no lock.
+struct Durable {
+    file: SnapshotFile,
+    at: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Durable {
+    fn at(&self) -> Lsn {
+        Lsn(self.at.load(Ordering::Acquire))
+    }
+
+    /// Replaces the snapshot with one of the live state. It runs on the [`CloneThread`].
+    fn replace<S: StateMachine>(&self, live: &RwLock<Live<S>>) -> Result<Lsn, StoreError> {
+        let live = live.read();
+        let state = live.intact()?.state();
+        let applied = live.applied;
+        drop(live);
+
+        let saved = self.file.save(applied, state)?;
+        self.bytes.store(saved.bytes, Ordering::Release);
+        self.at.store(applied.0, Ordering::Release);
+        Ok(applied)
+    }
 }
 
 impl<S: StateMachine> MachineStore<S> {
@@ -100,16 +110,11 @@ impl<S: StateMachine> MachineStore<S> {
     /// The snapshot cannot be read, or a newer release wrote it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let file = SnapshotFile::open(dir)?;
-        let (applied, state) = match file.load()? {
-            None => (Lsn::ZERO, State::default()),
-            Some((at, body)) => (at, decode(&format!("the snapshot in {}", dir.display()), &body)?),
-        };
+        let (saved, state) = file.load()?.unwrap_or_default();
         Ok(Self {
-            live: RwLock::new(Live::new(state, applied)),
-            file,
-            checkpointed: AtomicU64::new(applied.0),
-            snapshotting: Mutex::default(),
-            exported: Mutex::default(),
+            live: Arc::new(RwLock::new(Live::new(state, saved.at))),
+            durable: Arc::new(Durable { file, at: saved.at.0.into(), bytes: saved.bytes.into() }),
+            clones: CloneThread::start()?,
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
         })
@@ -129,66 +134,68 @@ impl<S: StateMachine> MachineStore<S> {
 
     /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
     pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
-        let encoded = std::fs::read(from).map_err(StoreError::other)?;
-        let machine = decode_state(&encoded).map_err(StoreError::other)?;
-        let (encoded, original) = encode_state(&State::<S> { machine, ..State::default() })?;
-        SnapshotFile::open(dir)?.save(at, encoded, |body| original.read_back::<State<S>>(body))?;
+        let file = File::open(from).map_err(StoreError::other)?;
+        let bytes = file.metadata().map_err(StoreError::other)?.len();
+        let machine: S = decode_state(BufReader::new(file), bytes).map_err(StoreError::other)?;
+        SnapshotFile::open(dir)?.save(at, State { machine, history: History::default() })?;
         Ok(())
-    }
-
-    /// Returns the encoded state. A rebuild asks for it range by range, so it is kept until the
-    /// state changes.
-    fn exported(&self) -> Result<(Lsn, Bytes), StoreError> {
-        let mut exported = self.exported.lock();
-        let (state, applied) = {
-            let live = self.live.read();
-            let live = live.intact()?;
-            if let Some((at, encoded)) = &*exported
-                && *at == live.applied
-            {
-                return Ok((*at, encoded.clone()));
-            }
-            (self.upkeep.run(|| live.state()), live.applied)
-        };
-
-        let (encoded, original) = encode_state(&state)?;
-        drop(state);
-
-        // An archive gives up older snapshots and their log for this one.
-        original.read_back::<State<S>>(&encoded)?;
-        let encoded = Bytes::from(encoded);
-        *exported = Some((applied, encoded.clone()));
-        Ok((applied, encoded))
     }
 
     pub(super) fn were_skipped(&self, ends: &[Lsn]) -> Option<Vec<bool>> {
         let live = self.live.read();
         ends.iter().map(|end| live.history.was_skipped(*end)).collect()
     }
-}
 
-/// Returns the key of an exported pair.
-fn pair_key(number: u32) -> Bytes {
-    Bytes::copy_from_slice(&number.to_be_bytes())
-}
+    /// Makes sure that nobody reads the live state, by waiting or by going on with a clone. Waiting
+    /// is cheaper until it has taken as long as a clone, and is all that is left while there is one.
+    fn leave_readers(&self, live: &mut RwLockWriteGuard<'_, Live<S>>) -> Result<(), StoreError> {
+        let mut patience = live.clone_time.max(READER_PATIENCE);
+        while live.machine.try_write_for(patience).is_none() {
+            let began = Instant::now();
+            let old = Arc::clone(&live.machine);
+            let (cloned, clone) = mpsc::channel();
+            let job = self.clones.try_start(move || {
+                cloned.send(old.read().clone()).ok();
 
-/// Decodes a snapshot whose checksum is right, so that a failure is not corruption.
-fn decode<T: DeserializeOwned>(snapshot: &str, body: &[u8]) -> Result<T, StoreError> {
-    decode_state(body).map_err(|reason| {
-        StoreError::other(format_args!(
-            "this program cannot decode {snapshot}: {reason}; run the release that wrote it, or \
-             one whose state can read it"
-        ))
-    })
+                // The old state counts as the clone until its last reader has left.
+                drop(std::mem::take(&mut *old.write()));
+                Ok(())
+            });
+
+            if let Some(job) = job {
+                let Ok(clone) = clone.recv() else { return job.wait() };
+                live.machine = Arc::new(RwLock::new(clone));
+                live.clone_time = began.elapsed();
+            } else {
+                // The thread's job may be a snapshot that waits for this lock. New readers get in
+                // with it, so the patience grows until it outlasts them.
+                RwLockWriteGuard::bump(live);
+                patience = patience.saturating_mul(2);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a job that may write a snapshot, once no other clone exists.
+    fn with_snapshot(
+        &self,
+        job: fn(&Durable, &RwLock<Live<S>>) -> Result<Lsn, StoreError>,
+    ) -> Result<Lsn, StoreError> {
+        let durable = Arc::clone(&self.durable);
+        let live = Arc::clone(&self.live);
+        self.upkeep.run(|| self.clones.run(move || job(&durable, &live)))
+    }
 }
 
 impl<S: StateMachine> StateStore for MachineStore<S> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let mut live = self.live.write();
         live.intact()?;
-        let live = &mut *live;
-        self.upkeep.run(|| live.leave_readers());
+        if let Err(error) = self.upkeep.run(|| self.leave_readers(&mut live)) {
+            return Err(live.failed.insert(error).clone());
+        }
 
+        let live = &mut *live;
         let mut machine = live.machine.write();
         for batch in batches(run, live.applied)? {
             for record in batch {
@@ -210,47 +217,61 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         self.live.read().applied
     }
 
-    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        let machine = self.upkeep.run(|| self.read(S::clone))?;
-        Ok(Some(FingerprintJob::new(move |hasher| {
-            hasher.add(fingerprint(&machine).map_err(StoreError::other)?.to_le_bytes())
-        })))
-    }
-
     fn advance(&self, to: Lsn) {
         let mut live = self.live.write();
         live.applied = live.applied.max(to);
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
-        let _one_at_a_time = self.snapshotting.lock();
-        let (state, applied) = {
-            let live = self.live.read();
-            let live = live.intact()?;
-            if live.applied == self.checkpointed() {
-                return Ok(live.applied);
-            }
-            (self.upkeep.run(|| live.state()), live.applied)
-        };
-
-        let (encoded, original) = encode_state(&state)?;
-        drop(state);
-
-        // An export of an older state will not be asked for again, so its memory is freed.
-        self.exported.lock().take_if(|(at, _)| *at != applied);
-        self.file.save(applied, encoded, |body| original.read_back::<State<S>>(body))?;
-        self.checkpointed.store(applied.0, Ordering::Release);
-        Ok(applied)
+        self.with_snapshot(|durable, live| {
+            let applied = live.read().intact()?.applied;
+            if applied == durable.at() { Ok(applied) } else { durable.replace(live) }
+        })
     }
 
-    /// Reads the durable snapshot.
-    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        // The bytes are freed first, because the caller may pause for long.
-        let read = self.file.load()?.map(|(_, body)| body.len() as u64);
-        if let Some(bytes) = read {
-            keep_going(bytes);
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        self.live.read().intact()?;
+        if let Some(snapshot) = self.durable.file.share()? {
+            return Ok(snapshot);
         }
-        Ok(())
+
+        // The state in memory is sound, whatever has happened to its file.
+        self.with_snapshot(Durable::replace)?;
+        let snapshot = self.durable.file.share()?;
+        snapshot.ok_or_else(|| StoreError::other("a snapshot was lost as soon as it was written"))
+    }
+
+    /// Only the embedder's state counts. The remembered replies are encoded bytes, which may differ
+    /// harmlessly in the order of a `HashMap`.
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let live = self.live.read();
+        let machine = Arc::clone(&live.intact()?.machine);
+        let (cloned, has_cloned) = mpsc::channel();
+        let hashing = self.clones.try_start(move || {
+            let clone = machine.read().clone();
+            cloned.send(()).ok();
+            fingerprint(&clone).map_err(StoreError::other)
+        });
+
+        let Some(hashing) = hashing else {
+            // Commands wait for this pass, which is shorter than a snapshot. If the round were left
+            // out instead, a replica with slow readers or long snapshots might never be compared.
+            let hash = self.upkeep.run(|| fingerprint(&*live.machine.read()));
+            let hash = hash.map_err(StoreError::other)?;
+            return Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hash.to_le_bytes()))));
+        };
+
+        // If the clone has panicked, the job reports that.
+        self.upkeep.run(|| has_cloned.recv().ok());
+        Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hashing.wait()?.to_le_bytes()))))
+    }
+
+    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        self.durable.file.verify(keep_going)
+    }
+
+    fn approximate_bytes(&self) -> Option<u64> {
+        Some(self.durable.bytes.load(Ordering::Acquire))
     }
 
     fn is_busy(&self) -> bool {
@@ -258,54 +279,6 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
     }
 
     fn checkpointed(&self) -> Lsn {
-        Lsn(self.checkpointed.load(Ordering::Acquire))
-    }
-
-    fn snapshot(&self, range: &KeyRange) -> Result<Snapshot, StoreError> {
-        let (applied, encoded) = self.exported()?;
-        let chunks = (0..encoded.len())
-            .step_by(CHUNK_BYTES)
-            .map(|from| encoded.slice(from..from.saturating_add(CHUNK_BYTES).min(encoded.len())));
-
-        // The first pair has the length, so that a restore notices missing chunks.
-        let length = Bytes::copy_from_slice(&(encoded.len() as u64).to_le_bytes());
-        let pairs = (0_u32..).map(pair_key).zip(std::iter::once(length).chain(chunks));
-        let pairs: Vec<_> = pairs.filter(|(key, _)| range.contains(key)).map(Ok).collect();
-        Ok(Snapshot::new(applied, pairs.into_iter()))
-    }
-
-    fn restore(
-        &self,
-        at: Lsn,
-        pairs: &mut dyn Iterator<Item = Result<Pair, StoreError>>,
-    ) -> Result<(), StoreError> {
-        let _one_at_a_time = self.snapshotting.lock();
-        let applied = self.applied();
-        if applied > Lsn::ZERO {
-            return Err(StoreError::NotEmpty { applied });
-        }
-
-        let mut length = Bytes::new();
-        let mut encoded = Vec::new();
-        for (number, pair) in (0_u32..).zip(pairs) {
-            let (key, value) = pair?;
-            if key != pair_key(number) {
-                return Err(StoreError::PairOrder);
-            }
-
-            match number {
-                0 => length = value,
-                _ => encoded.extend_from_slice(&value),
-            }
-        }
-
-        if *length != (encoded.len() as u64).to_le_bytes() {
-            return Err(StoreError::PairOrder);
-        }
-
-        let state = self.file.save(at, encoded, |body| decode("the snapshot to restore", body))?;
-        *self.live.write() = Live::new(state, at);
-        self.checkpointed.store(at.0, Ordering::Release);
-        Ok(())
+        self.durable.at()
     }
 }

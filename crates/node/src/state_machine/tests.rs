@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
-use outrigger_replica::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use serde::{Deserialize, Serialize};
@@ -162,7 +162,7 @@ fn a_panic_fails_the_store_and_names_the_record() {
     // The state may contain a part of the command.
     assert!(store.checkpoint().is_err());
     assert!(store.read(|accounts| accounts.0.len()).is_err());
-    assert!(store.snapshot(&KeyRange::all()).is_err());
+    assert!(store.snapshot().is_err());
 }
 
 #[test]

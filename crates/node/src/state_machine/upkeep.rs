@@ -9,12 +9,20 @@ pub(super) struct Upkeep(AtomicUsize);
 impl Upkeep {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, Ordering::AcqRel);
-        let done = work();
-        self.0.fetch_sub(1, Ordering::AcqRel);
-        done
+        let _running = Running(&self.0);
+        work()
     }
 
     pub(super) fn is_running(&self) -> bool {
         self.0.load(Ordering::Acquire) > 0
+    }
+}
+
+/// Ends the count after a panic too, which a replica survives if it was in a fingerprint.
+struct Running<'a>(&'a AtomicUsize);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }

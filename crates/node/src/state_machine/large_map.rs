@@ -1,0 +1,138 @@
+//! Lets a node check the snapshot of a large map without building a second map.
+//!
+//! A node decodes each snapshot before it relies on it, which takes as much memory as the state,
+//! even if a clone takes none. A field with `#[serde(with = "outrigger::large_map")]` is checked
+//! entry by entry instead: each is decoded from the file as at a restart, compared, and dropped.
+//! The encoding is that of any map, so the attribute can be added to an existing state.
+//!
+//! The attribute promises two things that the node can then no longer try out:
+//!
+//! - The map keeps all entries whose keys differ, which a bounded cache does not.
+//! - The types around the field only pass it on while they are decoded, as a derived `Deserialize`
+//!   without `from`, `try_from` and `untagged` does. During the check they get a single entry.
+
+use std::cell::Cell;
+use std::fmt;
+use std::marker::PhantomData;
+
+use serde::de::{self, DeserializeOwned, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
+
+use super::encoding::decode_state;
+use super::fingerprint::fingerprint;
+
+thread_local! {
+    /// Within [`abridged`], the sum of the fingerprints of the entries that were left out.
+    static LEFT_OUT: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Encodes the entries of a map.
+///
+/// # Errors
+/// An entry cannot be encoded.
+pub fn serialize<'a, M, K, V, S>(map: &'a M, serializer: S) -> Result<S::Ok, S::Error>
+where
+    &'a M: IntoIterator<Item = (&'a K, &'a V)>,
+    K: Serialize + DeserializeOwned + Eq + 'a,
+    V: Serialize + 'a,
+    S: Serializer,
+{
+    let Some(mut left_out) = LeftOut::take() else { return serializer.collect_map(map) };
+
+    let mut first = None;
+    let mut encoded_key = Vec::new();
+    for (key, value) in map {
+        // Keys that come back equal to themselves still differ from each other, so a restart loses
+        // no entry when it builds the map.
+        encoded_key.clear();
+        ciborium::into_writer(key, &mut encoded_key).map_err(ser::Error::custom)?;
+        let decoded = decode_state::<K>(&*encoded_key, encoded_key.len() as u64);
+        if decoded.map_err(ser::Error::custom)? != *key {
+            return Err(ser::Error::custom("a key of a large map decodes to another key"));
+        }
+
+        match first {
+            None => first = Some((key, value)),
+            Some(_) => left_out.add(fingerprint(&(key, value)).map_err(ser::Error::custom)?),
+        }
+    }
+    serializer.collect_map(first)
+}
+
+/// Decodes entries, and collects them into a map.
+///
+/// # Errors
+/// An entry cannot be decoded.
+pub fn deserialize<'de, M, K, V, D>(deserializer: D) -> Result<M, D::Error>
+where
+    M: FromIterator<(K, V)>,
+    for<'a> &'a M: IntoIterator<Item = (&'a K, &'a V)>,
+    K: Serialize + Deserialize<'de>,
+    V: Serialize + Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    deserializer.deserialize_map(Entries::<M, K, V>(PhantomData))
+}
+
+struct Entries<M, K, V>(PhantomData<(M, K, V)>);
+
+impl<'de, M, K, V> Visitor<'de> for Entries<M, K, V>
+where
+    M: FromIterator<(K, V)>,
+    K: Serialize + Deserialize<'de>,
+    V: Serialize + Deserialize<'de>,
+{
+    type Value = M;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<M, A::Error> {
+        let mut entries = std::iter::from_fn(|| access.next_entry::<K, V>().transpose()).fuse();
+        let Some(mut left_out) = LeftOut::take() else { return entries.collect() };
+
+        let first = entries.next().transpose()?;
+        for entry in entries {
+            left_out.add(fingerprint(&entry?).map_err(de::Error::custom)?);
+        }
+        Ok(first.into_iter().collect())
+    }
+}
+
+/// Runs `work`, in which each large map is encoded and decoded as its first entry alone. That one
+/// shows that the map arrives in the right field. Also returns a fingerprint of all other entries.
+pub(super) fn abridged<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    /// Ends the abridgement after a panic too, because the thread goes on to write snapshots.
+    struct Scope;
+
+    impl Drop for Scope {
+        fn drop(&mut self) {
+            LEFT_OUT.set(None);
+        }
+    }
+
+    let _scope = Scope;
+    LEFT_OUT.set(Some(0));
+    let done = work();
+    (done, LEFT_OUT.get().unwrap_or_default())
+}
+
+/// The sum, while one map adds to it. Maps inside that one's entries do not find it, and stay whole.
+struct LeftOut(u64);
+
+impl LeftOut {
+    fn take() -> Option<Self> {
+        LEFT_OUT.take().map(Self)
+    }
+
+    const fn add(&mut self, fingerprint: u64) {
+        self.0 = self.0.wrapping_add(fingerprint);
+    }
+}
+
+impl Drop for LeftOut {
+    fn drop(&mut self) {
+        LEFT_OUT.set(Some(self.0));
+    }
+}
