@@ -37,7 +37,7 @@ crate::settings! {
         /// limit counts as at least 64 KiB.
         backup_bytes_per_second: u64 = 0;
         /// The log space between two checkpoints of the store. A restart replays up to twice as
-        /// much.
+        /// much. A state in memory that is larger than this takes its own size instead.
         checkpoint_bytes: u64 = 64 << 20, in 1 << 20..=64 << 30;
         /// Whether a primary compresses blocks before it writes and sends them.
         compress: Compress = Compress::Off;

@@ -270,6 +270,10 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
         self.durable.file.verify(keep_going)
     }
 
+    fn rewritten_bytes(&self) -> Option<u64> {
+        self.approximate_bytes()
+    }
+
     fn approximate_bytes(&self) -> Option<u64> {
         Some(self.durable.bytes.load(Ordering::Acquire))
     }

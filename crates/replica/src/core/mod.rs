@@ -40,10 +40,12 @@
 //!
 //! `phase` holds the phases of a replica and the state of each, `event` the inputs and actions,
 //! `options` timeouts and limits. `model_check` has hooks for the model checker, in a test-only
-//! build. `invariants` says what holds after every step.
+//! build. `invariants` says what holds after every step. `checkpoint_schedule` tells the applier
+//! when to ask the store for a checkpoint.
 
 mod apply_queue;
 mod backup_grant;
+pub(crate) mod checkpoint_schedule;
 mod commit;
 mod configuration;
 mod connections;

@@ -80,7 +80,7 @@ pub struct ReplicaOptions {
     /// uses an io_uring and direct I/O where they work.
     pub disk: MethodConstraints,
     /// Log space after which the store writes a checkpoint, in bytes. A restart replays about this
-    /// much. Default 64 MiB.
+    /// much. It is only the minimum if [`StateStore::rewritten_bytes`] is larger. Default 64 MiB.
     pub checkpoint_bytes: u64,
     /// Maximum time between two steps of the core. [`Status::ticks`] rises at this rate. Default
     /// 100 ms.

@@ -19,6 +19,7 @@ use super::connections::Connections;
 use super::driver::{DriverState, Shared};
 use super::{AcceptedVersion, ClientService, ReplicaError, ReplicaOptions, disk_space};
 use crate::control::{ControlError, ControlFile, Identity};
+use crate::core::checkpoint_schedule::CheckpointSchedule;
 use crate::core::{ReplicaCore, RetainReason};
 use crate::if_missing::IfMissing;
 use crate::log_recovery::recover_log;
@@ -210,6 +211,7 @@ pub(super) fn open(
         shard = %identity.shard, instance = %identity.instance, end = %recovered.end,
         applied = %applied, torn = recovered.torn_tail.is_some(), method = %disk.method(), "opened"
     );
+    let schedule = CheckpointSchedule::new(options.checkpoint_bytes, &options.core);
     let mut core = ReplicaCore::new(
         recovered,
         (generation, control),
@@ -230,16 +232,11 @@ pub(super) fn open(
 
     let lock = Arc::new(lock);
     let shared_cell = Arc::new(OnceLock::new());
-    let applier = Applier::start(
-        store,
-        options.checkpoint_bytes,
-        Arc::clone(&shared_cell),
-        Arc::clone(&lock),
-    )
-    .map_err(|error| ReplicaError::System {
-        doing: "starting the store's threads".to_owned(),
-        cause: error.to_string(),
-    })?;
+    let applier = Applier::start(store, schedule, Arc::clone(&shared_cell), Arc::clone(&lock))
+        .map_err(|error| ReplicaError::System {
+            doing: "starting the store's threads".to_owned(),
+            cause: error.to_string(),
+        })?;
 
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
     let connections =

@@ -83,6 +83,13 @@ pub trait StateStore: Send + Sync {
         Ok(None)
     }
 
+    /// Returns the size of the latest checkpoint in bytes, if each one writes the whole state again.
+    /// The next is then due after about as much log, and the replicas take turns. The default,
+    /// `None`, suits a store that writes only what has changed. This must not block.
+    fn rewritten_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns whether work of the store's own, such as a snapshot, may be holding up
     /// [`StateStore::apply`]. The primary of a group then has much longer before it steps down.
     /// This must not block.

@@ -26,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 struct State {
     is_due: bool,
     is_closed: bool,
-    /// The applied LSN when a checkpoint last could not be read back.
-    refused_at: Lsn,
+    /// The LSN of the last checkpoint, or the applied LSN when that could not be read back.
+    attempted_at: Lsn,
 }
 
 #[derive(Default)]
@@ -71,11 +71,11 @@ impl Checkpointer {
         Ok(Self { signal, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Requests a checkpoint. Does nothing while one is being written, or if one was refused less
-    /// than `interval_bytes` of log ago, because each attempt encodes the whole state.
-    pub(super) fn request(&self, applied: Lsn, interval_bytes: u64) {
+    /// Requests a checkpoint, unless one is being written or the last attempt is too recent. One
+    /// that was refused counts too, because it has encoded the whole state.
+    pub(super) fn request(&self, is_due_after: impl FnOnce(Lsn) -> bool) {
         let mut state = self.signal.state.lock();
-        if !state.is_due && applied.since(state.refused_at) >= interval_bytes {
+        if !state.is_due && is_due_after(state.attempted_at) {
             state.is_due = true;
             self.signal.changed.notify_one();
         }
@@ -111,9 +111,13 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
 
         let result = panic::catch_panic(|| store.checkpoint().map(|_| store.checkpointed()))
             .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
-        if let Err(StoreError::UnreadableSnapshot { .. }) = result {
-            let applied = store.applied();
-            signal.state.lock().refused_at = applied;
+        match result {
+            Ok(at) => signal.state.lock().attempted_at = at,
+            Err(StoreError::UnreadableSnapshot { .. }) => {
+                let applied = store.applied();
+                signal.state.lock().attempted_at = applied;
+            }
+            Err(_) => {}
         }
 
         // Cleared only now: a request that came during the checkpoint is covered by its result.

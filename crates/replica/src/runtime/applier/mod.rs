@@ -35,6 +35,7 @@ pub use self::replay::Replay;
 use super::driver::{Blocks, Shared};
 use super::{FingerprintRound, ReplicaError};
 use crate::core::FailureCause;
+use crate::core::checkpoint_schedule::CheckpointSchedule;
 use crate::panic;
 use crate::store::{StateStore, StoreError};
 
@@ -129,7 +130,7 @@ impl Applier {
     /// store.
     pub(super) fn start(
         store: Arc<dyn StateStore>,
-        checkpoint_bytes: u64,
+        schedule: CheckpointSchedule,
         shared_cell: Arc<OnceLock<Weak<Shared>>>,
         lock: Arc<DirLock>,
     ) -> std::io::Result<Self> {
@@ -148,7 +149,7 @@ impl Applier {
                     replay: Replay::new(),
                     fingerprints: Arc::clone(&fingerprints),
                     checkpointer: Arc::clone(&checkpointer),
-                    checkpoint_bytes,
+                    schedule,
                     last_checkpoint: store.checkpointed(),
                     writers_error: None,
                 };
@@ -279,7 +280,7 @@ struct Worker {
     replay: Replay,
     fingerprints: Arc<FingerprintThread>,
     checkpointer: Arc<Checkpointer>,
-    checkpoint_bytes: u64,
+    schedule: CheckpointSchedule,
     last_checkpoint: Lsn,
     /// Why a writer has put its blocks back. The thread treats it as its own first attempt.
     writers_error: Option<StoreError>,
@@ -333,8 +334,10 @@ impl Worker {
         shared.on_applied(end);
 
         let checkpointed = self.store.checkpointed();
-        if end.since(checkpointed) >= self.checkpoint_bytes {
-            self.checkpointer.request(end, self.checkpoint_bytes);
+        let need = shared.checkpoint_need(self.store.rewritten_bytes());
+        let is_due_after = |last| end >= self.schedule.next(last, need);
+        if is_due_after(checkpointed) {
+            self.checkpointer.request(is_due_after);
         }
 
         // Stores may write checkpoints on their own.

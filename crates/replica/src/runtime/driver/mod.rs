@@ -34,6 +34,7 @@ use super::corruption::CorruptionState;
 use super::metrics::{ReplicaMetrics, SyncTimer};
 use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
+use crate::core::checkpoint_schedule::{CheckpointNeed, Turn};
 use crate::core::{Action, FailureCause, Input, ReplicaCore};
 
 /// Events that one step processes at most, so that a flood of them does not delay the writers that
@@ -619,6 +620,13 @@ impl Shared {
         if at.since(last) >= min_bytes {
             self.fingerprints_due.send_replace(at);
         }
+    }
+
+    pub(super) fn checkpoint_need(&self, rewritten_bytes: Option<u64>) -> CheckpointNeed {
+        let status = self.status.lock();
+        let replicas = status.config.iter().flat_map(|config| &config.replicas);
+        let turn = Turn::of(self.identity.instance, replicas.map(|replica| replica.instance));
+        CheckpointNeed { rewritten_bytes, free_bytes: status.free_bytes, turn }
     }
 
     pub(super) fn on_checkpoint_refused(&self, error: &crate::store::StoreError) {

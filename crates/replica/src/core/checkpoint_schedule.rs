@@ -1,0 +1,153 @@
+//! When a replica asks its store for a checkpoint.
+//!
+//! A store that writes only what has changed gets one after a fixed amount of log. One that writes
+//! its whole state gets one when the log since the last is about as large as that state, so that
+//! checkpoints cost no more than the log, and a restart replays no more than it loads (Ongaro's
+//! dissertation, section 5.1.2).
+//!
+//! Such a checkpoint takes memory and may pause the store, so the replicas take turns. They need no
+//! messages for that: the log is divided into periods, and each replica has its own place in every
+//! period. Periods come in steps of a factor of two, so that replicas whose states differ a little
+//! in size nearly always choose the same.
+
+use outrigger_wal::{InstanceId, Lsn};
+
+use super::CoreOptions;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckpointSchedule {
+    min_period_bytes: u64,
+    max_period_bytes: u64,
+    min_free_bytes: u64,
+}
+
+/// The place of a replica among those of its shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Turn {
+    index: u64,
+    replicas: u64,
+}
+
+impl Turn {
+    pub(crate) fn of(own: InstanceId, replicas: impl Iterator<Item = InstanceId>) -> Self {
+        let mut turn = Self { index: 0, replicas: 1 };
+        for other in replicas.filter(|replica| *replica != own) {
+            turn.index = turn.index.saturating_add(u64::from(other < own));
+            turn.replicas = turn.replicas.saturating_add(1);
+        }
+        turn
+    }
+}
+
+/// What the time of the next checkpoint depends on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckpointNeed {
+    /// As [`StateStore::rewritten_bytes`](crate::StateStore::rewritten_bytes).
+    pub(crate) rewritten_bytes: Option<u64>,
+    /// Free space on the log's disk, if it is known.
+    pub(crate) free_bytes: Option<u64>,
+    pub(crate) turn: Turn,
+}
+
+impl CheckpointSchedule {
+    pub(crate) fn new(checkpoint_bytes: u64, options: &CoreOptions) -> Self {
+        // LIMIT: a new replica and the archive need the log from the latest checkpoint on. Most of
+        // their budget must be left for what is written while they copy it.
+        let budget_bytes = options.max_backup_retain_bytes.min(options.slots.max_bytes);
+        Self {
+            min_period_bytes: checkpoint_bytes.max(1),
+            max_period_bytes: budget_bytes / 4,
+            min_free_bytes: options.slots.min_free_bytes,
+        }
+    }
+
+    /// Returns the applied LSN from which a checkpoint is due, if the previous one was at `last`.
+    pub(crate) fn next(&self, last: Lsn, need: CheckpointNeed) -> Lsn {
+        let soon = Lsn(last.0.saturating_add(self.min_period_bytes));
+        let Some(state_bytes) = need.rewritten_bytes else { return soon };
+
+        // Only a checkpoint frees log, and it needs room itself, for a state that may have grown.
+        let reserve_bytes = self.min_free_bytes.saturating_add(state_bytes.saturating_mul(2));
+        if need.free_bytes.is_some_and(|free_bytes| free_bytes < reserve_bytes) {
+            return soon;
+        }
+
+        let period = self.period_bytes(state_bytes);
+        let Turn { index, replicas } = need.turn;
+        let offset = period.checked_div(replicas).unwrap_or(0).saturating_mul(index);
+
+        // A checkpoint shortly before the turn, such as one that somebody asked for, stands for it.
+        let earliest = last.0.saturating_add(period.div_ceil(2));
+        let start = earliest.saturating_sub(offset).checked_next_multiple_of(period);
+        Lsn(start.unwrap_or(u64::MAX).saturating_add(offset))
+    }
+
+    /// Returns between two and four thirds of the state's size, within the limits.
+    fn period_bytes(&self, state_bytes: u64) -> u64 {
+        let limit = state_bytes.saturating_add(state_bytes / 3).min(self.max_period_bytes);
+        let mut period = self.min_period_bytes;
+        while period <= limit / 2 {
+            period = period.saturating_mul(2);
+        }
+        period
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    fn need(instance: InstanceId, state_bytes: u64) -> CheckpointNeed {
+        let turn = Turn::of(instance, [9, 2, 5].map(InstanceId).into_iter());
+        CheckpointNeed { rewritten_bytes: Some(state_bytes), free_bytes: None, turn }
+    }
+
+    /// Returns where 20 checkpoints are taken after the one at `last`, each a little late.
+    fn checkpoints(last: u64, need: CheckpointNeed) -> Vec<u64> {
+        let schedule = CheckpointSchedule::new(64 * MIB, &CoreOptions::default());
+        let next = |last: &u64| Some(schedule.next(Lsn(*last), need).0 + MIB);
+        std::iter::successors(next(&last), next).take(20).collect()
+    }
+
+    fn period(need: CheckpointNeed) -> u64 {
+        let taken = checkpoints(0, need);
+        (taken[19] - taken[0]) / 19
+    }
+
+    #[test]
+    fn a_state_is_written_after_about_as_much_log_within_the_limits() {
+        for state_bytes in (64..20_000).step_by(37).map(|mib| mib * MIB) {
+            let period = period(need(InstanceId(5), state_bytes));
+            assert!((2 * state_bytes..=4 * state_bytes).contains(&(3 * period)), "{state_bytes}");
+        }
+
+        assert_eq!(period(need(InstanceId(5), 0)), 64 * MIB);
+        assert_eq!(period(need(InstanceId(5), u64::MAX)), 16 * GIB);
+    }
+
+    #[test]
+    fn replicas_take_turns_even_if_they_begin_with_the_same_snapshot() {
+        for last in (0..3 * GIB).step_by(100 << 20) {
+            let mut all = Vec::new();
+            for (instance, state_mib) in [(2, 990), (5, 1_024), (9, 1_100)] {
+                let taken = checkpoints(last, need(InstanceId(instance), state_mib * MIB));
+                assert!((GIB / 2..=GIB * 3 / 2 + MIB).contains(&(taken[0] - last)));
+                all.extend(taken);
+            }
+
+            all.sort_unstable();
+            assert!(all.windows(2).all(|pair| pair[1] - pair[0] >= GIB / 3), "{all:?}");
+        }
+    }
+
+    #[test]
+    fn checkpoints_stay_frequent_if_they_are_incremental_or_the_disk_is_filling_up() {
+        let large = need(InstanceId(5), 8 * GIB);
+        assert_eq!(period(CheckpointNeed { rewritten_bytes: None, ..large }), 65 * MIB);
+        assert_eq!(period(CheckpointNeed { free_bytes: Some(16 * GIB), ..large }), 65 * MIB);
+        assert_eq!(period(CheckpointNeed { free_bytes: Some(17 * GIB), ..large }), 8 * GIB);
+    }
+}
