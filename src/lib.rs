@@ -17,10 +17,8 @@ pub use outrigger_wal::{ClusterId, Compress};
 
 /// What the storage of an [`OnDiskStateMachine`] reads, and how it fails.
 pub mod store {
-    pub use outrigger_node::Pairs;
-    pub use outrigger_replica::{
-        FingerprintJob, Fingerprinter, KeyRange, Pair, RunError, StoreError,
-    };
+    pub use outrigger_node::NodeEntries;
+    pub use outrigger_replica::{FingerprintJob, Fingerprinter, RunError, StoreError};
 }
 
 /// A log by itself: append, group commit, read, recover, verify.

@@ -65,8 +65,8 @@ pub use release::{Release, ReleaseRequest, check_release, record_release, serve_
 pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use set_aside::remove_when_in_sync;
 pub use state_machine::{
-    ApplyContext, MachineStore, OnDisk, OnDiskStateMachine, OnDiskStore, Pairs, ReplicatedState,
-    Replies, StateMachine, copy_through_snapshot, large_map, write_locally,
+    ApplyContext, MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore,
+    ReplicatedState, Replies, StateMachine, copy_through_snapshot, large_map, write_locally,
 };
 pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

@@ -1,13 +1,12 @@
 //! Tests of the simulation for embedders: it accepts a correct state machine, and finds wrong ones.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::time::SystemTime;
 
-use bytes::Bytes;
-use outrigger_node::{OnDisk, OnDiskStateMachine, Pairs, StateMachine};
-use outrigger_replica::{KeyRange, StoreError};
+use outrigger_node::{NodeEntries, OnDisk, OnDiskStateMachine, StateMachine};
+use outrigger_replica::{FingerprintJob, StoreError};
 use outrigger_sim::{Simulation, SimulationFailure};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -159,7 +158,11 @@ fn a_panic_anywhere_in_a_run_names_its_seed() {
     assert_eq!(found.cause, "the run panicked: no command");
 }
 
-type Rows = BTreeMap<Bytes, Bytes>;
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Rows {
+    numbers: BTreeSet<u8>,
+    node: NodeEntries,
+}
 
 /// A set of numbers, whose snapshots leave out the one that it is opened with.
 struct Numbers(Mutex<Rows>, Option<u8>);
@@ -170,8 +173,12 @@ impl OnDiskStateMachine for Numbers {
     type Options = Option<u8>;
     type Transaction<'a> = Rows;
 
-    fn open(_: &Path, forgotten: &Option<u8>) -> Result<Self, StoreError> {
-        Ok(Self(Mutex::default(), *forgotten))
+    fn open(dir: &Path, forgotten: &Option<u8>) -> Result<Self, StoreError> {
+        let rows = match std::fs::read(dir.join("rows")) {
+            Ok(copy) => postcard::from_bytes(&copy).map_err(StoreError::other)?,
+            Err(_) => Rows::default(),
+        };
+        Ok(Self(Mutex::new(rows), *forgotten))
     }
 
     fn begin(&self) -> Result<Rows, StoreError> {
@@ -179,12 +186,12 @@ impl OnDiskStateMachine for Numbers {
     }
 
     fn apply(rows: &mut Rows, number: u8) -> Result<bool, StoreError> {
-        Ok(rows.insert(vec![1, number].into(), Bytes::new()).is_none())
+        Ok(rows.numbers.insert(number))
     }
 
-    fn put(rows: &mut Rows, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
-        rows.remove(key);
-        rows.extend(value.map(|value| (key.to_vec().into(), value.to_vec().into())));
+    fn set_node_entry(rows: &mut Rows, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
+        rows.node.remove(key);
+        rows.node.extend(value.map(|value| (key.to_vec(), value.to_vec())));
         Ok(())
     }
 
@@ -197,10 +204,20 @@ impl OnDiskStateMachine for Numbers {
         Ok(())
     }
 
-    fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError> {
+    fn node_entries(&self) -> Result<NodeEntries, StoreError> {
+        Ok(self.begin()?.node)
+    }
+
+    fn copy_to(&self, dir: &Path) -> Result<(), StoreError> {
         let mut rows = self.begin()?;
-        rows.retain(|key, _| range.contains(key) && self.1.is_none_or(|it| **key != [1, it]));
-        Ok(Box::new(rows.into_iter().map(Ok)))
+        rows.numbers.retain(|number| Some(*number) != self.1);
+        let copy = postcard::to_stdvec(&rows).map_err(StoreError::other)?;
+        std::fs::write(dir.join("rows"), copy).map_err(StoreError::other)
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let numbers = Vec::from_iter(self.begin()?.numbers);
+        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(numbers))))
     }
 }
 

@@ -4,18 +4,16 @@
 //! sync. After a crash they may hold later bytes than the small file knows of. That is harmless,
 //! because the bytes of whole records never change, and the replay writes the same ones again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use bytes::Bytes;
 use crc32c::crc32c;
 use outrigger::OnDiskStateMachine;
-use outrigger::store::{KeyRange, Pairs, StoreError};
+use outrigger::store::{FingerprintJob, NodeEntries, StoreError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -34,13 +32,13 @@ const CHECKED_BYTES: u64 = 1 << 30;
 pub(crate) struct Committed {
     state: State,
     /// What the library keeps in the store for itself.
-    node_pairs: BTreeMap<Bytes, Bytes>,
+    node_entries: NodeEntries,
 }
 
 #[derive(Default)]
 pub(crate) struct Store {
     dir: PathBuf,
-    committed: Arc<Mutex<Committed>>,
+    committed: Mutex<Committed>,
     /// The segment that was written last, which the next command most likely continues.
     open_segment: Mutex<Option<OpenSegment>>,
     /// The files that were written since the last sync.
@@ -174,7 +172,7 @@ impl Store {
     }
 
     /// Writes a snapshot. Files that no longer change are linked, which takes little time or space.
-    fn copy_to(&self, target: &Path) -> io::Result<()> {
+    fn write_copy(&self, target: &Path) -> io::Result<()> {
         let _removing = self.removing.lock();
         let committed = self.committed.lock().clone();
         let state = &committed.state;
@@ -198,35 +196,6 @@ impl Store {
         write_state(&target.join(STATE_FILE), &committed)?;
         Ok(())
     }
-
-    /// Returns an empty pair for each recent segment, which is checked when its pair is read. That
-    /// is how the node finds bit rot, and rebuilds a mirror that has it.
-    fn segment_pairs(&self, segments: Segments, range: KeyRange) -> Pairs {
-        let log = &segments.log;
-        let segment_bytes = log.source.system.segment_bytes;
-        let checked_from = log.start.max(log.end().saturating_sub(CHECKED_BYTES));
-        let numbers = checked_from / segment_bytes..log.end().div_ceil(segment_bytes);
-
-        // A segment may be trimmed and removed while the pairs are read, which is no corruption.
-        let latest = Arc::clone(&self.committed);
-        let is_kept =
-            move |start: u64| latest.lock().state.log().is_ok_and(|log| start >= log.start);
-
-        Box::new(numbers.filter_map(move |number| {
-            let key = Bytes::from(format!("wal {number:016X}"));
-            if !range.contains(&key) {
-                return None;
-            }
-
-            let start = number * segment_bytes;
-            match segments.check(start) {
-                Err(error) if is_kept(start) => {
-                    Some(Err(StoreError::io(&segments.path(start), "check", &error)))
-                }
-                _ => Some(Ok((key, Bytes::new()))),
-            }
-        }))
-    }
 }
 
 impl OnDiskStateMachine for Store {
@@ -238,7 +207,7 @@ impl OnDiskStateMachine for Store {
     fn open(dir: &Path, (): &()) -> Result<Self> {
         let path = dir.join(STATE_FILE);
         let committed = read_state(&path).map_err(|error| StoreError::io(&path, "read", &error))?;
-        Ok(Self { dir: dir.to_owned(), committed: Arc::new(committed.into()), ..Self::default() })
+        Ok(Self { dir: dir.to_owned(), committed: committed.into(), ..Self::default() })
     }
 
     fn begin(&self) -> Result<Self::Transaction<'_>> {
@@ -258,15 +227,15 @@ impl OnDiskStateMachine for Store {
         Ok(reply)
     }
 
-    fn put(
+    fn set_node_entry(
         transaction: &mut Self::Transaction<'_>,
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<()> {
-        let pairs = &mut transaction.next.node_pairs;
+        let entries = &mut transaction.next.node_entries;
         match value {
-            Some(value) => pairs.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
-            None => pairs.remove(key),
+            Some(value) => entries.insert(key.to_vec(), value.to_vec()),
+            None => entries.remove(key),
         };
         Ok(())
     }
@@ -280,19 +249,43 @@ impl OnDiskStateMachine for Store {
         self.save().map_err(|error| StoreError::io(&self.dir, "sync", &error))
     }
 
-    fn pairs(&self, range: &KeyRange) -> Result<Pairs> {
-        let Committed { state, node_pairs: mut pairs } = self.committed.lock().clone();
-        let encoded = postcard::to_stdvec(&state).map_err(StoreError::other)?;
-        pairs.insert("state".into(), encoded.into());
-        pairs.retain(|key, _| range.contains(key));
-        let pairs = pairs.into_iter().map(Ok);
-
-        let Ok(segments) = self.segments() else { return Ok(Box::new(pairs)) };
-        Ok(Box::new(pairs.chain(self.segment_pairs(segments, range.clone()))))
+    fn node_entries(&self) -> Result<NodeEntries> {
+        Ok(self.committed.lock().node_entries.clone())
     }
 
-    fn file_snapshot(&self) -> Option<impl FnOnce(&Path) -> Result<()>> {
-        Some(|to: &Path| self.copy_to(to).map_err(|error| StoreError::io(to, "copy", &error)))
+    fn copy_to(&self, dir: &Path) -> Result<()> {
+        self.write_copy(dir).map_err(|error| StoreError::io(dir, "copy", &error))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>> {
+        let state = postcard::to_stdvec(&self.state()).map_err(StoreError::other)?;
+        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(state))))
+    }
+
+    /// Checks the recent segments. That is how the node finds bit rot, and rebuilds a mirror that
+    /// has it.
+    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<()> {
+        let Ok(segments) = self.segments() else { return Ok(()) };
+        let log = &segments.log;
+        let segment_bytes = log.source.system.segment_bytes;
+        let checked_from = log.start.max(log.end().saturating_sub(CHECKED_BYTES));
+
+        for number in checked_from / segment_bytes..log.end().div_ceil(segment_bytes) {
+            let start = number * segment_bytes;
+
+            // A segment may be trimmed and removed meanwhile, which is no corruption.
+            if let Err(error) = segments.check(start)
+                && self.state().log().is_ok_and(|latest| start >= latest.start)
+            {
+                return Err(StoreError::io(&segments.path(start), "check", &error));
+            }
+
+            let reads = segment_bytes.min(log.end() - start).div_ceil(READ_BYTES);
+            if !(0..reads).all(|_| keep_going(READ_BYTES)) {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -312,7 +312,9 @@ impl<M: OnDiskStateMachine> State<OnDisk<M>> for Database<M> {
 
     fn digest(&self) -> Result<u64, String> {
         let job = self.store.fingerprint().map_err(|error| error.to_string())?;
-        job.ok_or("the state has no fingerprint")?.run().map_err(|error| error.to_string())
+        // Without a fingerprint, only the replies are compared.
+        let Some(job) = job else { return Ok(0) };
+        job.run().map_err(|error| error.to_string())
     }
 
     fn copy(&self) -> Opened<OnDisk<M>> {

@@ -58,7 +58,10 @@ impl SnapshotDir {
                  letters, digits, `.`, `_` and `-`"
             ))),
         };
-        let files = file_names(&self.0)?.into_iter().map(file).collect::<Result<_, _>>()?;
+        let files = file_names(&self.0)?.into_iter().map(file).collect::<Result<Vec<_>, _>>()?;
+        if files.is_empty() {
+            return Err(StoreError::other("`copy_to` has written no files into its directory"));
+        }
         Ok(Snapshot::new(at, files, self))
     }
 }

@@ -1,26 +1,24 @@
-//! Tests of a state on disk whose snapshots are files.
+//! Tests of the files of a state on disk: whose they are, their copies, and imports.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-use outrigger_replica::{KeyRange, StateStore, StoreError};
+use outrigger_replica::{FingerprintJob, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::{OnDiskStateMachine, OnDiskStore, Pairs};
+use super::{NodeEntries, OnDiskStateMachine, OnDiskStore};
 
-/// The total, and the node's pairs.
-type Contents = (u64, BTreeMap<Bytes, Bytes>);
+/// The total, and the node's entries.
+type Contents = (u64, NodeEntries);
 
 pub(crate) struct Changes {
     total: u64,
-    pairs: BTreeMap<Bytes, Bytes>,
+    entries: NodeEntries,
     surplus: u64,
 }
 
-/// A sum in a file. Pairs can compare it, but cannot restore it.
+/// A sum in a file.
 pub(crate) struct Sum {
     dir: PathBuf,
     contents: Mutex<Contents>,
@@ -34,12 +32,13 @@ pub(crate) struct SumOptions {
     pub(crate) surplus: u64,
     pub(crate) writes_no_files: bool,
     pub(crate) fails_to_open: bool,
+    pub(crate) is_corrupt: bool,
 }
 
 impl Sum {
     pub(crate) fn existing(total: u64) -> TempDir {
         let dir = tempfile::tempdir().unwrap();
-        save(dir.path(), &(total, BTreeMap::new())).unwrap();
+        save(dir.path(), &(total, NodeEntries::new())).unwrap();
         dir
     }
 
@@ -69,8 +68,8 @@ impl OnDiskStateMachine for Sum {
     }
 
     fn begin(&self) -> Result<Changes, StoreError> {
-        let (total, pairs) = self.contents.lock().clone();
-        Ok(Changes { total, pairs, surplus: self.options.surplus })
+        let (total, entries) = self.contents.lock().clone();
+        Ok(Changes { total, entries, surplus: self.options.surplus })
     }
 
     fn apply(changes: &mut Changes, add: u64) -> Result<u64, StoreError> {
@@ -78,17 +77,20 @@ impl OnDiskStateMachine for Sum {
         Ok(changes.total)
     }
 
-    fn put(changes: &mut Changes, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
-        assert_eq!(key[0], 0);
+    fn set_node_entry(
+        changes: &mut Changes,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), StoreError> {
         match value {
-            Some(value) => changes.pairs.insert(key.to_vec().into(), value.to_vec().into()),
-            None => changes.pairs.remove(key),
+            Some(value) => changes.entries.insert(key.to_vec(), value.to_vec()),
+            None => changes.entries.remove(key),
         };
         Ok(())
     }
 
     fn commit(&self, changes: Changes) -> Result<(), StoreError> {
-        *self.contents.lock() = (changes.total, changes.pairs);
+        *self.contents.lock() = (changes.total, changes.entries);
         Ok(())
     }
 
@@ -96,19 +98,21 @@ impl OnDiskStateMachine for Sum {
         save(&self.dir, &self.contents.lock())
     }
 
-    fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError> {
-        let (total, mut pairs) = self.contents.lock().clone();
-        pairs.insert("total".into(), total.to_string().into());
-        pairs.retain(|key, _| range.contains(key));
-        Ok(Box::new(pairs.into_iter().map(Ok)))
+    fn node_entries(&self) -> Result<NodeEntries, StoreError> {
+        Ok(self.contents.lock().1.clone())
     }
 
-    fn file_snapshot(&self) -> Option<impl FnOnce(&Path) -> Result<(), StoreError>> {
-        Some(
-            |to: &Path| {
-                if self.options.writes_no_files { Ok(()) } else { save(to, &self.contents.lock()) }
-            },
-        )
+    fn copy_to(&self, dir: &Path) -> Result<(), StoreError> {
+        if self.options.writes_no_files { Ok(()) } else { save(dir, &self.contents.lock()) }
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let total = self.total();
+        Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(total.to_le_bytes()))))
+    }
+
+    fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        if self.options.is_corrupt { Err(StoreError::other("a wrong checksum")) } else { Ok(()) }
     }
 }
 
@@ -143,7 +147,29 @@ fn files_are_offered_only_if_they_open_as_the_state_and_no_copy_stays_behind() {
 
     // As if the process was killed.
     std::mem::forget(files);
-    let store = open(&dir, SumOptions { writes_no_files: true, ..SumOptions::default() }).unwrap();
-    store.snapshot().unwrap_err();
-    assert_eq!(copies(), 0);
+    let sound = SumOptions::default();
+    for fault in
+        [SumOptions { writes_no_files: true, ..sound }, SumOptions { is_corrupt: true, ..sound }]
+    {
+        open(&dir, fault).unwrap().snapshot().unwrap_err();
+        assert_eq!(copies(), 0);
+    }
+}
+
+#[test]
+fn a_database_with_other_rows_is_refused_and_loses_nothing() {
+    // A row may have the key of the store's mark, and a value with the length of an LSN.
+    for key in [&b"row"[..], b"\0", b"", b"\0\x01"] {
+        let dir = tempfile::tempdir().unwrap();
+        let contents = (5, NodeEntries::from([(key.to_vec(), b"8 bytes.".to_vec())]));
+        save(dir.path(), &contents).unwrap();
+        let options = SumOptions::default();
+
+        let path = dir.path().to_owned();
+        assert_eq!(open(&dir, options).err(), Some(StoreError::ForeignDatabase { path }));
+
+        let imported = tempfile::tempdir().unwrap();
+        OnDiskStore::<Sum>::import(dir.path(), imported.path(), Lsn(10), &options).unwrap_err();
+        assert_eq!(Sum::open(dir.path(), &options).unwrap().contents.into_inner(), contents);
+    }
 }

@@ -1,7 +1,7 @@
 //! What a replica remembers of earlier commands, beside the embedder's state.
 //!
 //! It follows from the log alone and is part of every snapshot, so all replicas have the same. A
-//! store on disk keeps it as pairs whose keys begin with a zero byte: those of [`Sessions`], and
+//! store on disk keeps it as entries whose keys begin with a zero byte: those of [`Sessions`], and
 //!
 //! | rest of the key | value |
 //! |---|---|
@@ -39,10 +39,10 @@ pub(super) struct History {
     /// The ends of the latest records that repeated a named write. The change feed has to leave
     /// them out, and cannot tell them from the others by reading the log.
     skipped: BTreeSet<u64>,
-    /// A store on disk has the pairs of `skipped` up to this one.
+    /// A store on disk has the entries of `skipped` up to this one.
     #[serde(skip)]
     stored_until: u64,
-    /// The ends that have left `skipped`, and whose pairs a store on disk must remove.
+    /// The ends that have left `skipped`, and whose entries a store on disk must remove.
     #[serde(skip)]
     forgotten: Vec<u64>,
 }

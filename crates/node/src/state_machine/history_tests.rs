@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::{KeyRange, StateStore};
+use outrigger_replica::StateStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -34,16 +34,15 @@ fn check_history<S: ReplicatedState<Reply = u64, Options = ()>>(tell_time: &S::C
     let dir = tempfile::tempdir().unwrap();
     let open = |name| S::open_store(&dir.path().join(name), &().into()).unwrap();
     let store = open("original");
-    let copy = open("copy");
     for (end, name, micros) in [(1, NAME, 500), (2, NAME, 400), (3, None, 300)] {
         assert_eq!(write(&store, end, name, micros), WriteReply::Reply(500));
     }
 
-    copy.restore(Lsn(3), &mut store.snapshot(&KeyRange::all()).unwrap()).unwrap();
     store.checkpoint().unwrap();
+    store.snapshot().unwrap().write_to(&dir.path().join("copy")).unwrap();
     drop(store);
 
-    for store in [open("original"), copy] {
+    for store in [open("original"), open("copy")] {
         assert_eq!(write(&store, 4, None, 200), WriteReply::Reply(500));
         assert_eq!(write(&store, 5, None, 600), WriteReply::Reply(600));
         assert_eq!(S::were_skipped(&store, &[1, 2, 3].map(Lsn)), Some(vec![false, true, false]));

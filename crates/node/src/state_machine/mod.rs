@@ -17,8 +17,6 @@ pub mod large_map;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
-#[cfg(test)]
-mod ownership_tests;
 mod replies;
 mod snapshot_file;
 #[cfg(test)]
@@ -40,7 +38,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
-pub use on_disk::{OnDisk, OnDiskStateMachine, OnDiskStore, Pairs};
+pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 pub use store::MachineStore;

@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
-use outrigger_replica::{KeyRange, Pair, StateStore, StoreError};
+use outrigger_replica::{FingerprintJob, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 
 use super::entry::Stamp;
-use super::{OnDiskStateMachine, OnDiskStore, Pairs, WriteName, WriteReply};
+use super::{NodeEntries, OnDiskStateMachine, OnDiskStore, WriteName, WriteReply};
 
-const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("pairs");
+const TABLE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("accounts");
+const NODE: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("node");
 
 pub(crate) struct Accounts(Database);
 
@@ -52,6 +53,7 @@ impl OnDiskStateMachine for Accounts {
         let machine = Self(Database::create(dir.join("accounts")).map_err(StoreError::other)?);
         let transaction = machine.0.begin_write().map_err(StoreError::other)?;
         transaction.open_table(TABLE).map_err(StoreError::other)?;
+        transaction.open_table(NODE).map_err(StoreError::other)?;
         transaction.commit().map_err(StoreError::other)?;
         Ok(machine)
     }
@@ -87,12 +89,12 @@ impl OnDiskStateMachine for Accounts {
         Ok(amount)
     }
 
-    fn put(
+    fn set_node_entry(
         transaction: &mut redb::WriteTransaction,
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), StoreError> {
-        let mut table = transaction.open_table(TABLE).map_err(StoreError::other)?;
+        let mut table = transaction.open_table(NODE).map_err(StoreError::other)?;
         match value {
             Some(value) => drop(table.insert(key, value).map_err(StoreError::other)?),
             None => drop(table.remove(key).map_err(StoreError::other)?),
@@ -110,22 +112,34 @@ impl OnDiskStateMachine for Accounts {
         transaction.commit().map_err(StoreError::other)
     }
 
-    fn pairs(&self, range: &KeyRange) -> Result<Pairs, StoreError> {
-        let reading = self.0.begin_read().map_err(StoreError::other)?;
-        let table = reading.open_table(TABLE).map_err(StoreError::other)?;
-        let found = match &range.to {
-            Some(to) if *to <= range.from => return Ok(Box::new(std::iter::empty())),
-            Some(to) => table.range::<&[u8]>(&*range.from..&**to),
-            None => table.range::<&[u8]>(&*range.from..),
-        };
-
-        let found = found.map_err(StoreError::other)?;
-        Ok(Box::new(found.map(|pair| {
-            let (key, value) = pair.map_err(StoreError::other)?;
-            let copy = Bytes::copy_from_slice;
-            Ok::<Pair, StoreError>((copy(key.value()), copy(value.value())))
-        })))
+    fn node_entries(&self) -> Result<NodeEntries, StoreError> {
+        Ok(rows(&self.0.begin_read().unwrap(), NODE).collect())
     }
+
+    fn copy_to(&self, dir: &Path) -> Result<(), StoreError> {
+        let reading = self.0.begin_read().unwrap();
+        let copy = Self::open(dir, &())?;
+        let writing = copy.0.begin_write().unwrap();
+        for definition in [TABLE, NODE] {
+            let mut table = writing.open_table(definition).unwrap();
+            for (key, value) in rows(&reading, definition) {
+                table.insert(&*key, &*value).unwrap();
+            }
+        }
+        writing.commit().map_err(StoreError::other)
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        Ok(Some(FingerprintJob::of_entries(rows(&self.0.begin_read().unwrap(), TABLE).map(Ok))))
+    }
+}
+
+fn rows(
+    reading: &redb::ReadTransaction,
+    table: TableDefinition<'static, &'static [u8], &'static [u8]>,
+) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> + use<> {
+    let rows = reading.open_table(table).unwrap().range::<&[u8]>(..).unwrap();
+    rows.map(Result::unwrap).map(|(key, value)| (key.value().to_vec(), value.value().to_vec()))
 }
 
 fn encoded(command: &Command) -> Vec<u8> {

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 
 use outrigger::OnDiskStateMachine;
-use outrigger::store::{KeyRange, StoreError};
+use outrigger::store::StoreError;
 
 use super::first;
 use crate::log::{Command, Order, Receipt, Refusal};
@@ -25,10 +25,7 @@ fn holding(dir: &tempfile::TempDir, source: &Postgres) -> Store {
 }
 
 fn verify(store: &Store) -> Result<(), StoreError> {
-    for pair in store.pairs(&KeyRange::all())? {
-        pair?;
-    }
-    Ok(())
+    store.verify(&mut |_| true)
 }
 
 /// Servers write, crash, are copied and are promoted at random, and any of them may connect. The
@@ -77,7 +74,7 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 }
                 13 => {
                     let copy = tempfile::tempdir().unwrap();
-                    store.file_snapshot().unwrap()(copy.path()).unwrap();
+                    store.copy_to(copy.path()).unwrap();
                     store = Store::open(copy.path(), &()).unwrap();
                     unsynced.clear();
                     dir = copy;
@@ -161,7 +158,7 @@ fn the_log_before_a_reset_survives_trimming_and_a_rebuild() {
     apply(&store, Command::Order(Order::Reset { generation: 0 })).unwrap();
     apply(&store, first().switch().connect(&store.state())).unwrap();
     store.sync().unwrap();
-    store.file_snapshot().unwrap()(copy.path()).unwrap();
+    store.copy_to(copy.path()).unwrap();
     let kept = std::fs::read(copy.path().join("wal-0/000000010000000000000001")).unwrap();
     assert!(kept.starts_with(&first().bytes));
 }

@@ -80,16 +80,15 @@ pub enum StoreError {
         /// What went wrong when the state was encoded or decoded.
         reason: String,
     },
-    /// The storage of a state machine has rows that came neither from the log nor from a restore.
-    /// Nothing was changed.
+    /// The directory of a state machine has a database that no node has created. None of its rows
+    /// were changed.
     #[error(
-        "the database has rows that no command has written (the first key is {first_key:?}), and \
-         other replicas would lack them; nothing was changed: start with an empty database, and \
-         import existing rows when you found the group"
+        "{path}: the database was not created by a node, so other replicas would lack its rows; \
+         move it away, and import it when you found the group"
     )]
-    ForeignRows {
-        /// The key of the first of these rows.
-        first_key: bytes::Bytes,
+    ForeignDatabase {
+        /// Directory of the store.
+        path: PathBuf,
     },
     /// A command cannot be decoded, or applying it has panicked. It will do so again after a restart.
     #[error("cannot apply the record at LSN {lsn}: {cause}")]
