@@ -8,7 +8,7 @@ use outrigger_testkit::Error;
 use crate::output::Verdict;
 use crate::suites::{append, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{archive, calm, chaos, failover, group, paths, scale};
+use crate::suites::{archive, calm, chaos, failover, group, memory, paths, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -36,6 +36,14 @@ pub(crate) enum Bench {
     /// Write through a group of nodes, next to bare records through a replica
     #[cfg(feature = "cluster")]
     Group(group::Options),
+    /// Measure the memory and the pauses of a node with a large state, during snapshots and while
+    /// another node joins
+    #[cfg(feature = "cluster")]
+    Memory(memory::Options),
+    /// Run a node that `memory` measures
+    #[command(hide = true)]
+    #[cfg(feature = "cluster")]
+    MemoryNode(memory::NodeOptions),
     /// Archive and restore, next to plain programs
     #[cfg(feature = "cluster")]
     Archive(archive::Options),
@@ -84,6 +92,10 @@ impl Bench {
             Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
+            #[cfg(feature = "cluster")]
+            Self::Memory(options) => memory::run(options),
+            #[cfg(feature = "cluster")]
+            Self::MemoryNode(options) => memory::run_node(options),
             #[cfg(feature = "cluster")]
             Self::Archive(options) => archive::run(options),
             #[cfg(feature = "cluster")]

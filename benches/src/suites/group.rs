@@ -229,7 +229,7 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
 }
 
 /// Returns three addresses of this process alone, from this port on.
-fn addresses(first_port: u16) -> Vec<String> {
+pub(super) fn addresses(first_port: u16) -> Vec<String> {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     (first_port..first_port + 3).map(|port| format!("127.79.{high}.{low}:{port}")).collect()
 }

@@ -26,6 +26,8 @@ mod file_store;
 pub(crate) mod group;
 mod latency;
 #[cfg(feature = "cluster")]
+pub(crate) mod memory;
+#[cfg(feature = "cluster")]
 pub(crate) mod paths;
 mod raw;
 mod row;
