@@ -82,6 +82,11 @@ impl CheckpointSchedule {
         Lsn(start.unwrap_or(u64::MAX).saturating_add(offset))
     }
 
+    /// Returns the least log between a checkpoint and the next that this schedule asks for.
+    pub(crate) const fn min_distance_bytes(&self) -> u64 {
+        self.min_period_bytes.div_ceil(2)
+    }
+
     /// Returns between two and four thirds of the state's size, within the limits.
     fn period_bytes(&self, state_bytes: u64) -> u64 {
         let limit = state_bytes.saturating_add(state_bytes / 3).min(self.max_period_bytes);

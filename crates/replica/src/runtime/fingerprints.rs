@@ -84,7 +84,7 @@ impl Replica {
 
     /// Returns a channel that changes when it is a good time for a round: after each checkpoint
     /// that the replica or its owner has asked for. Those that a store makes on its own count once
-    /// in [`checkpoint_bytes`](super::ReplicaOptions::checkpoint_bytes) of log, since the marks of
+    /// in half of [`checkpoint_bytes`](super::ReplicaOptions::checkpoint_bytes), since the marks of
     /// one round could otherwise cause the next. The value is the LSN of the checkpoint.
     #[must_use]
     pub fn fingerprints_due(&self) -> watch::Receiver<Lsn> {

@@ -344,7 +344,7 @@ impl Worker {
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;
             shared.on_checkpoint(checkpointed);
-            shared.suggest_fingerprints(checkpointed, self.checkpoint_bytes);
+            shared.suggest_fingerprints(checkpointed, self.schedule.min_distance_bytes());
         }
         Ok(())
     }
