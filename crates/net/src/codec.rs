@@ -64,6 +64,9 @@ pub enum CodecError {
 }
 
 /// Reads fields from the front of a buffer.
+///
+/// A method fails with [`CodecError::Short`] if the bytes end early, and with
+/// [`CodecError::TooLong`] if a length exceeds `cap`. `what` names the field in that error.
 #[derive(Debug)]
 pub struct FieldReader<'a> {
     rest: &'a [u8],
@@ -73,13 +76,15 @@ pub struct FieldReader<'a> {
 
 macro_rules! take_number {
     ($($name:ident $type:ty = $get:ident;)*) => {
-        $(pub fn $name(&mut self) -> Result<$type, CodecError> {
+        $(/// Reads a little-endian number of this type.
+        pub fn $name(&mut self) -> Result<$type, CodecError> {
             self.rest.$get().map_err(|_| CodecError::Short)
         })*
     };
 }
 
 impl<'a> FieldReader<'a> {
+    /// Creates a reader that copies its byte fields out of `rest`.
     #[must_use]
     pub const fn new(rest: &'a [u8]) -> Self {
         Self { rest, source: None }
@@ -118,46 +123,57 @@ impl<'a> FieldReader<'a> {
         u128 u128 = try_get_u128_le;
     }
 
+    /// Reads a position in the log, of 8 bytes.
     pub fn lsn(&mut self) -> Result<Lsn, CodecError> {
         self.u64().map(Lsn)
     }
 
+    /// Reads the running hash of a log, of 16 bytes.
     pub fn hash(&mut self) -> Result<RunningHash, CodecError> {
         self.u128().map(RunningHash)
     }
 
+    /// Reads the id of an instance, of 16 bytes.
     pub fn instance(&mut self) -> Result<InstanceId, CodecError> {
         self.u128().map(InstanceId)
     }
 
+    /// Reads the signed number of a shard, of 4 bytes.
     pub fn shard(&mut self) -> Result<ShardId, CodecError> {
         self.i32().map(ShardId)
     }
 
+    /// Reads the id of a cluster with its generation, of 16 bytes.
     pub fn cluster(&mut self) -> Result<ClusterId, CodecError> {
         self.u128().map(ClusterId)
     }
 
+    /// Reads the id of a log, of 16 bytes.
     pub fn log(&mut self) -> Result<LogId, CodecError> {
         self.u128().map(LogId)
     }
 
+    /// Reads the version of a configuration, of 8 bytes.
     pub fn version(&mut self) -> Result<ConfigVersion, CodecError> {
         self.u64().map(ConfigVersion)
     }
 
+    /// Reads the number of an epoch and then its nonce, 24 bytes in all.
     pub fn epoch(&mut self) -> Result<Epoch, CodecError> {
         Ok(Epoch { number: self.u64()?, nonce: self.u128()? })
     }
 
+    /// Reads an entry of an epoch table, encoded as in the log.
     pub fn epoch_entry(&mut self) -> Result<EpochEntry, CodecError> {
         EpochEntry::take(&mut self.rest).ok_or(CodecError::Short)
     }
 
+    /// Reads the number of an epoch and then an LSN, 16 bytes in all.
     pub fn durable_mark(&mut self) -> Result<DurableMark, CodecError> {
         Ok(DurableMark { epoch: self.u64()?, lsn: self.lsn()? })
     }
 
+    /// Reads one byte, which must be 0 or 1.
     pub fn flag(&mut self) -> Result<bool, CodecError> {
         match self.u8()? {
             0 => Ok(false),
@@ -212,6 +228,7 @@ impl<'a> FieldReader<'a> {
         Ok(front)
     }
 
+    /// Reads at most `cap` bytes of UTF-8, after their length of two bytes.
     pub fn text(&mut self, what: &'static str, cap: usize) -> Result<String, CodecError> {
         let len = check_cap(what, self.u16()?.into(), cap)?;
         match std::str::from_utf8(self.slice(len)?) {
@@ -236,10 +253,13 @@ impl<'a> FieldReader<'a> {
         }
     }
 
+    /// Reads a list of at most [`MAX_ADDRESSES`] texts, without parsing them.
     pub fn addresses(&mut self) -> Result<Vec<String>, CodecError> {
         self.list(ADDRESSES, MAX_ADDRESSES, 2, |take| take.text(ADDRESS, MAX_ADDRESS_BYTES))
     }
 
+    /// Reads what [`FieldWriter::config`] has written. This checks the encoding, but not whether a
+    /// register would accept the configuration.
     pub fn config(&mut self) -> Result<ShardConfig, CodecError> {
         Ok(ShardConfig {
             version: self.version()?,
@@ -319,7 +339,8 @@ pub struct FieldWriter {
 
 macro_rules! put_number {
     ($($name:ident $type:ty = $put:ident;)*) => {
-        $(pub fn $name(&mut self, value: $type) {
+        $(/// Writes the number in little-endian order.
+        pub fn $name(&mut self, value: $type) {
             self.bytes.$put(value);
         })*
     };
@@ -347,27 +368,35 @@ impl FieldWriter {
         i32 i32 = put_i32_le;
         u64 u64 = put_u64_le;
         u128 u128 = put_u128_le;
-        slice &[u8] = put_slice;
+    }
+
+    /// Writes bytes without their length.
+    pub fn slice(&mut self, bytes: &[u8]) {
+        self.bytes.put_slice(bytes);
     }
 
     fn fail(&mut self, what: &'static str, found: usize, cap: usize) {
         self.error.get_or_insert(CodecError::TooLong { what, found, cap });
     }
 
+    /// Writes the number and then the nonce, 24 bytes in all.
     pub fn epoch(&mut self, epoch: Epoch) {
         self.u64(epoch.number);
         self.u128(epoch.nonce);
     }
 
+    /// Writes an entry of an epoch table, encoded as in the log.
     pub fn epoch_entry(&mut self, entry: &EpochEntry) {
         entry.put(&mut self.bytes);
     }
 
+    /// Writes the number of the epoch and then the LSN, 16 bytes in all.
     pub fn durable_mark(&mut self, mark: DurableMark) {
         self.u64(mark.epoch);
         self.u64(mark.lsn.0);
     }
 
+    /// Writes one byte, 0 or 1.
     pub fn flag(&mut self, flag: bool) {
         self.u8(u8::from(flag));
     }
@@ -380,6 +409,7 @@ impl FieldWriter {
         }
     }
 
+    /// Writes at most `cap` items, after their count of two bytes.
     pub fn list<T>(
         &mut self,
         what: &'static str,
@@ -396,6 +426,7 @@ impl FieldWriter {
         }
     }
 
+    /// Writes a text of at most `cap` bytes, after its length of two bytes.
     pub fn text(&mut self, what: &'static str, cap: usize, text: &str) {
         match u16::try_from(text.len()) {
             Ok(len) if text.len() <= cap => self.u16(len),
@@ -425,12 +456,14 @@ impl FieldWriter {
         }
     }
 
+    /// Writes a list of at most [`MAX_ADDRESSES`] texts.
     pub fn addresses(&mut self, addresses: &[String]) {
         self.list(ADDRESSES, MAX_ADDRESSES, addresses, |put, address| {
             put.text(ADDRESS, MAX_ADDRESS_BYTES, address);
         });
     }
 
+    /// Writes a configuration with its replicas, of which there may be [`MAX_REPLICAS`].
     pub fn config(&mut self, config: &ShardConfig) {
         self.u64(config.version.0);
         self.epoch(config.epoch);

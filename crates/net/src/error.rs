@@ -25,6 +25,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
+    /// The bytes do not begin like a frame, so the peer probably speaks another protocol.
     #[error(
         "the peer uses another protocol: its first bytes are {found:02x?}{}; check the address \
          and port",
@@ -46,6 +47,7 @@ pub enum Error {
          upgrade the older side"
     )]
     FrameVersion {
+        /// The version that the peer has used.
         found: u16,
         /// The version that this side supports.
         known: u16,
@@ -55,13 +57,19 @@ pub enum Error {
         "a frame's header has unknown flags ({flags:#04x}); the peer runs a newer version than \
          it announced"
     )]
-    UnknownFlags { flags: u8 },
+    UnknownFlags {
+        /// The byte with the flags, as it was received.
+        flags: u8,
+    },
     /// The message has an unknown kind.
     #[error(
         "message kind {kind} is unknown to this release; the peer runs a newer version than \
          it announced"
     )]
-    UnknownKind { kind: u8 },
+    UnknownKind {
+        /// The byte that identifies the message on the wire.
+        kind: u8,
+    },
     /// A length exceeds its cap. Nothing was allocated for it.
     #[error("{what} of {len} exceeds the limit of {cap}")]
     TooLong {
@@ -88,6 +96,7 @@ pub enum Error {
         /// Length of the body in bytes.
         found: u64,
     },
+    /// A block in the frame fails its checks, and must not be written.
     #[error(
         "the block received for {at} is invalid: {source}; it was not written, and the \
          connection is closed"
@@ -108,10 +117,12 @@ pub enum Error {
     /// The message is not allowed in this state of the connection.
     #[error("message kind {kind} is not allowed {place}")]
     UnexpectedMessage {
+        /// The byte that identifies the message on the wire.
         kind: u8,
         /// State of the connection.
         place: &'static str,
     },
+    /// The peer or the network closed the connection in the middle of a frame.
     #[error(
         "the stream ended inside a frame: the peer was stopped, or the network closed the \
          connection"
@@ -127,7 +138,10 @@ pub enum Error {
     },
     /// The TLS handshake failed: one side rejects the other's certificate, or does not use TLS.
     #[error("{text}")]
-    TlsHandshake { text: String },
+    TlsHandshake {
+        /// What went wrong, for an administrator.
+        text: String,
+    },
     /// A peer claims an identity that its certificate does not name. Its message was not processed.
     #[error("the peer is not who it claims to be: {text}; check which certificate it uses")]
     IdentityMismatch {
@@ -136,7 +150,10 @@ pub enum Error {
     },
     /// This side's own certificates are unusable.
     #[error("this side's certificates cannot be used: {text}")]
-    Credentials { text: String },
+    Credentials {
+        /// What went wrong, for an administrator.
+        text: String,
+    },
     /// Closed to make room: too many peers had not identified themselves.
     #[error(
         "the connection was closed to make room for newer ones, because the peer had not \

@@ -195,7 +195,12 @@ pub enum Message {
         history: History,
     },
     /// Refuses the peer and closes the connection. The envelope has the current epoch and version.
-    Refuse { reason: RefusalReason, text: String },
+    Refuse {
+        /// The cause, for the peer to act on.
+        reason: RefusalReason,
+        /// The details, for the peer's log.
+        text: String,
+    },
     /// A primary tells a replica where to continue. The replica truncates its log to `from` first.
     Start {
         /// Start of the stream.
@@ -215,6 +220,7 @@ pub enum Message {
     /// The two logs have no common point to continue from; the replica must be rebuilt from a base
     /// backup.
     NeedsBaseBackup {
+        /// Why streaming cannot bring the replica up to date, for an administrator.
         text: String,
         /// What replacing the replica's data would cost.
         risk: RebuildRisk,
@@ -301,8 +307,11 @@ pub enum Message {
     Report {
         /// The number of the last epoch that has a block in the durable log.
         log_epoch: u64,
+        /// The LSN up to which the replica has synced its log.
         durable: Lsn,
+        /// The LSN up to which the replica knows the log to be committed.
         commit: Lsn,
+        /// The LSN up to which the replica's store has applied the log.
         applied: Lsn,
         /// Set if the log was truncated to this divergence point in the envelope's epoch; the
         /// durable floor falls to it.
@@ -353,12 +362,14 @@ pub enum Message {
         op: u64,
         /// The service, which decides who may send the request and how it is encoded.
         service: Service,
+        /// Bytes whose encoding is up to the service.
         body: bytes::Bytes,
     },
     /// Answers `Request`.
     Response {
         /// Id of the request.
         op: u64,
+        /// Bytes whose encoding is up to the service.
         body: bytes::Bytes,
     },
 }

@@ -53,12 +53,14 @@ pub enum PeerIdentity {
     Host(String),
     /// An instance, also the coordinator and its standby.
     Instance {
+        /// The id under which configurations list it.
         id: InstanceId,
         /// The host whose certificate signed the instance's.
         host: String,
     },
     /// An administrator.
     Operator(String),
+    /// An application that reads and writes data, with the name from its certificate.
     Client(String),
     /// A client that only reads. The service for rows refuses its writes.
     Reader(String),

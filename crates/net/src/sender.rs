@@ -71,6 +71,7 @@ pub enum WelcomeOutcome {
     Start(Lsn),
     /// The replica cannot continue from its log.
     NeedsBaseBackup {
+        /// Why streaming cannot bring the replica up to date, for an administrator.
         text: String,
         /// What replacing its data would cost.
         risk: RebuildRisk,

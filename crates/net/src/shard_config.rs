@@ -33,6 +33,7 @@ impl ConfigVersion {
     /// Stands for no configuration. The first one has version 1.
     pub const NONE: Self = Self(0);
 
+    /// Returns the version that a change of this configuration must carry.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -61,7 +62,10 @@ pub enum ReplicaKind {
         vote: u64,
     },
     /// It takes the place of another replica in one step, so the two are never both members.
-    Replacement { of: InstanceId },
+    Replacement {
+        /// The replica that leaves the recorded set when this one joins.
+        of: InstanceId,
+    },
     /// It receives the log, but is no member. A member that gets this kind leaves the set.
     ReadReplica,
 }
@@ -93,6 +97,7 @@ pub struct ReplicaInfo {
     /// Whether an administrator keeps the replica out: its primary neither connects to it nor
     /// accepts its connections. Never set for a member.
     pub excluded: bool,
+    /// Decides whether the primary makes it a member once it has caught up.
     pub kind: ReplicaKind,
     /// The highest durable LSN that the configuration store knew at the last change, and the epoch
     /// whose log it refers to. It is the replica's durable floor until its log follows a later
@@ -123,9 +128,11 @@ pub struct ShardConfig {
     pub version: ConfigVersion,
     /// The epoch that this configuration starts or continues.
     pub epoch: Epoch,
+    /// The only replica that may append in `epoch`.
     pub primary: InstanceId,
     /// All replicas, members or not.
     pub replicas: Vec<ReplicaInfo>,
+    /// Whether a pair goes on without its mirror, or waits for it.
     pub min_in_sync: MinInSync,
     /// The last data loss that an administrator accepted; kept until the next one.
     pub accepted_loss: Option<AcceptedDataLoss>,

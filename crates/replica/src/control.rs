@@ -44,7 +44,9 @@ pub const MAX_EPOCHS: usize = 4096;
 /// Identity of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identity {
+    /// The cluster and generation. The replica refuses peers of any other.
     pub cluster: ClusterId,
+    /// The part of the data that its log holds. All replicas of one log have the same.
     pub shard: ShardId,
     /// The instance that serves this replica.
     pub instance: InstanceId,
@@ -145,6 +147,7 @@ pub enum ControlError {
     #[error("the slot is corrupt: {0}")]
     Corrupt(&'static str),
     /// Both slots are corrupt.
+    /// Neither slot of the file is valid, so the replica has to be rebuilt.
     #[error(
         "the control file is corrupt in both slots ({}: {first}; {}: {second}), so it is unknown \
          what this replica has acknowledged; rebuild it from another replica",

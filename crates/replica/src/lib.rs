@@ -41,7 +41,6 @@
 //!
 //! [`ReplicaCore`] makes the same decisions without threads, clocks or I/O. You need it only to
 //! write your own driver, such as a simulator.
-#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
 mod commit_status;

@@ -38,6 +38,7 @@ const SEPARATE_BODY_BYTES: usize = 16 * 1024;
 pub struct Frame {
     /// Cluster, shard, epoch and session.
     pub envelope: Envelope,
+    /// What the frame says, decoded and without its blocks.
     pub message: Message,
     /// The blocks after a `Data` message, for [`split_blocks`]. They are contiguous, or each one
     /// starts at a page boundary. Empty for all other messages.

@@ -36,7 +36,10 @@ pub enum Verdict {
         at: Lsn,
     },
     /// The replica cannot continue from the primary's log and must be rebuilt from a base backup.
-    NeedsBaseBackup { reason: RebuildReason },
+    NeedsBaseBackup {
+        /// Why streaming cannot bring the replica up to date.
+        reason: RebuildReason,
+    },
 }
 
 /// Reason why a replica must be rebuilt from a base backup.

@@ -14,8 +14,11 @@ pub(crate) const MIN_BLOCK_BYTES: u32 = 4096;
 /// Identity and capabilities of this side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LocalIdentity {
+    /// The cluster and generation that a peer must belong to as well.
     pub cluster: ClusterId,
+    /// The shard that a peer must replicate as well.
     pub shard: ShardId,
+    /// The id by which configurations and peers know this side.
     pub instance: InstanceId,
     /// The log; nil if there is none yet. The replica then adopts the log of the primary that
     /// connects to it.

@@ -84,6 +84,7 @@ pub struct Reply<C> {
 }
 
 impl<C: Call> Reply<C> {
+    /// Returns the client that has sent the request and will get this reply.
     #[must_use]
     pub const fn caller(&self) -> &ClientHandle {
         &self.caller

@@ -136,16 +136,22 @@ pub enum PeerEvent {
     },
     /// A frame has arrived.
     Frame {
+        /// The connection, as `Connected` has announced it.
         id: ConnectionId,
+        /// The message, with its envelope and any blocks.
         frame: Frame,
         /// Share of the receive window that the frame uses; drop it when the frame's bytes are
         /// released.
         permit: ReceivePermit,
     },
     /// An outbox that was full has space again.
-    Writable { id: ConnectionId },
+    Writable {
+        /// The connection, as `Connected` has announced it.
+        id: ConnectionId,
+    },
     /// The connection has closed. Frames in flight are lost.
     Closed {
+        /// The connection, as `Connected` has announced it.
         id: ConnectionId,
         /// Cause; `None` if either side closed the connection in order.
         error: Option<Error>,

@@ -10,7 +10,10 @@ use crate::transfer::BlockDigest;
 #[non_exhaustive]
 pub enum Difference {
     /// The replicas belong to different logs.
-    DifferentLogs { logs: [LogId; 2] },
+    DifferentLogs {
+        /// The id of each replica's log.
+        logs: [LogId; 2],
+    },
     /// The logs diverge with the block at `at`. Everything before it is equal.
     Block {
         /// Start of the block.

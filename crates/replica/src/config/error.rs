@@ -30,6 +30,7 @@ pub enum ConfigError {
     /// Another release wrote the file.
     #[error("{place}: its version is {found}, which this release cannot read")]
     UnknownVersion {
+        /// The file, as messages name it.
         place: String,
         /// The version in the file.
         found: u16,
@@ -39,6 +40,7 @@ pub enum ConfigError {
     Malformed {
         /// The two files.
         place: String,
+        /// What is wrong with the bytes.
         cause: CodecError,
     },
     /// A voter's file is missing. Its promises are unknown, so it must not vote.

@@ -42,9 +42,11 @@ pub enum Initiator {
 /// A replica's report of its durable LSN.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DurableReport {
+    /// The replica that reports.
     pub instance: InstanceId,
     /// The number of the epoch whose history its log follows.
     pub epoch: u64,
+    /// The LSN up to which the replica has synced its log.
     pub durable: Lsn,
 }
 
@@ -60,8 +62,10 @@ impl DurableReport {
 /// The reason why the register refuses a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Conflict {
+    /// The register is empty, because [`Register::create`] was not called yet.
     #[error("the shard has no configuration yet; initialize its first instance")]
     NotCreated,
+    /// [`Register::create`] was called on a register that is not empty.
     #[error("the shard already has a configuration")]
     Exists,
     /// Another change was recorded first.
@@ -80,15 +84,26 @@ pub enum Conflict {
         /// The proposed version.
         new: ConfigVersion,
     },
+    /// The change belongs to an epoch that has been superseded.
     #[error("epoch {proposed} is lower than {recorded}")]
-    StaleEpoch { proposed: Epoch, recorded: Epoch },
+    StaleEpoch {
+        /// The epoch of the refused configuration.
+        proposed: Epoch,
+        /// The epoch that the register holds.
+        recorded: Epoch,
+    },
     /// The proposed epoch has the recorded number, but another nonce. Two primaries have the same
     /// epoch number: this raises an alarm.
     #[error(
         "epoch {proposed} has the number of {recorded}, but another nonce: two primaries \
          share an epoch number"
     )]
-    ForeignNonce { proposed: Epoch, recorded: Epoch },
+    ForeignNonce {
+        /// The epoch of the refused configuration.
+        proposed: Epoch,
+        /// The epoch that the register holds.
+        recorded: Epoch,
+    },
     /// The new epoch reuses the nonce of the recorded one.
     #[error("a new epoch needs a new nonce")]
     NonceReused,
@@ -101,44 +116,80 @@ pub enum Conflict {
          accept data loss"
     )]
     NotAnOperatorChange,
+    /// The change names another primary but keeps the epoch, so nothing would fence the old one.
     #[error("a new primary needs a new epoch")]
     PrimaryChangedWithinEpoch,
+    /// The promotion would change nothing.
     #[error("instance {to} is already the primary")]
-    AlreadyPrimary { to: InstanceId },
+    AlreadyPrimary {
+        /// The instance that was to become primary.
+        to: InstanceId,
+    },
     /// The replica to promote is not in the in-sync set (S3).
     #[error("instance {to} is not in the in-sync set: it may lack committed records")]
-    NotInSync { to: InstanceId },
+    NotInSync {
+        /// The instance that was to become primary.
+        to: InstanceId,
+    },
     /// The in-sync set changed together with the epoch (S3, S5).
     #[error("the in-sync set cannot change together with the epoch")]
     InSyncSetChangedWithEpoch,
+    /// No member would be left to hold the commits.
     #[error("the in-sync set cannot be empty")]
     EmptyInSyncSet,
     /// A member would leave a set that does not shrink by itself (S2).
     #[error("instance {instance} stays a member until an operator removes or replaces it")]
-    MemberStays { instance: InstanceId },
+    MemberStays {
+        /// The member that would leave.
+        instance: InstanceId,
+    },
     /// The replica is a read replica, is replaced, or would join beside the one that it replaces.
     #[error("instance {instance} may not join the recorded set")]
-    MayNotJoin { instance: InstanceId },
+    MayNotJoin {
+        /// The replica that would join.
+        instance: InstanceId,
+    },
+    /// Somebody other than an operator would change how many copies a commit needs.
     #[error("only an operator may change `min_in_sync`")]
     MinInSyncChanged,
     /// The kind of a replica decides whether it is a member, so it changes only in certain ways.
     #[error("this change may not turn instance {instance} from {from:?} into {to:?}")]
-    KindChanged { instance: InstanceId, from: ReplicaKind, to: ReplicaKind },
+    KindChanged {
+        /// The replica whose kind would change.
+        instance: InstanceId,
+        /// Its recorded kind.
+        from: ReplicaKind,
+        /// The kind that was proposed.
+        to: ReplicaKind,
+    },
+    /// The primary would be no member, although it is part of every majority.
     #[error("the primary must be in the in-sync set")]
     PrimaryNotInSync,
+    /// The list of replicas would be reordered, or changed by somebody other than an operator, or
+    /// together with an accepted data loss.
     #[error(
         "only an operator may add or remove replicas; they keep their order, and stay as they \
          are when data loss is accepted"
     )]
     ReplicasChanged,
+    /// Somebody other than an operator would change where a replica is reached.
     #[error("only an operator may change the addresses of a replica")]
     AddressesChanged,
+    /// Somebody other than an operator would exclude or readmit a replica.
     #[error("only an operator may exclude or readmit a replica")]
     ExclusionChanged,
+    /// A replica would be excluded while commits still count on it.
     #[error("instance {instance} is the primary or in the in-sync set, so it cannot be excluded")]
-    ExcludedInSync { instance: InstanceId },
+    ExcludedInSync {
+        /// The replica that was to be excluded.
+        instance: InstanceId,
+    },
+    /// A replica would be removed while commits still count on it.
     #[error("instance {instance} is the primary or in the in-sync set, so it cannot be removed")]
-    InUse { instance: InstanceId },
+    InUse {
+        /// The replica that was to be removed.
+        instance: InstanceId,
+    },
     /// The accepted data loss was changed by somebody else than an operator, or without a new epoch
     /// for its primary.
     #[error("only an operator may accept data loss, with a new epoch and for the new primary")]
@@ -149,16 +200,28 @@ pub enum Conflict {
         "after an accepted data loss only instance {to} may be in sync, and all others must \
          be excluded"
     )]
-    LossNotExclusive { to: InstanceId },
+    LossNotExclusive {
+        /// The replica whose log is accepted despite the loss.
+        to: InstanceId,
+    },
+    /// The configuration does not list the instance that was to become primary.
     #[error("instance {to} has no replica of this shard")]
-    NotAReplica { to: InstanceId },
+    NotAReplica {
+        /// The instance that was to become primary.
+        to: InstanceId,
+    },
+    /// The configuration lists an instance more than once, so it could count as several copies.
     #[error("instance {twice} is listed twice")]
-    DuplicateInstance { twice: InstanceId },
+    DuplicateInstance {
+        /// The repeated id.
+        twice: InstanceId,
+    },
 }
 
 /// The reason why the register ignores a report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReportError {
+    /// There is no configuration, or it does not list the reporting instance.
     #[error("the reporting instance has no replica of this shard")]
     NotAReplica,
     /// The replica has reported a higher epoch before (S6).

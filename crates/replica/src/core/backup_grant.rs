@@ -42,6 +42,7 @@ pub enum BackupRefused {
 /// Permission to take a base backup, with the state of the source.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupGrant {
+    /// The primary of the shard, as the source knows it.
     pub primary: InstanceId,
     /// The epoch in which the primary serves.
     pub epoch: Epoch,

@@ -39,6 +39,7 @@ pub enum Input {
         link: LinkId,
         /// The envelope, with epoch and configuration version of the sender.
         envelope: Envelope,
+        /// What the peer says, without the blocks that came with it.
         message: Message,
         /// The blocks that followed it, as one run of bytes.
         body: Bytes,
@@ -47,6 +48,7 @@ pub enum Input {
     Closed(LinkId),
     /// The configuration store answered or pushed its current configuration.
     Config {
+        /// What the store has recorded. Configurations may arrive late or more than once.
         config: ShardConfig,
         /// The epoch of the coordinator that sent it.
         coordinator_epoch: u64,
@@ -68,6 +70,7 @@ pub enum Input {
     AwaitLevel {
         /// The epoch in which the records were appended.
         epoch: Epoch,
+        /// How far the writer wants its record to have come.
         level: SyncLevel,
         /// The end of the last record.
         end: Lsn,
@@ -119,7 +122,9 @@ pub enum Action {
     Send {
         /// The connection to send it on.
         link: LinkId,
+        /// The sender's epoch and version, by which a stale side is recognized.
         envelope: Envelope,
+        /// What the frame says, without the blocks that follow it.
         message: Message,
         /// The blocks that follow it.
         body: Vec<Bytes>,
@@ -132,6 +137,7 @@ pub enum Action {
     SwapConfig {
         /// The version to replace.
         expected: ConfigVersion,
+        /// The whole configuration as it shall be afterwards.
         new: ShardConfig,
     },
     /// Report progress to the configuration store.
@@ -140,8 +146,11 @@ pub enum Action {
         epoch: Epoch,
         /// The number of the last epoch that has a block in the durable log.
         log_epoch: u64,
+        /// The LSN up to which the replica has synced its log.
         durable: Lsn,
+        /// The LSN up to which the replica knows the log to be committed.
         commit: Lsn,
+        /// The LSN up to which the replica's store has applied the log.
         applied: Lsn,
         /// The divergence point, if the log was just truncated.
         truncated_at: Option<Lsn>,
@@ -163,6 +172,7 @@ pub enum Action {
     SwitchoverFailed {
         /// The replica that was to take over.
         to: InstanceId,
+        /// The explanation, for an administrator.
         reason: String,
     },
     /// Apply the records of these blocks in order. Report progress as [`Input::Applied`].
@@ -187,6 +197,7 @@ pub enum Action {
 pub enum Event {
     /// This replica became primary. It serves once the first block of its epoch is committed.
     BecamePrimary {
+        /// The epoch that it has begun.
         epoch: Epoch,
         /// The LSN at which the epoch begins.
         from: Lsn,
@@ -194,15 +205,24 @@ pub enum Event {
         heard: Vec<InstanceId>,
     },
     /// This replica has given up the epoch that was recorded for it, before it began.
-    ElectionFailed { epoch: Epoch, reason: &'static str },
+    ElectionFailed {
+        /// The epoch that it has given up.
+        epoch: Epoch,
+        /// The explanation, for an administrator.
+        reason: &'static str,
+    },
     /// This primary now serves writes and reads.
-    Serving { epoch: Epoch },
+    Serving {
+        /// The epoch whose first block is now committed.
+        epoch: Epoch,
+    },
     /// This replica is no longer primary. The outcome of its uncommitted writes is in doubt.
     SteppedDown {
         /// The epoch that ended.
         epoch: Epoch,
         /// The end of the sealed log. Nothing beyond it left the process.
         sealed: Lsn,
+        /// What ended its epoch, for an administrator.
         reason: &'static str,
     },
     /// This primary completed a switchover (S9).
@@ -224,6 +244,7 @@ pub enum Event {
     },
     /// A replica joined the recorded set.
     JoinedInSync {
+        /// The new member.
         replica: InstanceId,
         /// The connection over which it caught up.
         link: Option<LinkId>,
@@ -236,13 +257,20 @@ pub enum Event {
         shipped_bytes: u64,
     },
     /// A replica left the recorded set.
-    LeftInSync { replica: InstanceId },
+    LeftInSync {
+        /// The former member.
+        replica: InstanceId,
+    },
     /// A replica stopped answering at one address and answers at another. Its stream continues
     /// there.
-    Rerouted { replica: InstanceId },
+    Rerouted {
+        /// The mirror whose stream has moved.
+        replica: InstanceId,
+    },
     /// The log that a replica lacks is no longer retained. If the replica returns after that log
     /// was recycled, it needs a rebuild.
     SlotDropped {
+        /// The replica for which the log was retained.
         replica: InstanceId,
         /// The LSN from which it lacks the log.
         needs: Lsn,
@@ -251,6 +279,7 @@ pub enum Event {
     },
     /// Writes are paused until a replica has caught up or is removed from the configuration.
     WritesPaused {
+        /// The replica for which writes wait.
         replica: InstanceId,
         /// The limit that was exceeded.
         limit: Limit,
@@ -258,7 +287,10 @@ pub enum Event {
     /// The log was truncated. The removed bytes were saved to a file.
     LogTruncated(SavedRange),
     /// A connection or request was refused, by this replica or by its peer.
-    Refused { text: String },
+    Refused {
+        /// The explanation, for an administrator.
+        text: String,
+    },
     /// A mirror sent an acknowledgement that contradicts what it holds.
     InvalidAck {
         /// The contradiction.
@@ -266,6 +298,7 @@ pub enum Event {
     },
     /// A replica cannot continue from its data and needs a base backup.
     NeedsBaseBackup {
+        /// Why streaming cannot bring the replica up to date, for an administrator.
         text: String,
         /// What replacing its data would cost.
         risk: RebuildRisk,
@@ -273,6 +306,7 @@ pub enum Event {
     /// Another replica lacks log that it is known to have held. It counts in no election until it
     /// has caught up.
     ReplicaLost {
+        /// The replica that lacks the log.
         replica: InstanceId,
         /// The end of its log.
         end: Lsn,
@@ -296,6 +330,7 @@ pub enum Event {
     CorruptLog {
         /// The start of the first corrupt block.
         at: Lsn,
+        /// What is wrong with the range, for an administrator.
         text: String,
     },
     /// Corrupt log was repaired from another replica.
@@ -311,6 +346,7 @@ pub enum Event {
     Failed {
         /// The cause as a value, for programs.
         cause: FailureCause,
+        /// The message of the error.
         text: String,
     },
 }
@@ -326,7 +362,10 @@ pub enum FailureCause {
     /// The store has found that its own data is corrupt.
     CorruptStore,
     /// The store cannot apply the command at this LSN, however often it tries.
-    Command { lsn: Lsn },
+    Command {
+        /// The start of the command's record.
+        lsn: Lsn,
+    },
     /// Any other cause; the event's text describes it.
     Other,
 }

@@ -25,6 +25,7 @@ pub enum Role {
     Mirror,
     /// It is becoming primary.
     Promoting,
+    /// The replica appends to the log in its own epoch, and streams it to the others.
     Primary,
     /// It failed permanently or was closed.
     Down,

@@ -79,6 +79,7 @@ impl ReplicaCore {
         self.checkpointed
     }
 
+    /// Returns the log, from which a driver reads positions and blocks.
     #[must_use]
     pub const fn log(&self) -> &Log {
         &self.log

@@ -17,9 +17,11 @@ use crate::rules::{Rule, Rules};
 /// The epochs of a primary's log, as far as it is durable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PrimaryHistory {
+    /// The primary whose log this describes.
     pub instance: InstanceId,
     /// Oldest first.
     pub epochs: Vec<EpochEntry>,
+    /// The LSN up to which that log is durable.
     pub end: Lsn,
 }
 
@@ -34,10 +36,17 @@ impl From<BackupGrant> for PrimaryHistory {
 pub enum AdmissionError {
     /// It may be the last copy of commits that the new generation has given up.
     #[error("it may have commits up to {commit}, and the present generation lacks some of them")]
-    HasOtherCommits { commit: Lsn },
+    HasOtherCommits {
+        /// The LSN up to which the replica may hold commits.
+        commit: Lsn,
+    },
     /// It has no such commits, but cannot continue from its log.
     #[error("it has to be rebuilt: {reason}")]
-    NeedsRebuild { reason: String },
+    NeedsRebuild {
+        /// Why streaming cannot bring the replica up to date.
+        reason: String,
+    },
+    /// Its control file or its log cannot be read or changed.
     #[error(transparent)]
     Files(#[from] LogFilesError),
 }

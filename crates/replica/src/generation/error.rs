@@ -8,32 +8,75 @@ use super::founding::Absence;
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FoundingError {
+    /// A host that is named as lost is no member, which suggests a typing error.
     #[error("{host} is named as lost, but is no member")]
-    UnknownHost { host: String },
+    UnknownHost {
+        /// The name that the request lists as lost.
+        host: String,
+    },
+    /// A host neither answers nor is named as lost, so it may still work in the old generation.
     #[error(
         "{host} does not answer ({reason}); start it, or name it as lost if it is off for good"
     )]
-    Silent { host: String, reason: String },
+    Silent {
+        /// The name of that host.
+        host: String,
+        /// The error of the attempt to reach it.
+        reason: String,
+    },
+    /// A host that is named as lost is still running.
     #[error("{host} is named as lost, but it answers; do not name it, or turn it off")]
-    Answers { host: String },
+    Answers {
+        /// The name that the request lists as lost.
+        host: String,
+    },
+    /// The surviving hosts are not all of one generation.
     #[error(
         "{host} is of generation {found}, and not of {parent} like the others; name it as lost"
     )]
-    OtherGeneration { host: String, found: ClusterId, parent: ClusterId },
+    OtherGeneration {
+        /// The name of that host.
+        host: String,
+        /// The generation that the host is in.
+        found: ClusterId,
+        /// The generation that the founding continues.
+        parent: ClusterId,
+    },
+    /// No survivor is left, because all members are named as lost.
     #[error("all members are named as lost")]
     NoHost,
     /// No replica of a shard is left. `absent` has each one's host, and why it does not count.
     #[error("no replica{} is left: {}", of_shard(*shard, *is_only_shard), list(absent))]
-    NoReplica { shard: ShardId, is_only_shard: bool, absent: Vec<(String, Absence)> },
+    NoReplica {
+        /// The shard that would have no primary.
+        shard: ShardId,
+        /// Whether there is no other shard, as in a group. The message then does not name it.
+        is_only_shard: bool,
+        /// The host of each replica, and why that replica does not count.
+        absent: Vec<(String, Absence)>,
+    },
     /// A replica is missing after the seal, although the plan has counted on it.
     #[error(
         "the plan has counted on the replica{} on {host}, but {absence}; repeat the command, and \
          exclude that replica if it cannot be repaired",
         of_shard(*shard, *is_only_shard)
     )]
-    PlanChanged { shard: ShardId, is_only_shard: bool, host: String, absence: Absence },
+    PlanChanged {
+        /// The shard of the missing replica.
+        shard: ShardId,
+        /// Whether there is no other shard, as in a group. The message then does not name it.
+        is_only_shard: bool,
+        /// The host of the missing replica.
+        host: String,
+        /// Why the replica no longer counts.
+        absence: Absence,
+    },
+    /// A survivor does not hold the seal of this founding, so its logs may still grow.
     #[error("{host} is not sealed for this founding; repeat the command")]
-    NotSealed { host: String },
+    NotSealed {
+        /// The name of that host.
+        host: String,
+    },
 }
 
 fn of_shard(shard: ShardId, is_only_shard: bool) -> String {

@@ -29,6 +29,7 @@ pub struct FoundingRequest {
 /// What a host has answered.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct HostReport {
+    /// Its generation, and the seals that it has accepted.
     pub standing: Standing,
     /// Each of its replicas, or why that cannot be read.
     pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, String>>,
@@ -37,8 +38,11 @@ pub struct HostReport {
 /// The place of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Placement {
+    /// The shard whose log the replica holds.
     pub shard: ShardId,
+    /// The key of the replica in [`HostReport::replicas`].
     pub instance: InstanceId,
+    /// The key of its host in [`Survey::hosts`].
     pub host: String,
 }
 
@@ -55,9 +59,13 @@ pub struct Survey {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Absence {
+    /// Its host is named as lost.
     HostLost,
+    /// The founding was told to leave it out.
     Excluded,
+    /// Its host has not been able to report its log.
     Unreadable {
+        /// What kept the log from being read.
         reason: String,
     },
     /// It was not admitted to the last generation. Its log counts only if no other one is left.
@@ -95,6 +103,7 @@ pub enum Progress {
     /// Some replicas could not be compared, or have commits that the chosen logs lack.
     /// [`Founding::seal`] excludes them now, so that they keep their files, and has to be sent again.
     SealAgain,
+    /// The logs have been compared, and this is the result for each shard.
     Chosen(BTreeMap<ShardId, Choice>),
 }
 
@@ -173,6 +182,7 @@ impl Founding {
         &self.seal
     }
 
+    /// Returns the names of the hosts that take part, each of which has to be sealed.
     #[must_use]
     pub const fn survivors(&self) -> &BTreeSet<String> {
         &self.survivors

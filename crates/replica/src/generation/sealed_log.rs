@@ -29,19 +29,26 @@ pub struct ReplicaReport {
 /// A log that grows no more in its old generation, and the highest numbers that its replica knows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct SealedLog {
+    /// The epochs and positions by which this log is compared with others.
     pub history: History,
+    /// The highest number of an epoch of the shard.
     pub epoch: u64,
+    /// The highest version of the shard's configuration.
     pub version: ConfigVersion,
+    /// The highest epoch of a coordinator.
     pub coordinator_epoch: u64,
 }
 
 /// The reason why the files of a stopped replica cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogFilesError {
+    /// The control file cannot be read or written.
     #[error(transparent)]
     Control(#[from] ControlError),
+    /// The log cannot be opened, recovered or changed.
     #[error(transparent)]
     Log(#[from] outrigger_wal::Error),
+    /// The directory has a control file, but the log is gone.
     #[error("the directory has a control file, but no log")]
     NoLog,
 }

@@ -13,6 +13,7 @@ use crate::rules::{Rule, Rules};
 pub struct Seal {
     /// The generation whose logs the new one continues.
     pub parent: ClusterId,
+    /// The id of the generation that is being founded.
     pub generation: ClusterId,
     /// Replicas of the parent that stay out of the new generation.
     pub excluded: BTreeSet<InstanceId>,
@@ -51,10 +52,20 @@ pub enum Meeting {
 /// The reason why a host refuses a seal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SealError {
+    /// The host is not in the generation that the seal ends.
     #[error("it is of generation {found}, not of {parent}")]
-    OtherGeneration { found: ClusterId, parent: ClusterId },
+    OtherGeneration {
+        /// The generation that the host is in.
+        found: ClusterId,
+        /// The generation that the founding continues.
+        parent: ClusterId,
+    },
+    /// The host knows of a later founding, which takes precedence.
     #[error("another founding has begun since, of generation {later}")]
-    Overtaken { later: ClusterId },
+    Overtaken {
+        /// The generation of that founding.
+        later: ClusterId,
+    },
 }
 
 impl Standing {

@@ -56,6 +56,7 @@ pub enum RebuildAction {
 /// Progress of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
+    /// What the rebuild is doing at the moment.
     pub step: RebuildStep,
     /// Bytes of state and log that are present, whether fetched or reused.
     pub done_bytes: u64,

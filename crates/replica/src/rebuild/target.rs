@@ -318,6 +318,7 @@ impl RebuildTarget {
         self.not_before = self.not_before.max(now.plus(RETRY_DELAY));
     }
 
+    /// Returns how far the rebuild has come, for display.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress {

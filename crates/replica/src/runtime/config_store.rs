@@ -22,8 +22,11 @@ pub struct LogReport {
     /// The number of the last epoch that has a block in the durable log. Logs rank by it, and then
     /// by `durable`.
     pub log_epoch: u64,
+    /// The LSN up to which the replica has synced its log.
     pub durable: Lsn,
+    /// The LSN up to which the replica knows the log to be committed.
     pub commit: Lsn,
+    /// The LSN up to which the replica's store has applied the log.
     pub applied: Lsn,
     /// The divergence point, if the log was just truncated.
     pub truncated_at: Option<Lsn>,

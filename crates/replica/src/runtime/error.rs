@@ -18,18 +18,30 @@ pub enum ReplicaError {
     ReadOnly(String),
     /// The directory already contains an instance.
     #[error("{directory} is not empty; create the instance in an empty directory")]
-    Exists { directory: String },
+    Exists {
+        /// The path of the replica's directory.
+        directory: String,
+    },
+    /// A rebuild has begun in the directory, and has to be finished before the replica can open.
     #[error(
         "{directory}: the rebuild of this replica is not complete, so it cannot start; run \
          the rebuild again"
     )]
-    Rebuilding { directory: String },
+    Rebuilding {
+        /// The path of the replica's directory.
+        directory: String,
+    },
     /// Another process uses the directory.
     #[error("{0}")]
     Locked(String),
     /// The control file is missing or unusable.
     #[error("{directory}: {cause}")]
-    Control { directory: String, cause: ControlError },
+    Control {
+        /// The path of the replica's directory.
+        directory: String,
+        /// What is wrong with the file.
+        cause: ControlError,
+    },
     /// The log failed.
     #[error("{0}")]
     Log(outrigger_wal::Error),

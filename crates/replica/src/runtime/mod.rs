@@ -128,6 +128,7 @@ impl ReplicaOptions {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Status {
+    /// What the replica acts as. A primary takes writes only once `serving_epoch` is set.
     pub role: Role,
     /// The highest accepted epoch.
     pub epoch: Epoch,
@@ -146,6 +147,7 @@ pub struct Status {
     pub commit: Lsn,
     /// The LSN up to which the store has applied records.
     pub applied: Lsn,
+    /// The LSN up to which the replica has synced its log.
     pub durable: Lsn,
     /// The end of the log.
     pub end: Lsn,
@@ -199,6 +201,7 @@ pub struct BaseBackupNeed {
     /// The epoch of that primary. Another primary may have other data, so this says nothing about
     /// later epochs.
     pub epoch: Epoch,
+    /// Why streaming cannot bring the replica up to date, for an administrator.
     pub reason: String,
     /// What replacing the mirror's data by that primary's would cost.
     pub risk: RebuildRisk,
@@ -213,12 +216,14 @@ pub struct AcceptedVersion {
     pub version: ConfigVersion,
     /// The version of the configuration that it holds, which its `Hello` to a coordinator names.
     pub held_version: ConfigVersion,
+    /// The highest epoch of a coordinator, which fences the earlier ones.
     pub coordinator_epoch: u64,
 }
 
 /// How a replica caught up before it joined the in-sync set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Join {
+    /// The new member.
     pub replica: InstanceId,
     /// Where streaming began on its first connection: the divergence point, or the end of its log.
     pub from: Lsn,
@@ -352,11 +357,13 @@ impl Replica {
         self.shared.local_addr()
     }
 
+    /// Returns the id under which configurations list this replica.
     #[must_use]
     pub fn instance(&self) -> InstanceId {
         self.shared.identity.instance
     }
 
+    /// Returns the cluster, shard and log to which this replica belongs.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity

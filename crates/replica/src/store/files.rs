@@ -54,6 +54,7 @@ pub enum FileSource {
     Inline(Bytes),
     /// In a file on disk, which does not change.
     OnDisk {
+        /// Where the file is on this host. It need not end in the file's name in the snapshot.
         path: PathBuf,
         /// XXH3-128 of the whole file as it was written; `None` if it is unknown.
         hash: Option<u128>,
@@ -74,6 +75,7 @@ pub struct FilePosition {
 pub struct FileChunk {
     /// Position of its first byte.
     pub position: FilePosition,
+    /// The content of this part, which is empty only for an empty file.
     pub bytes: Bytes,
 }
 

@@ -38,6 +38,7 @@ pub enum TransferRequest {
     ReadBlocks {
         /// The base backup that they belong to, if any.
         session: Option<u64>,
+        /// The part of the log to read.
         range: BlockRange,
     },
     /// Makes a primary begin a round of fingerprints.
@@ -63,7 +64,10 @@ pub enum TransferRequest {
         known: Vec<ChunkHash>,
     },
     /// Releases the snapshot of a base backup. Its log is retained until the replica streams it.
-    ReleaseSnapshot { session: u64 },
+    ReleaseSnapshot {
+        /// The id that the source has returned in [`SessionInfo`].
+        session: u64,
+    },
     /// Returns the history of a primary, for this stopped replica of another generation.
     History(InstanceId),
 }
@@ -78,6 +82,7 @@ pub enum TransferResponse {
     CorruptRanges(Vec<UnrepairedRange>),
     /// Digests of consecutive blocks.
     BlockDigests {
+        /// One for each block, in LSN order.
         digests: Vec<BlockDigest>,
         /// The block after them, if it cannot be read.
         unreadable: Option<UnreadableBlock>,
@@ -227,8 +232,11 @@ pub struct BlockRange {
 pub struct OpenParams {
     /// The instance that is rebuilt.
     pub target: InstanceId,
+    /// Its cluster and generation, which must be those of the source.
     pub cluster: ClusterId,
+    /// Its shard, which must be that of the source.
     pub shard: ShardId,
+    /// The id of the log that it wants to replicate.
     pub log: LogId,
 }
 
@@ -237,6 +245,7 @@ pub struct OpenParams {
 pub struct SessionInfo {
     /// Id of the session, for further requests.
     pub session: u64,
+    /// The LSN of the snapshot, from which the new replica replays the log.
     pub state_lsn: Lsn,
     /// Start of the log that is sent: the start of the segment with the last byte before the LSN of
     /// the state.
@@ -273,6 +282,7 @@ pub enum ReadDepth {
 /// The role of a replica, and the positions of its log and its store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaSummary {
+    /// The id of its log. Positions are comparable only between replicas with the same.
     pub log: LogId,
     /// Size of a segment of the log, in bytes.
     pub segment_bytes: u64,
@@ -280,6 +290,7 @@ pub struct ReplicaSummary {
     pub is_primary: bool,
     /// Start of the log.
     pub start: Lsn,
+    /// The LSN up to which the replica has synced its log.
     pub durable: Lsn,
     /// The commit LSN, as far as the replica knows it and has the log.
     pub commit: Lsn,
@@ -307,6 +318,7 @@ pub struct BlockDigest {
 /// A position where a block should start, but cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct UnreadableBlock {
+    /// The LSN at which the block was expected.
     pub at: Lsn,
     /// Why the block cannot be read.
     pub cause: String,

@@ -63,6 +63,7 @@ pub enum Input {
     Swap {
         /// The version to replace.
         seen: ConfigVersion,
+        /// The whole configuration as it shall be afterwards.
         new: ShardConfig,
         /// The proposer.
         by: Initiator,
@@ -109,6 +110,7 @@ pub enum Action {
     Activated {
         /// The `op` of the [`Input::Activate`] that this answers.
         op: u64,
+        /// The configuration that a majority of the voters has accepted.
         config: ShardConfig,
         /// The message for the operator.
         text: String,
@@ -128,7 +130,12 @@ pub enum Action {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// This client has recorded a configuration.
-    Recorded { version: ConfigVersion, epoch: Epoch },
+    Recorded {
+        /// The version that a majority of the voters has accepted.
+        version: ConfigVersion,
+        /// The epoch of that configuration.
+        epoch: Epoch,
+    },
     /// No majority replies, so nothing can start or change. The client keeps asking.
     NoMajority {
         /// Number of voters that replied.
@@ -156,7 +163,10 @@ pub enum Event {
         from: InstanceId,
     },
     /// This replica tried to take over, but was refused or found no majority.
-    TakeoverFailed { text: String },
+    TakeoverFailed {
+        /// The explanation, for an administrator.
+        text: String,
+    },
     /// Another instance is the coordinator.
     Deposed {
         /// The current coordinator.
@@ -175,9 +185,13 @@ pub enum Event {
         text: String,
     },
     /// A change was refused.
-    Refused { text: String },
+    Refused {
+        /// The explanation, for an administrator.
+        text: String,
+    },
     /// A voter refused a request that was not meant for it.
     Misdirected {
+        /// The voter for which the request was meant.
         voter: VoterId,
         /// The mismatch.
         text: String,

@@ -14,11 +14,13 @@ use crate::config::Denial;
 pub struct VoterRequest {
     /// The candidate's cluster.
     pub cluster: ClusterId,
+    /// The voter that is meant. Any other one refuses the request, because addresses are reused.
     pub voter: VoterId,
     /// The candidate.
     pub from: InstanceId,
     /// Request id, echoed in the reply. A resent request keeps its id.
     pub op: u64,
+    /// What the voter is asked to do.
     pub request: PaxosRequest,
 }
 
@@ -38,7 +40,10 @@ pub enum PaxosRequest {
         epoch: Epoch,
     },
     /// Phase 2: accepts a value, which its epoch and version identify.
-    Accept { value: RegisterValue },
+    Accept {
+        /// What the voter is to store in place of its present value.
+        value: RegisterValue,
+    },
 }
 
 /// Reply of a voter.
@@ -58,6 +63,7 @@ pub struct VoterReply {
     pub missed_epoch: Option<u64>,
     /// The highest commit LSN that a primary has sent to the voter, with its epoch (S6).
     pub commit: DurableMark,
+    /// What the voter has done with the request.
     pub reply: PaxosReply,
 }
 
@@ -87,6 +93,7 @@ pub enum PaxosReply {
     },
     /// The voter rejected the request and changed nothing.
     Rejected {
+        /// Which of the voter's checks the request has failed.
         reason: RejectReason,
         /// The highest epoch that the voter has promised.
         promised: Epoch,

@@ -13,6 +13,7 @@ use super::proposer::PaxosProposer;
 /// Identity of a proposer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct ProposerIdentity {
+    /// The cluster and generation that it names in its requests.
     pub cluster: ClusterId,
     /// The candidate, which has a replica of the catalog.
     pub instance: InstanceId,
@@ -40,6 +41,7 @@ pub enum ProposerAction {
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
+        /// The voter for which the request was meant.
         voter: VoterId,
         /// The mismatch.
         text: String,

@@ -26,6 +26,7 @@ pub struct ReplicaPosition {
     pub commit: DurableMark,
     /// The committed log that it has yet to apply.
     pub unapplied_bytes: u64,
+    /// What the replica does in an epoch in which it is the recorded primary.
     pub fitness: Fitness,
 }
 

@@ -11,6 +11,7 @@ use super::list::VoterList;
 /// value for good.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct RegisterValue {
+    /// The primary, its epoch and the recorded set.
     pub config: ShardConfig,
     /// The voters that own it.
     pub voters: VoterList,

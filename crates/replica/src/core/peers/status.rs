@@ -30,6 +30,7 @@ pub enum StreamState {
 pub struct StreamStatus {
     /// The mirror.
     pub replica: InstanceId,
+    /// The phase that the stream has reached.
     pub state: StreamState,
     /// End of the log that was sent to it.
     pub sent: Lsn,

@@ -30,6 +30,7 @@ pub struct Replay {
 }
 
 impl Replay {
+    /// Creates a replay whose buffer for records is allocated on first use.
     #[must_use]
     pub const fn new() -> Self {
         Self { records: Vec::new() }
