@@ -8,6 +8,7 @@ mod fuzz_corpora;
 mod house_style;
 mod linearizability;
 mod metrics;
+mod mirror;
 mod queue;
 mod sqlite;
 mod support;

@@ -39,12 +39,9 @@ impl Group {
         group
     }
 
-    /// Returns the command of an example, which Cargo builds beside the tests.
+    /// Returns the command that runs an example as this node.
     pub(crate) fn example(&self, name: &str, index: usize) -> Command {
-        let test = std::env::current_exe().unwrap();
-        let path = test.parent().and_then(Path::parent).unwrap().join("examples").join(name);
-        assert!(path.exists(), "{} is missing: run `cargo build --example {name}`", path.display());
-        self.program(path, index)
+        self.program(example_path(name), index)
     }
 
     /// Returns the command of a program that uses `NodeConfig::from_args`.
@@ -123,4 +120,12 @@ pub(crate) fn unused_addresses() -> [String; NODES] {
     static PORT: AtomicU16 = AtomicU16::new(7430);
     let [_, _, high, low] = std::process::id().to_be_bytes();
     std::array::from_fn(|_| format!("127.78.{high}.{low}:{}", PORT.fetch_add(1, Ordering::Relaxed)))
+}
+
+/// Returns the executable of an example, which Cargo builds beside the tests.
+pub(crate) fn example_path(name: &str) -> PathBuf {
+    let test = std::env::current_exe().unwrap();
+    let path = test.parent().and_then(Path::parent).unwrap().join("examples").join(name);
+    assert!(path.exists(), "{} is missing: run `cargo build --example {name}`", path.display());
+    path
 }

@@ -1,12 +1,13 @@
 //! One replica of a replicated log: a primary that streams its log, or a mirror that follows it.
 //!
 //! Create a directory with [`Replica::init`], open it with [`Replica::open`], and append records
-//! on the primary. A record is committed once every in-sync replica holds it durably. You provide
-//! a [`StateStore`], to which each replica applies the committed records, and a [`ConfigStore`],
-//! which records who is primary and who is in sync.
+//! on the primary. A record is committed once a majority of the recorded set holds it durably,
+//! which in a pair means both. You provide a [`StateStore`], to which each replica applies the
+//! committed records, and a [`ConfigStore`], which records who is primary and who is in that set.
 //!
-//! This example takes both from the feature `testing`. It streams a log to a mirror over TCP, and
-//! then promotes the mirror:
+//! For replicas in one process, [`LocalCluster`] makes these calls and keeps the configuration.
+//! This example streams a log to a mirror over TCP, and then promotes the mirror. Its store comes
+//! from the feature `testing`; `examples/mirror.rs` in the repository has one of its own.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -68,7 +69,6 @@ pub mod voters;
 pub use commit_status::{CommitStatus, commit_status};
 #[cfg(feature = "compare")]
 pub use compare::{CompareError, Comparison, ComparisonAction, ComparisonReport, Difference};
-#[cfg(feature = "testing")]
 pub use config::LocalCluster;
 pub use config::dual_slot_file::{DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage};
 pub use config::register::{
