@@ -21,6 +21,17 @@ jobs:
       # Some tests mount file systems or create network namespaces, which needs root.
       - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run
 
+  # Only the library: the programs and the tests with real processes need Linux.
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo check --locked -p outrigger --features archive,clap,tls
+      - run: cargo run --locked -p outrigger --example log
+      - run: cargo run --locked -p outrigger --example mirror
+
   # Licences, advisories and sources, as deny.toml allows them.
   dependencies:
     runs-on: ubuntu-24.04

@@ -5,12 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::{free_bytes, make_dir, private_options};
-use rustix::fs::{Advice, fadvise};
+use outrigger_wal::disk::{evict, free_bytes, make_dir, private_options};
 
 use crate::archive::{Archive, ObjectRef, content_hash};
 use crate::error::{ArchiveError, Result};
@@ -72,7 +70,7 @@ pub(super) fn download(
         file.write_all_at(&payload, *offset).map_err(&failed)?;
 
         // This hint starts the write-back, so the disk works while the next chunks are read.
-        fadvise(&file, *offset, NonZeroU64::new(payload.len() as u64), Advice::DontNeed).ok();
+        evict(&file, *offset..offset.saturating_add(payload.len() as u64));
         done = done.saturating_add(payload.len() as u64);
         progress(done);
     }

@@ -8,14 +8,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io::Write;
-use std::num::NonZeroU64;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{create_private, make_dir};
+use outrigger_wal::disk::{create_private, make_dir, read_ahead};
 use rustix::buffer::spare_capacity;
-use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::StoreError;
@@ -254,14 +252,9 @@ impl OpenFile {
     fn read(&mut self, chunk_bytes: usize) -> Result<Bytes, StoreError> {
         while self.readahead_end < self.at.saturating_add(READAHEAD_BYTES) {
             // The hint is optional: without it the device uses its own read-ahead.
-            fadvise(
-                &self.file,
-                self.readahead_end,
-                NonZeroU64::new(READAHEAD_BYTES),
-                Advice::WillNeed,
-            )
-            .ok();
-            self.readahead_end = self.readahead_end.saturating_add(READAHEAD_BYTES);
+            let end = self.readahead_end.saturating_add(READAHEAD_BYTES);
+            read_ahead(&self.file, self.readahead_end..end);
+            self.readahead_end = end;
         }
 
         let mut bytes = Vec::with_capacity(chunk_bytes);

@@ -191,7 +191,7 @@ pub enum Event {
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
-        /// The voter for which the request was meant.
+        /// The voter that the reply names as its sender.
         voter: VoterId,
         /// The mismatch.
         text: String,

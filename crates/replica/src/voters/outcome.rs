@@ -41,7 +41,7 @@ pub enum ProposerAction {
     },
     /// A voter refused a request that was not meant for it.
     Misdirected {
-        /// The voter for which the request was meant.
+        /// The voter that the reply names as its sender.
         voter: VoterId,
         /// The mismatch.
         text: String,

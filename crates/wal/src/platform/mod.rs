@@ -62,6 +62,9 @@ pub(crate) trait Platform {
     /// Makes one vectored write, which may be short.
     fn write(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno>;
 
+    /// Returns whether [`Platform::write_dsync`] is worth trying.
+    fn has_dsync(&self) -> bool;
+
     /// Makes one vectored write that is durable when it returns. Where there is no such call, this
     /// writes nothing and fails with `NOSYS` or `OPNOTSUPP`.
     fn write_dsync(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno>;

@@ -25,6 +25,10 @@ impl Platform for Portable {
         pwritev(file, slices, at)
     }
 
+    fn has_dsync(&self) -> bool {
+        false
+    }
+
     fn write_dsync(&self, _: &File, _: &[IoSlice<'_>], _: u64) -> Result<usize, Errno> {
         Err(Errno::NOSYS)
     }

@@ -19,8 +19,9 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::method::{Backend, WriteMethod};
+use super::method::{Backend, SyncMode, WriteMethod};
 use super::{Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use crate::platform::platform;
 
 mod aligned;
 mod directory;
@@ -110,7 +111,12 @@ impl PlainDisk {
     /// # Errors
     /// A directory is missing, is not a directory or cannot be created, or a thread cannot be
     /// started.
-    pub fn open(options: PlainOptions) -> Result<Self, DiskError> {
+    pub fn open(mut options: PlainOptions) -> Result<Self, DiskError> {
+        options.method.direct &= platform().direct_io().is_some();
+        if !platform().has_dsync() {
+            options.method.sync_mode = SyncMode::Fdatasync;
+        }
+
         let threads = options.threads.max(1);
         let mut method = options.method;
         let files = Files::open(options)?;

@@ -37,6 +37,10 @@ impl Platform for Linux {
         pwritev2(file, slices, at, ReadWriteFlags::empty())
     }
 
+    fn has_dsync(&self) -> bool {
+        true
+    }
+
     fn write_dsync(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno> {
         pwritev2(file, slices, at, ReadWriteFlags::DSYNC)
     }
