@@ -249,7 +249,7 @@ rules() {
   for rule in $rules; do
     finds_a_seed --seeds 2000 --rule "$rule"
   done
-  for rule in S8Majority S8Again S8Start S8OldEpoch S8OwnEpoch S8GiveWay S8FailedVote S6Voters; do
+  for rule in S8Majority S8Again S8Start S8OldEpoch S8OwnEpoch S8GiveWay S8FailedVote S6Voters S12Reopen; do
     finds_a_seed --group --seeds 500 --rule "$rule"
   done
   for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameSeries SameHistory; do

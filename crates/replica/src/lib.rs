@@ -104,7 +104,9 @@ pub use slot::{SlotError, SlotFormat};
 pub use store::PairStore;
 pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, is_safe_name};
 pub use store::run::{MAX_LSN, batches};
-pub use store::{FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreError};
+pub use store::{
+    FingerprintJob, Fingerprinter, Reopen, RunError, Snapshot, StateStore, StoreError,
+};
 pub use transfer::{
     BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,
     ReplicaSource, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse, TransferServer,

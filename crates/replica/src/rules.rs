@@ -124,6 +124,8 @@ pub enum Rule {
     S11KeepCommits,
     /// S11: a shard is added only after the hosts of the other shards have stored its place.
     S11LayoutFirst,
+    /// S12: a store that has run ahead is reopened before it gets anything of a later epoch.
+    S12Reopen,
 }
 
 impl Rule {
@@ -185,7 +187,7 @@ impl Rule {
     pub const TAKEOVER: [Self; 3] = [Self::S6Voters, Self::S8OwnEpoch, Self::S8GiveWay];
 
     /// Rules of a node. The simulator of groups leaves them out one by one.
-    pub const NODE: [Self; 1] = [Self::S8FailedVote];
+    pub const NODE: [Self; 2] = [Self::S8FailedVote, Self::S12Reopen];
 
     /// Rules of an expansion. The simulator of clusters leaves them out one by one.
     pub const EXPANSION: [Self; 1] = [Self::S11LayoutFirst];

@@ -34,6 +34,12 @@ impl ApplyQueue {
         self.next
     }
 
+    /// Gives the store the blocks from this boundary on again. The applied LSN stays.
+    pub(super) fn rewind(&mut self, to: Lsn) {
+        debug_assert!(self.in_flight.is_empty() && to <= self.next);
+        self.next = to;
+    }
+
     pub(super) fn on_applied(&mut self, to: Lsn) {
         self.applied = self.applied.max(to);
         while let Some((end, bytes)) = self.in_flight.front().copied() {

@@ -58,7 +58,7 @@ impl ReplicaCore {
 
     /// Returns the LSN up to which records may be applied now.
     pub(super) fn apply_limit(&self) -> Lsn {
-        self.commit.min(self.log.durable())
+        self.store_phase.limit(self.commit.min(self.log.durable()))
     }
 
     /// Hands committed blocks to the store, up to its limit.

@@ -86,6 +86,9 @@ pub enum Input {
     },
     /// The store's state is durable up to this LSN.
     Checkpointed(Lsn),
+    /// The store was reopened in response to [`Action::ReopenStore`], and needs the records from
+    /// this LSN on again.
+    StoreReopened(Lsn),
     /// The store failed permanently, with this cause. The replica applies and serves nothing more.
     StoreFailed(String),
     /// The store's state is corrupt, with this cause. The replica needs a rebuild and stays primary
@@ -177,6 +180,9 @@ pub enum Action {
     },
     /// Apply the records of these blocks in order. Report progress as [`Input::Applied`].
     Apply(Vec<Block>),
+    /// Reopen the store from its checkpoint, because it has run ahead in an epoch that has ended.
+    /// The answer is [`Input::StoreReopened`]. No blocks are being applied.
+    ReopenStore,
     /// Truncate the log and open it again, provided that its running hash at the truncation point
     /// matches. The answer is [`Input::LogTruncated`]. No disk operation of the log is running.
     TruncateLog {

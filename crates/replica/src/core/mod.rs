@@ -9,8 +9,8 @@
 //! in Raft, a configuration store outside the shard records the set and the epochs, as in Vertical
 //! Paxos and PacificA. So a pair can go on without its mirror.
 //!
-//! Guarantees: the safety rules S0 to S7, S9 and S10 (docs/design/failover.md). Each one is named
-//! where it is enforced.
+//! Guarantees: the safety rules S0 to S7, S9, S10 and S12 (docs/design/failover.md). Each one is
+//! named where it is enforced.
 //!
 //! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
 //! fields, decides by these and a few arguments, and returns values or adds actions:
@@ -36,6 +36,7 @@
 //! - `switchover`: a planned change of primary (S9); `forced_step_down`: one that may lose commits
 //!   (S10)
 //! - `replication`: reads the blocks that mirrors lack; `commit`: commit LSN, applying, retention
+//! - `store_ahead`: when a store that runs ahead of the commit LSN is reopened (S12)
 //! - `backup_grant`: who may take a base backup; `queries`: what the driver asks
 //!
 //! `phase` holds the phases of a replica and the state of each, `event` the inputs and actions,
@@ -73,6 +74,7 @@ mod read_index;
 mod recorded_set;
 mod replication;
 mod slots;
+mod store_ahead;
 mod switchover;
 
 use std::collections::VecDeque;
@@ -113,6 +115,7 @@ use output::Output;
 use phase::Phase;
 use primary_stream::PrimaryMarks;
 use slots::Slots;
+use store_ahead::StorePhase;
 use switchover::Requesters;
 
 /// Maximum number of epochs that a `Hello` lists.
@@ -151,6 +154,7 @@ pub struct ReplicaCore {
     commit: Lsn,
     primary_marks: PrimaryMarks,
     apply_queue: ApplyQueue,
+    store_phase: StorePhase,
     checkpointed: Lsn,
     slots: Slots,
 
@@ -242,6 +246,7 @@ impl ReplicaCore {
             // If the log no longer reaches back to the store's state, the first read there fails
             // and says so.
             apply_queue: ApplyQueue::new(log.boundary_before(applied).unwrap_or(applied), applied),
+            store_phase: StorePhase::Replaying,
             checkpointed: applied,
             slots: Slots::new(options.slots),
             phase: Phase::Waiting,
@@ -314,6 +319,7 @@ impl ReplicaCore {
                 }
             }
             Input::Checkpointed(to) => self.checkpointed = self.checkpointed.max(to),
+            Input::StoreReopened(checkpointed) => self.on_store_reopened(checkpointed),
             Input::StoreFailed(text) => self.fail(FailureCause::Other, text, out),
             Input::LogTruncated(result) => self.on_log_truncated(*result, out),
             Input::StoreCorrupt(text) => {
@@ -535,6 +541,7 @@ impl ReplicaCore {
 
         // ORDER: everything below depends on the commit LSN.
         self.advance_commit(out);
+        self.poll_store_phase(out);
         self.poll_apply(out);
         self.poll_progress(out);
         self.acknowledge(out);

@@ -59,6 +59,9 @@ pub struct CoreOptions {
     /// How long a primary may be unable to work while a mirror could take over, before it steps
     /// down. Default `None`: a coordinator judges the primary.
     pub step_down_after: Option<Duration>,
+    /// Whether the store [runs ahead](crate::StateStore::runs_ahead) on the primary. A
+    /// [`Replica`](crate::Replica) asks its store instead. Default `false`.
+    pub store_runs_ahead: bool,
 }
 
 impl Default for CoreOptions {
@@ -83,6 +86,7 @@ impl Default for CoreOptions {
             apply_bytes: 2 << 20,
             max_apply_lag_bytes: u64::MAX,
             step_down_after: None,
+            store_runs_ahead: false,
         }
     }
 }

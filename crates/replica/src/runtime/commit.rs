@@ -138,7 +138,7 @@ impl CommitOutcome {
 
 /// Records that were appended and whose outcome is not known yet. Dropping it only ends the wait;
 /// the write itself continues.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[must_use = "a write is not committed until `committed` says so"]
 pub struct PendingCommit {
     handle: Arc<EpochHandle>,
@@ -148,6 +148,15 @@ pub struct PendingCommit {
 impl PendingCommit {
     pub(super) const fn new(handle: Arc<EpochHandle>, range: LsnRange) -> Self {
         Self { handle, range }
+    }
+
+    /// Makes this handle cover all records up to the end of a `later` one.
+    ///
+    /// # Panics
+    /// If the two are of different epochs.
+    pub fn extend_to(&mut self, later: &Self) {
+        assert_eq!(self.epoch(), later.epoch(), "an LSN means nothing in another epoch");
+        self.range.end = self.range.end.max(later.range.end);
     }
 
     /// Returns the start of the first record.

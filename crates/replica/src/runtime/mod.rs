@@ -25,6 +25,7 @@ mod error;
 mod fingerprints;
 mod metrics;
 mod open;
+mod ordered_append;
 mod reads;
 mod request_port;
 pub(crate) mod seeded_log;
@@ -47,7 +48,7 @@ use crate::core::{
     BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, HostFault,
     Input, RetainReason, Role, StreamStatus,
 };
-use crate::store::{StateStore, StoreError};
+use crate::store::{Reopen, StateStore, StoreError};
 
 pub use self::applier::Replay;
 pub use self::commit::{CommitOutcome, PendingCommit};
@@ -97,6 +98,8 @@ pub struct ReplicaOptions {
     pub is_archived: bool,
     /// The labels and histograms of its metrics. Default: none.
     pub metrics: ReplicaMetrics,
+    /// Required for a store that [runs ahead](StateStore::runs_ahead). Default: none.
+    pub reopen: Option<Arc<dyn Reopen>>,
 }
 
 impl ReplicaOptions {
@@ -120,6 +123,7 @@ impl ReplicaOptions {
             recovery_progress: None,
             is_archived: false,
             metrics: ReplicaMetrics::default(),
+            reopen: None,
         }
     }
 }

@@ -182,6 +182,12 @@ pub(super) fn open(
     let data_dir = options.data_dir.clone();
     check_not_rebuilding(&data_dir)?;
 
+    options.core.store_runs_ahead = store.runs_ahead();
+    if store.runs_ahead() && options.reopen.is_none() {
+        let what = "run ahead, because nothing reopens it; run it in a `Node`";
+        return Err(crate::StoreError::Unsupported { what }.into());
+    }
+
     // ORDER: the directory is locked before write methods are tried in it.
     let mut disk = log_disk(&data_dir, options.disk_threads, options.disk)?;
     options.core.log.max_writes_in_flight = disk.method().in_flight;
@@ -232,11 +238,18 @@ pub(super) fn open(
 
     let lock = Arc::new(lock);
     let shared_cell = Arc::new(OnceLock::new());
-    let applier = Applier::start(store, schedule, Arc::clone(&shared_cell), Arc::clone(&lock))
-        .map_err(|error| ReplicaError::System {
-            doing: "starting the store's threads".to_owned(),
-            cause: error.to_string(),
-        })?;
+    let applier = Applier::start(
+        store,
+        options.reopen,
+        schedule,
+        core.log().end(),
+        Arc::clone(&shared_cell),
+        Arc::clone(&lock),
+    )
+    .map_err(|error| ReplicaError::System {
+        doing: "starting the store's threads".to_owned(),
+        cause: error.to_string(),
+    })?;
 
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
     let connections =

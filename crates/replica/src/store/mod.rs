@@ -8,6 +8,7 @@ pub(crate) mod files;
 mod fingerprint;
 #[cfg(feature = "testing")]
 mod pairs;
+mod reopen;
 pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
@@ -15,6 +16,7 @@ pub use files::Snapshot;
 pub use fingerprint::{FingerprintJob, Fingerprinter};
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
+pub use reopen::Reopen;
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
@@ -32,9 +34,11 @@ use outrigger_wal::format::Record;
 ///   [`snapshot`](Self::snapshot) and a restart see the whole batch or nothing of it.
 /// - *Idempotence.* The store ignores records that end at or before [`applied`](Self::applied), so
 ///   that replay may start earlier.
-/// - *Exact checkpoints.* After a crash at any moment the store has exactly the state of its latest
-///   checkpoint. [`applied`](Self::applied) and [`checkpointed`](Self::checkpointed) then return
-///   that LSN. A store may make checkpoints on its own.
+/// - *Checkpoints.* After a crash at any moment the store has the state of its latest checkpoint.
+///   [`applied`](Self::applied) and [`checkpointed`](Self::checkpointed) then return that LSN. A
+///   store may make checkpoints on its own. If replaying a record twice is harmless, a checkpoint may
+///   be *fuzzy*, with parts of later committed records. Nobody may then read the store before it has
+///   caught up, which a `Node` ensures. The same goes for a snapshot.
 /// - *Sticky errors.* After an error, every later call that changes the state returns the same
 ///   error. Nothing is retried, and reopening the store falls back to the checkpoint. Invalid runs
 ///   ([`StoreError::is_invalid_run`]), a full disk ([`StoreError::DiskFull`]) and a checkpoint that
@@ -52,13 +56,13 @@ pub trait StateStore: Send + Sync {
     /// [`advance`](Self::advance).
     fn applied(&self) -> Lsn;
 
-    /// Moves the applied LSN to `to`, because the log has no records for the state before it. A
-    /// position at or before `applied` is ignored.
+    /// Moves the applied LSN to `to`, because everything before it is committed, and the store has
+    /// those records. A position at or before `applied` is ignored.
     fn advance(&self, to: Lsn);
 
     /// Makes everything applied so far durable and returns its LSN. A later crash falls back to
     /// this state or a newer one. Records are applied concurrently, so slow work here must not
-    /// block `apply`.
+    /// block `apply`. A call on request may overlap with one that the growth of the log has caused.
     ///
     /// # Durability
     /// Files and directories are synced before this returns.
@@ -88,6 +92,21 @@ pub trait StateStore: Send + Sync {
     /// `None`, suits a store that writes only what has changed. This must not block.
     fn rewritten_bytes(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns whether the engine changes this store on the primary before it appends the records,
+    /// as a database does that executes transactions in place. The answer never changes, and the
+    /// default is `false`.
+    ///
+    /// - Such a store is not given its own records. It learns from [`advance`](Self::advance) how
+    ///   far they are committed.
+    /// - *The WAL rule.* Only committed changes may be in the state that it opens with, in a
+    ///   snapshot or in a fingerprint. It keeps the others in memory, or in files that it discards
+    ///   when it opens.
+    /// - When its epoch ends, it is dropped, opened again, and given the records from its checkpoint
+    ///   on.
+    fn runs_ahead(&self) -> bool {
+        false
     }
 
     /// Returns whether work of the store's own, such as a snapshot, may be holding up

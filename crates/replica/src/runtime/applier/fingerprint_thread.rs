@@ -4,7 +4,7 @@
 //! fails or panics does not fail the replica, because nothing depends on a comparison.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -20,11 +20,23 @@ use crate::store::{FingerprintJob, StateStore, StoreError};
 #[derive(Default)]
 pub(super) struct FingerprintThread {
     round: watch::Sender<FingerprintRound>,
+    /// A fuzzy checkpoint may have parts of any record that the log had when the store was opened.
+    /// Up to there, a correct store can differ from the others.
+    fuzzy_until: AtomicU64,
     is_cancelled: Arc<AtomicBool>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl FingerprintThread {
+    pub(super) fn new(log_end: Lsn) -> Self {
+        Self { fuzzy_until: log_end.0.into(), ..Self::default() }
+    }
+
+    /// What is truncated was never committed, so no checkpoint has it.
+    pub(super) fn on_truncation(&self, at: Lsn) {
+        self.fuzzy_until.fetch_min(at.0, Ordering::AcqRel);
+    }
+
     pub(super) fn rounds(&self) -> watch::Receiver<FingerprintRound> {
         self.round.subscribe()
     }
@@ -32,7 +44,10 @@ impl FingerprintThread {
     /// Acts on a mark that ends at `end`, which is the applied LSN of the store.
     pub(super) fn on_mark(&self, store: &dyn StateStore, mark: Mark, end: Lsn) {
         let latest = self.round.borrow().clone();
+        let fuzzy_until = Lsn(self.fuzzy_until.load(Ordering::Acquire));
         match mark {
+            // A store that was reopened comes past earlier requests again.
+            Mark::Request if end <= fuzzy_until.max(latest.at) => {}
             Mark::Request if latest.own != Fingerprint::Running => self.begin_round(store, end),
             Mark::Result { at, fingerprint } if at == latest.at => {
                 self.round.send_modify(|round| round.announced = Some(fingerprint));
@@ -96,4 +111,22 @@ fn failed(error: &StoreError) -> Fingerprint {
         tracing::warn!(%error, "the state cannot be hashed, so it is not compared this time");
     }
     Fingerprint::Failed(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PairStore;
+
+    #[test]
+    fn a_store_is_not_compared_where_its_checkpoint_may_be_fuzzy() {
+        let store = PairStore::default();
+        let fingerprints = FingerprintThread::new(Lsn(100));
+        fingerprints.on_mark(&store, Mark::Request, Lsn(50));
+        assert_eq!(fingerprints.rounds().borrow().at, Lsn::ZERO);
+
+        fingerprints.on_truncation(Lsn(60));
+        fingerprints.on_mark(&store, Mark::Request, Lsn(70));
+        assert_eq!(fingerprints.rounds().borrow().at, Lsn(70));
+    }
 }

@@ -34,16 +34,18 @@ pub(super) use self::mark::Mark;
 pub use self::replay::Replay;
 use super::driver::{Blocks, Shared};
 use super::{FingerprintRound, ReplicaError};
-use crate::core::FailureCause;
 use crate::core::checkpoint_schedule::CheckpointSchedule;
+use crate::core::{FailureCause, Input};
 use crate::panic;
-use crate::store::{StateStore, StoreError};
+use crate::store::{Reopen, StateStore, StoreError};
 
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
 /// this thread for each commit would take the CPU from writers that wait for the next one.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Time until the next attempt if the store's disk is full.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Time until the next attempt to reopen a store that somebody still uses.
+const REOPEN_DELAY: Duration = Duration::from_millis(5);
 /// The most that a writer applies itself. With more, it had better append its next records.
 const MAX_CLAIMED_BYTES: usize = 64 << 10;
 
@@ -60,6 +62,7 @@ struct QueueState {
     idle_worker: Option<Worker>,
     /// The end of the records of a writer that means to apply them itself.
     claimed: Option<Lsn>,
+    must_reopen: bool,
     is_closed: bool,
     /// Whether the thread sleeps until it is woken.
     is_parked: bool,
@@ -70,8 +73,9 @@ struct QueueState {
 }
 
 impl Queue {
-    /// Parks the worker until there are blocks, and takes them. There are none once the queue
-    /// is closed and empty. While nobody waits for them, blocks are first collected for a moment.
+    /// Parks the worker until there are blocks, and takes them. There are none if the store must
+    /// be reopened, or once the queue is closed and empty. While nobody waits for them, blocks are
+    /// first collected for a moment.
     fn take(&self, worker: Worker) -> (Worker, Blocks) {
         let mut state = self.state.lock();
         state.idle_worker = Some(worker);
@@ -80,7 +84,7 @@ impl Queue {
         }
 
         loop {
-            let is_due = state.is_closed || !state.blocks.is_empty();
+            let is_due = state.is_closed || state.must_reopen || !state.blocks.is_empty();
             if is_due && let Some(worker) = state.idle_worker.take() {
                 state.may_batch = !std::mem::take(&mut state.is_awaited);
                 return (worker, std::mem::take(&mut state.blocks));
@@ -96,16 +100,16 @@ impl Queue {
         let mut state = self.state.lock();
         state.is_awaited |= urgency == Urgency::Awaited;
         let wants_blocks = state.is_awaited || state.is_parked;
-        if state.is_closed || (wants_blocks && !state.blocks.is_empty()) {
+        if state.is_closed || state.must_reopen || (wants_blocks && !state.blocks.is_empty()) {
             drop(state);
             self.changed.notify_one();
         }
     }
 
-    /// Waits for free space on the store's disk. Returns false if the replica is closed meanwhile.
-    fn wait_for_disk_space(&self) -> bool {
+    /// Waits before another attempt. Returns false if the replica is closed meanwhile.
+    fn pause(&self, delay: Duration) -> bool {
         let mut state = self.state.lock();
-        let until = Instant::now() + RETRY_DELAY;
+        let until = Instant::now() + delay;
         // Callers that wait for applied records notify this condition too, so the wait continues
         // until its time is over.
         while !state.is_closed {
@@ -119,6 +123,7 @@ impl Queue {
 
 /// Handle to the apply thread.
 pub(super) struct Applier {
+    fingerprints: Weak<FingerprintThread>,
     pub(super) rounds: watch::Receiver<FingerprintRound>,
     queue: Arc<Queue>,
     thread: Mutex<Option<JoinHandle<Result<(), ReplicaError>>>>,
@@ -130,7 +135,9 @@ impl Applier {
     /// store.
     pub(super) fn start(
         store: Arc<dyn StateStore>,
+        reopen: Option<Arc<dyn Reopen>>,
         schedule: CheckpointSchedule,
+        log_end: Lsn,
         shared_cell: Arc<OnceLock<Weak<Shared>>>,
         lock: Arc<DirLock>,
     ) -> std::io::Result<Self> {
@@ -139,12 +146,14 @@ impl Applier {
         let checkpointer =
             Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
         let checkpointer = Arc::new(checkpointer);
-        let fingerprints = Arc::new(FingerprintThread::default());
+        let fingerprints = Arc::new(FingerprintThread::new(log_end));
+        let own_fingerprints = Arc::downgrade(&fingerprints);
         let rounds = fingerprints.rounds();
         let work = move || {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
+                    reopen,
                     shared: Arc::clone(&shared_cell),
                     replay: Replay::new(),
                     fingerprints: Arc::clone(&fingerprints),
@@ -186,6 +195,17 @@ impl Applier {
     /// reported the cause.
     pub(super) fn queue(&self, blocks: Blocks) {
         self.queue.state.lock().blocks.extend(blocks);
+    }
+
+    pub(super) fn on_truncation(&self, at: Lsn) {
+        if let Some(fingerprints) = self.fingerprints.upgrade() {
+            fingerprints.on_truncation(at);
+        }
+    }
+
+    pub(super) fn reopen_store(&self) {
+        self.queue.state.lock().must_reopen = true;
+        self.wake(Urgency::Awaited);
     }
 
     pub(super) fn wake(&self, urgency: Urgency) {
@@ -276,6 +296,7 @@ impl Drop for Claim {
 /// The right to apply blocks, with everything that it takes.
 struct Worker {
     store: Arc<dyn StateStore>,
+    reopen: Option<Arc<dyn Reopen>>,
     shared: Arc<OnceLock<Weak<Shared>>>,
     replay: Replay,
     fingerprints: Arc<FingerprintThread>,
@@ -292,7 +313,11 @@ impl Worker {
             let blocks;
             (self, blocks) = queue.take(self);
             if blocks.is_empty() {
-                break;
+                if !std::mem::take(&mut queue.state.lock().must_reopen) {
+                    break;
+                }
+                self.reopen_store(queue)?;
+                continue;
             }
 
             let mut is_logged = false;
@@ -308,7 +333,7 @@ impl Worker {
                     tracing::error!(%error, "committed records cannot be applied");
                 }
 
-                if !queue.wait_for_disk_space() {
+                if !queue.pause(RETRY_DELAY) {
                     return Ok(());
                 }
             }
@@ -321,6 +346,21 @@ impl Worker {
             Ok(_) | Err(StoreError::DiskFull { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Reopens the store, unless the replica is closed before its last user has left.
+    fn reopen_store(&self, queue: &Queue) -> Result<(), StoreError> {
+        let reopen = self.reopen.as_ref().ok_or(StoreError::Unsupported { what: "be reopened" })?;
+        while !reopen.try_reopen()? {
+            if !queue.pause(REOPEN_DELAY) {
+                return Ok(());
+            }
+        }
+
+        if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
+            shared.push(Input::StoreReopened(self.store.checkpointed()));
+        }
+        Ok(())
     }
 
     fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {

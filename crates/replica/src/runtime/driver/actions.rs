@@ -50,6 +50,11 @@ impl Shared {
                 state.apply_end = blocks.last().map(Block::end);
                 self.applier.queue(blocks);
             }
+            Action::ReopenStore => {
+                // ORDER: whoever finds the reopened store also finds that the epoch has ended.
+                self.status.lock().serving_epoch = None;
+                self.applier.reopen_store();
+            }
             Action::TruncateLog { at, hash } => self.truncate_log(state, at, hash),
             Action::Event(event) => {
                 self.on_event(state, &event);
@@ -74,6 +79,7 @@ impl Shared {
     /// Truncates the log on a separate thread, because recovery reads all of it.
     fn truncate_log(self: &Arc<Self>, state: &mut DriverState, at: Lsn, hash: Option<RunningHash>) {
         state.is_truncating = true;
+        self.applier.on_truncation(at);
         let options = RecoverOptions {
             truncate_at: Some(at),
             truncate_hash: hash,
