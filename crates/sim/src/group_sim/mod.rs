@@ -98,6 +98,7 @@ impl GroupPlan {
         let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
 
+        world.core.store_runs_ahead = rng.fork("engine").chance_per_mille(400);
         world.replicas = world.replicas.min(founders);
         let mut min_in_sync = Some(match world.min_in_sync {
             MinInSync::One => 1,

@@ -368,7 +368,8 @@ impl World {
                 }
             }
             Action::Event(event) => self.on_core_event(node, event),
-            Action::Closed => {}
+            // No store of the model runs ahead.
+            Action::ReopenStore | Action::Closed => {}
         }
     }
 

@@ -49,6 +49,12 @@ impl<C: ControlPlane> World<C> {
             }
             Action::SwitchoverFailed { .. } => self.stats.switchovers_refused += 1,
             Action::Apply(blocks) => self.apply_blocks(node, &blocks),
+            Action::ReopenStore => {
+                // Every run that was handed to the store takes less than the shortest delay.
+                let delay = self.rng.micros(2_000..300_000);
+                let id = self.process_id(node);
+                self.after_if_alive(delay, id, move |world| world.reopen_store(node));
+            }
             Action::TruncateLog { at, hash } => self.truncate_log(node, at, hash),
             Action::Event(event) => {
                 self.on_core_event(node, &event);
@@ -159,6 +165,16 @@ impl<C: ControlPlane> World<C> {
             self.shard_of_mut(node).checker.record_visible(epoch, applied);
         }
         self.answer_applied(node);
+    }
+
+    fn reopen_store(&mut self, node: usize) {
+        match self.nodes[node].store.reopen() {
+            Ok(has_undone) => self.stats.undone_stores += u64::from(has_undone),
+            Err(error) => return self.record_violation(format!("node {node}: {error}")),
+        }
+
+        self.stats.reopened_stores += 1;
+        self.deliver(node, Input::StoreReopened(self.nodes[node].store.checkpoint()));
     }
 
     fn finish_checkpoint(&mut self, node: usize) {

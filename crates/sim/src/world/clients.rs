@@ -227,7 +227,9 @@ impl<C: ControlPlane> World<C> {
         node: usize,
         request: Request,
     ) -> Result<(), Request> {
-        if self.is_paused(node) {
+        // An engine gets its guard only when its primary serves.
+        let lacks_guard = self.plan.core.store_runs_ahead && !self.is_serving(node);
+        if self.is_paused(node) || lacks_guard {
             return Err(request);
         }
 
@@ -258,6 +260,11 @@ impl<C: ControlPlane> World<C> {
         let digest = bodies.first().map_or(0, |body| xxh3_64(body));
         process.writes.push_back(PendingWrite { client, start, end, epoch, digest, request });
         self.clients[client].in_flight += 1;
+
+        if let Some(engine) = &self.nodes[node].store.engine {
+            let executed = engine.execute(epoch, start, &batch);
+            self.record_verdict(executed.map_err(|error| format!("node {node}: {error}")));
+        }
         self.deliver(node, Input::Tick);
         Ok(())
     }

@@ -11,6 +11,7 @@
 mod actions;
 mod clients;
 mod corruption;
+mod engine;
 mod faults;
 mod forgetting;
 mod generations;

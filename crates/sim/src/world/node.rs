@@ -197,6 +197,10 @@ impl Node {
 
         let ((generation, control), recovered) = opened?;
         self.check_recovered(&control, &recovered).map_err(OpenError::Violation)?;
+        if plan.core.store_runs_ahead {
+            self.store.add_engine().map_err(OpenError::Violation)?;
+        }
+
         let applied = self.store.checkpoint();
         let persisted = control.commit.lsn;
         let now = self.clock.node_now(now);

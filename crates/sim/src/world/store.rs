@@ -18,6 +18,7 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::{MemorySlots, Rules};
 use std::sync::Arc;
 
+use super::engine::SimulatedEngine;
 use super::rows::{RowStore, Write};
 use crate::effects::{AppliedRecord, WriteEffect, WriteId, WriteStatus};
 
@@ -29,6 +30,7 @@ pub(crate) struct Store {
     /// The digest of each applied record.
     pub(super) records: BTreeMap<Lsn, u64>,
     user_state: Option<UserStates>,
+    pub(super) engine: Option<SimulatedEngine>,
 }
 
 enum State {
@@ -101,7 +103,7 @@ impl Store {
     fn new(state: State) -> Self {
         let received_end = state.as_store().applied();
         let records = BTreeMap::new();
-        Self { state, received_end, unapplied: Vec::new(), records, user_state: None }
+        Self { state, received_end, unapplied: Vec::new(), records, user_state: None, engine: None }
     }
 
     /// Returns the state after a crash: the last checkpoint.
@@ -114,7 +116,25 @@ impl Store {
         store.records.extend(self.records.range(..store.received_end));
         store.user_state =
             self.user_state.as_ref().map(|states| UserStates::new(&*states.checkpointed));
+        let engine = self.engine.as_ref().map(SimulatedEngine::after_crash);
+        store.engine = engine.transpose().map_err(|error| error.to_string())?;
         Ok(store)
+    }
+
+    /// Gives an empty store an engine that runs ahead, unless it has one.
+    pub(super) fn add_engine(&mut self) -> Result<(), String> {
+        if self.engine.is_none() {
+            self.engine = Some(SimulatedEngine::new().map_err(|error| error.to_string())?);
+        }
+        Ok(())
+    }
+
+    /// Goes back to the last checkpoint. Returns whether that has undone uncommitted changes.
+    pub(super) fn reopen(&mut self) -> Result<bool, String> {
+        let engine = self.engine.take().ok_or("a store is reopened that does not run ahead")?;
+        let has_undone = engine.reopen().map_err(|error| error.to_string())?;
+        *self = Self { engine: Some(engine), ..self.after_crash()? };
+        Ok(has_undone)
     }
 
     pub(crate) fn set_user_state(&mut self, state: &dyn UserState) {
@@ -158,6 +178,10 @@ impl Store {
         let run: Vec<Record> = self.unapplied.drain(..due).collect();
         self.records.extend(run.iter().map(|record| (record.lsn, xxh3_64(&record.body))));
 
+        if let Some(engine) = &self.engine {
+            engine.apply(&run, to, &self.records)?;
+        }
+
         let mut effects = Vec::new();
         match &mut self.state {
             State::Rows(rows) => {
@@ -191,6 +215,10 @@ impl Store {
     pub(super) fn write_checkpoint(&mut self) -> Result<Lsn, String> {
         if let Some(UserStates { current, checkpointed }) = &mut self.user_state {
             *checkpointed = current.duplicate();
+        }
+
+        if let Some(engine) = &self.engine {
+            engine.checkpoint().map_err(|error| error.to_string())?;
         }
 
         let written = match &mut self.state {

@@ -1,0 +1,138 @@
+//! An engine that runs ahead on the primary, behind the adapter that a node puts around it.
+//!
+//! Its state is the digest of each record. It executes a client's write when that is appended, and
+//! takes it for committed when it is advanced past it. The rows of the same replica only ever get
+//! committed records, so the two must agree.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use outrigger_node::EngineStore;
+use outrigger_replica::{Reopen, Snapshot, StateStore, StoreError};
+use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Epoch, Lsn};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(super) struct SimulatedEngine {
+    store: Arc<EngineStore<Digests>>,
+    saved: Arc<Mutex<State>>,
+    live: Arc<Mutex<State>>,
+}
+
+#[derive(Clone, Default)]
+struct State {
+    /// The digest of each record, with an LSN within its batch.
+    records: Vec<(Lsn, u64)>,
+    applied: Lsn,
+}
+
+impl State {
+    fn committed(&self) -> impl Iterator<Item = (Lsn, u64)> {
+        self.records.iter().copied().filter(|(lsn, _)| *lsn < self.applied)
+    }
+}
+
+impl SimulatedEngine {
+    pub(super) fn new() -> Result<Self, StoreError> {
+        Self::open(State::default())
+    }
+
+    fn open(checkpoint: State) -> Result<Self, StoreError> {
+        let saved = Arc::new(Mutex::new(checkpoint));
+        let live = Arc::default();
+        let digests = Digests { saved: Arc::clone(&saved), live: Arc::clone(&live) };
+        let store = EngineStore::open(move || {
+            digests.live.lock().clone_from(&digests.saved.lock());
+            Ok(digests.clone())
+        })?;
+        Ok(Self { store: Arc::new(store), saved, live })
+    }
+
+    pub(super) fn after_crash(&self) -> Result<Self, StoreError> {
+        Self::open(self.saved.lock().clone())
+    }
+
+    /// Executes a batch that a primary has appended at `start`.
+    pub(super) fn execute(&self, epoch: Epoch, start: Lsn, batch: &[&[u8]]) -> Result<(), String> {
+        let store = self.store.for_primary(epoch, || Some(epoch));
+        let store = store.ok_or("a primary serves with the store of an earlier epoch")?;
+        store.live.lock().records.extend(batch.iter().map(|body| (start, xxh3_64(body))));
+        Ok(())
+    }
+
+    /// Applies a run, and checks the result against the digests of all committed records.
+    pub(super) fn apply(
+        &self,
+        run: &[Record],
+        to: Lsn,
+        committed: &BTreeMap<Lsn, u64>,
+    ) -> Result<(), String> {
+        // An engine appends no batches.
+        let alone = |record: &Record| Record { flag: RecordFlag::Record, ..record.clone() };
+        let run: Vec<_> = run.iter().map(alone).collect();
+        self.store.apply(&run).map_err(|error| error.to_string())?;
+        self.store.advance(to);
+
+        if self.live.lock().committed().map(|(_, digest)| digest).eq(committed.values().copied()) {
+            return Ok(());
+        }
+        Err(format!("a store that runs ahead differs from the committed log before {to}"))
+    }
+
+    pub(super) fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        self.store.checkpoint()
+    }
+
+    /// Returns whether changes were discarded that were not committed.
+    pub(super) fn reopen(&self) -> Result<bool, StoreError> {
+        let state = self.live.lock().clone();
+        if !self.store.try_reopen()? {
+            return Err(StoreError::other("the store is still in use"));
+        }
+        Ok(state.committed().count() < state.records.len())
+    }
+}
+
+#[derive(Clone)]
+struct Digests {
+    saved: Arc<Mutex<State>>,
+    live: Arc<Mutex<State>>,
+}
+
+impl StateStore for Digests {
+    fn runs_ahead(&self) -> bool {
+        true
+    }
+
+    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        let mut live = self.live.lock();
+        for record in run {
+            live.records.push((record.lsn, xxh3_64(&record.body)));
+            live.applied = record.end;
+        }
+        Ok(())
+    }
+
+    fn applied(&self) -> Lsn {
+        self.live.lock().applied
+    }
+
+    fn advance(&self, to: Lsn) {
+        self.live.lock().applied = to;
+    }
+
+    fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        let live = self.live.lock();
+        *self.saved.lock() = State { records: live.committed().collect(), applied: live.applied };
+        Ok(live.applied)
+    }
+
+    fn checkpointed(&self) -> Lsn {
+        self.saved.lock().applied
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        Err(StoreError::Unsupported { what: "give files, because a rebuild copies its checkpoint" })
+    }
+}
