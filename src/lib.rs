@@ -7,18 +7,25 @@ pub use outrigger_net::TcpOptions;
 pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, Blocking, ChangeFeed, Divergence, Error, ErrorKind, Failure, MemberKind,
-    MemberStatus, NewGeneration, Node, NodeConfig, NodeRole, NodeStatus, OnDisk,
-    OnDiskStateMachine, PrimaryGuard, ReplicatedState, Staleness, StateMachine, Waiting,
+    ApplyContext, Blocking, ChangeFeed, Divergence, Engine, Error, ErrorKind, Failure, MemberKind,
+    MemberStatus, NewGeneration, NoCommand, Node, NodeConfig, NodeRole, NodeStatus, OnDisk,
+    OnDiskStateMachine, PrimaryGuard, ReplicatedState, Staleness, StateMachine, StoreRef, Waiting,
     WaitingFor, WriteError, WriteOptions, Written,
 };
-pub use outrigger_replica::{AtLimit, InvalidToken, ReadLevel, ReadToken, SyncLevel};
+pub use outrigger_replica::{
+    AtLimit, CommitOutcome, InvalidToken, PendingCommit, ReadLevel, ReadToken, ReplicaError,
+    SyncLevel,
+};
 pub use outrigger_wal::{ClusterId, Compress};
 
-/// What the storage of an [`OnDiskStateMachine`] reads, and how it fails.
+/// The store of an [`Engine`]: its contract, its snapshots, and how it fails.
 pub mod store {
-    pub use outrigger_node::NodeEntries;
-    pub use outrigger_replica::{FingerprintJob, Fingerprinter, RunError, StoreError};
+    #[cfg(feature = "conformance")]
+    pub use outrigger_node::check_engine;
+    pub use outrigger_replica::{
+        FileChunk, FilePosition, FileSource, FingerprintJob, Fingerprinter, RunError, Snapshot,
+        StateStore, StoreError, StoreFile,
+    };
 }
 
 /// A log by itself: append, group commit, read, recover, verify.
@@ -56,6 +63,10 @@ struct Serving;
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding/state.md")]
 struct State;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/embedding/engine.md")]
+struct OwnRedo;
 
 #[cfg(all(doctest, feature = "archive"))]
 #[doc = include_str!("../docs/embedding/groups.md")]

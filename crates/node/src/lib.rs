@@ -8,6 +8,7 @@
 mod backup_service;
 mod data_dir;
 mod disk_probe;
+mod engine;
 mod error;
 mod generation;
 mod group;
@@ -32,6 +33,9 @@ mod voter_client;
 mod voter_host;
 
 pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
+#[cfg(feature = "conformance")]
+pub use engine::conformance::check_engine;
+pub use engine::{Engine, EngineStore, NoCommand, Seen, StoreRef};
 pub use error::{Error, ErrorKind};
 pub use generation::{admit_replica, primary_history, seal_replica, set_generation_aside};
 #[cfg(feature = "archive")]

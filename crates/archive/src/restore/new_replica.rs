@@ -6,9 +6,10 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{Identity, SlotFormat, create_seeded_log, seeded_log_start};
+use outrigger_replica::{Identity, SlotFormat, StateStore, create_seeded_log, seeded_log_start};
 use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, move_to, remove_all};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
@@ -76,11 +77,25 @@ pub fn stage(
         store.apply(&[Record { lsn, end, flag: RecordFlag::Record, body: body.clone() }])?;
     }
 
-    store.advance(seeded_log_start(Lsn(plan.end.lsn)));
-    store.checkpoint()?;
-    drop(store);
+    let start = seeded_log_start(Lsn(plan.end.lsn));
+    if checkpoint_at(store, start)? < start {
+        // The log ends inside a transaction, for whose rest the store waits until it is reopened.
+        let checkpointed = checkpoint_at(open(&dir.join("store"))?, start)?;
+        if checkpointed < start {
+            return Err(ArchiveError::Local(format!(
+                "the store was advanced to LSN {start}, but its checkpoint is at {checkpointed}"
+            )));
+        }
+    }
+
     let end = postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?;
     write_durably(&dir.join(COMPLETE), &COMPLETE_FORMAT.encode(0, &end))
+}
+
+/// Advances a store, closes it, and returns the LSN of its last checkpoint.
+fn checkpoint_at(store: Arc<dyn StateStore>, at: Lsn) -> Result<Lsn> {
+    store.advance(at);
+    Ok(store.checkpoint()?)
 }
 
 /// Removes the work of [`stage`] from a data directory, if a marker proves that it is that.

@@ -163,7 +163,9 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         self.replica.readable(level, WRITE_TIMEOUT).await?;
-        Ok(S::read(&self.store, look)?)
+        let reader = S::reader(&self.store, &self.replica)
+            .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
+        Ok(S::read(&reader, look)?)
     }
 
     /// Returns the status of the replica, with its role and the configuration of the shard.

@@ -1,11 +1,12 @@
 //! The view of a node and its handles for threads without an async runtime.
 
-use outrigger_replica::ReadLevel;
+use outrigger_replica::{ReadLevel, StateStore};
 use outrigger_wal::Lsn;
 
 use super::{
     ChangeFeed, MemberKind, MemberStatus, Node, PrimaryGuard, WriteError, WriteOptions, Written,
 };
+use crate::engine::Engine;
 use crate::error::Error;
 use crate::node_core::{Failure, NewGeneration};
 use crate::state_machine::ReplicatedState;
@@ -150,6 +151,13 @@ impl<S: ReplicatedState> Blocking<&PrimaryGuard<S>> {
     /// As [`PrimaryGuard::ended`].
     pub fn ended(self) {
         self.0.node.block_on(self.0.ended());
+    }
+}
+
+impl<S: StateStore + 'static> Blocking<&PrimaryGuard<Engine<S>>> {
+    /// As [`PrimaryGuard::confirm_read`].
+    pub fn confirm_read(self) -> Result<(), Error> {
+        self.0.node.block_on(self.0.confirm_read())
     }
 }
 

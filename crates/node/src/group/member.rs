@@ -8,7 +8,6 @@ use outrigger_replica::LogReport;
 use outrigger_replica::voters;
 use outrigger_replica::{
     ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, ReadLevel, Replica, Role,
-    StateStore,
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
@@ -44,7 +43,7 @@ impl Member {
             sink: Mutex::default(),
         });
         let divergence = Arc::new(DivergenceFile::open(&locked.store_dir()));
-        let host = open_host(&local, locked, Arc::clone(store) as _, &config_store, requests)?;
+        let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
 
         let store = Arc::downgrade(store);
         let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
@@ -150,10 +149,10 @@ impl Drop for Member {
     }
 }
 
-fn open_host(
+fn open_host<S: ReplicatedState>(
     local: &LocalNode,
     locked: LockedReplica,
-    store: Arc<dyn StateStore>,
+    store: &Arc<S::Store>,
     config_store: &Arc<CoreAsConfigStore>,
     requests: &Arc<NodeRequests>,
 ) -> Result<ReplicaHost, Error> {
@@ -170,10 +169,11 @@ fn open_host(
     options.core.log.spare_segments = config.spare_segments();
     options.metrics = super::metrics::of_replica(locked.identity().cluster);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
+    options.reopen = S::reopen(store);
 
     let parts = ReplicaParts {
         options,
-        store,
+        store: Arc::clone(store) as _,
         config_store: Arc::clone(config_store) as _,
         services: requests.services(),
         connections: None,

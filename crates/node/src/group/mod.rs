@@ -62,6 +62,9 @@ mod protocol;
 mod reads;
 #[cfg(test)]
 mod rebuild_tests;
+mod redo;
+#[cfg(test)]
+mod redo_tests;
 mod report;
 mod requests;
 mod running;
@@ -192,7 +195,7 @@ impl<S: ReplicatedState> Node<S> {
         Self::open_with(config, S::Options::default()).await
     }
 
-    /// As [`Node::open`], with the options for
+    /// As [`Node::open`], with an [`Engine`](crate::Engine), or with the options for
     /// [`OnDiskStateMachine::open`](crate::state_machine::OnDiskStateMachine::open).
     ///
     /// # Errors
@@ -304,12 +307,15 @@ impl<S: ReplicatedState> Node<S> {
     /// Every level works on any node with data, and waits through a failover. If `look` is slow,
     /// commands go on with a clone of a state in memory, unless it has a clone already.
     ///
+    /// If the store [runs ahead](outrigger_replica::StateStore::runs_ahead), `look` may see changes
+    /// that are not committed yet. Its result is then returned only once they are.
+    ///
     /// # Errors
     /// - [`ErrorKind::Timeout`] if the state is not recent enough within
     ///   [`NodeConfig::write_timeout`], or [`ErrorKind::CatchingUp`] if by then the node has not
     ///   caught up once since its start
     /// - [`ErrorKind::Refused`] if the write of a token was lost, or is too old to check
-    /// - [`ErrorKind::NotPrimary`] on a witness
+    /// - [`ErrorKind::NotPrimary`] on a witness, or if the epoch ends before such changes commit
     /// - [`ErrorKind::Closed`] once the node has failed or is shut down
     ///
     /// # Cancel safety
@@ -319,8 +325,9 @@ impl<S: ReplicatedState> Node<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let running = self.shared.readable(level).await?;
-        Ok(S::read(&running.store, look)?)
+        let (found, seen) = self.shared.readable(level).await?.look(look)?;
+        self.shared.settle(seen).await?;
+        Ok(found)
     }
 
     /// Takes a snapshot of the state now, and returns when it is durable. Writes go on meanwhile. A

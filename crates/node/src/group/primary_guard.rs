@@ -16,7 +16,13 @@ use crate::state_machine::ReplicatedState;
 /// Like a clone of its node, a guard keeps the node open. Dropping it changes no role.
 pub struct PrimaryGuard<S: ReplicatedState> {
     pub(super) node: Node<S>,
-    epoch: Epoch,
+    pub(super) epoch: Epoch,
+}
+
+impl<S: ReplicatedState> Clone for PrimaryGuard<S> {
+    fn clone(&self) -> Self {
+        Self { node: self.node.clone(), epoch: self.epoch }
+    }
 }
 
 impl<S: ReplicatedState> std::fmt::Debug for PrimaryGuard<S> {
@@ -38,22 +44,29 @@ impl<S: ReplicatedState> Node<S> {
         let mut status = self.status();
         loop {
             self.shared.check_open()?;
-            // The status follows the replica a moment later. It has to show the epoch first,
-            // because `ended` waits for it to change.
-            let (role, shown) = {
-                let status = status.borrow();
-                (status.role, status.epoch)
-            };
-            match self.shared.serving_epoch() {
-                _ if role != NodeRole::Primary => {
-                    self.shared.unless_closed(status.changed()).await;
-                }
-                Some(epoch) if epoch.number == shown => {
-                    return Ok(PrimaryGuard { node: self.clone(), epoch });
-                }
-                _ => sleep(RETRY_INTERVAL).await,
+            if let Some(guard) = self.try_primary() {
+                return Ok(guard);
+            }
+
+            let role = status.borrow().role;
+            if role == NodeRole::Primary {
+                sleep(RETRY_INTERVAL).await;
+            } else {
+                self.shared.unless_closed(status.changed()).await;
             }
         }
+    }
+
+    /// As [`Node::primary`], but returns `None` instead of waiting.
+    #[must_use]
+    pub fn try_primary(&self) -> Option<PrimaryGuard<S>> {
+        let epoch = self.shared.serving_epoch()?;
+
+        // The status follows the replica a moment later. It has to show the epoch first, because
+        // `ended` waits for it to change.
+        let status = self.shared.local.status.borrow();
+        let is_shown = status.role == NodeRole::Primary && status.epoch == epoch.number;
+        is_shown.then(|| PrimaryGuard { node: self.clone(), epoch })
     }
 }
 

@@ -5,17 +5,17 @@
 //! that has just opened may be arbitrarily old or even empty, so it does the same once before it
 //! serves any read.
 
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, ReadToken, Replica};
 use outrigger_wal::Lsn;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{NodeRequest, NodeResponse};
-use super::running::Running;
 use super::{Node, NodeRole, RETRY_INTERVAL, Shared};
+use crate::engine::Seen;
 use crate::state_machine::ReplicatedState;
 use crate::{Error, ErrorKind};
 
@@ -36,8 +36,10 @@ impl<S: ReplicatedState> Node<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let store = Arc::clone(&self.shared.readable(level).await?.store);
-        Ok(super::blocking_task(move || S::read(&store, look)).await?)
+        let readable = self.shared.readable(level).await?;
+        let (found, seen) = super::blocking_task(move || readable.look(look)).await?;
+        self.shared.settle(seen).await?;
+        Ok(found)
     }
 
     /// Waits until this node has applied log after `seen`, and returns how far it has applied.
@@ -66,6 +68,19 @@ impl<S: ReplicatedState> Node<S> {
             }
         };
         self.shared.while_holding_data(applied).await
+    }
+}
+
+/// A state that is recent enough for a read.
+pub(super) struct Readable<S: ReplicatedState> {
+    reader: S::Reader,
+    replica: Replica,
+}
+
+impl<S: ReplicatedState> Readable<S> {
+    pub(super) fn look<T>(self, look: impl FnOnce(&S::View) -> T) -> Result<(T, Seen), Error> {
+        let found = S::read(&self.reader, look)?;
+        Ok((found, S::seen(&self.reader, &self.replica)))
     }
 }
 
@@ -102,13 +117,13 @@ impl<S: ReplicatedState> Shared<S> {
         }
     }
 
-    /// Returns the open replica once its state is as recent as `level` requires.
-    pub(super) async fn readable(&self, level: ReadLevel) -> Result<Arc<Running<S>>, Error> {
+    /// Returns the state once it is as recent as `level` requires.
+    pub(super) async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
         let deadline = Instant::now() + self.local.config.write_timeout;
         let attempts = async {
             loop {
                 match self.try_readable(level, deadline).await {
-                    Ok(running) => return Ok(running),
+                    Ok(readable) => return Ok(readable),
                     Err(error) if error.kind() == ErrorKind::Refused => return Err(error),
                     Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
                     Err(error) if self.running().is_some_and(|it| it.has_caught_up()) => {
@@ -128,7 +143,7 @@ impl<S: ReplicatedState> Shared<S> {
         &self,
         level: ReadLevel,
         deadline: Instant,
-    ) -> Result<Arc<Running<S>>, Error> {
+    ) -> Result<Readable<S>, Error> {
         let time_left = || deadline.saturating_duration_since(Instant::now());
         let is_open = self.local.outlook.read().is_open;
         let running = self.running().filter(|_| is_open).ok_or_else(super::no_replica)?;
@@ -147,7 +162,30 @@ impl<S: ReplicatedState> Shared<S> {
         if !is_linearizable {
             replica.readable(level, time_left()).await?;
         }
-        Ok(running)
+
+        let reader = S::reader(&running.store, replica)
+            .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
+        Ok(Readable { reader, replica: replica.clone() })
+    }
+
+    /// Waits until everything that a reader has seen is committed.
+    pub(super) async fn settle(&self, seen: Seen) -> Result<(), Error> {
+        let is_committed = match seen {
+            Seen::Committed => true,
+            Seen::InDoubt => false,
+            Seen::Pending(pending) => {
+                let outcome = timeout(self.local.config.write_timeout, pending.committed()).await;
+                let message = "the changes that this read has seen were not committed in time";
+                outcome.map_err(|_| Error::new(ErrorKind::Timeout, message))?.is_committed()
+            }
+        };
+
+        if is_committed {
+            return Ok(());
+        }
+        let message =
+            "the epoch has ended before the changes that this read has seen were committed";
+        Err(Error::new(ErrorKind::NotPrimary, message).with_advice("read again"))
     }
 
     async fn ask_read_index(&self, deadline: Instant) -> Result<ReadToken, Error> {

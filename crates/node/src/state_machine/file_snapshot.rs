@@ -74,7 +74,7 @@ impl Drop for SnapshotDir {
 }
 
 /// Copies the embedder's files from one directory into another, durably.
-pub(super) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
+pub(crate) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
     let names = file_names(from)?;
     if names.is_empty() {
         return Err(StoreError::other("the directory has no files"));

@@ -30,14 +30,16 @@ pub(crate) mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{StateStore, StoreError};
+use outrigger_replica::{Reopen, Replica, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::engine::Seen;
 pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
+pub(crate) use file_snapshot::copy_files;
 pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
@@ -85,20 +87,23 @@ pub trait StateMachine:
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 }
 
-/// A state that a node replicates: a [`StateMachine`], or an [`OnDiskStateMachine`] as [`OnDisk`].
-/// Embedders do not implement it.
+/// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], or
+/// any [`StateStore`] as an [`Engine`](crate::Engine). Embedders do not implement it.
 pub trait ReplicatedState: 'static {
     /// A change.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
-    /// What the state is opened with: [`OnDiskStateMachine::Options`], or `()` in memory.
+    /// What the state is opened with: [`OnDiskStateMachine::Options`], the `Engine`, or `()`.
     type Options: Send + Sync + 'static;
     /// What readers see.
     type View;
     /// The store that the log drives.
     #[doc(hidden)]
     type Store: StateStore + 'static;
+    /// Keeps the store open for one read.
+    #[doc(hidden)]
+    type Reader: Send + 'static;
 
     /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
@@ -111,12 +116,29 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn import(from: &Path, dir: &Path, at: Lsn, options: &Self::Options) -> Result<(), StoreError>;
 
-    /// Calls `look` with the current state, which contains committed commands only.
+    /// Returns what reopens the store, if that may run ahead.
+    #[doc(hidden)]
+    fn reopen(_: &Arc<Self::Store>) -> Option<Arc<dyn Reopen>> {
+        None
+    }
+
+    /// Returns `None` while the store is being reopened.
+    #[doc(hidden)]
+    fn reader(store: &Arc<Self::Store>, replica: &Replica) -> Option<Self::Reader>;
+
+    /// Returns what a reader has to wait for after [`read`](Self::read).
+    #[doc(hidden)]
+    fn seen(_: &Self::Reader, _: &Replica) -> Seen {
+        Seen::Committed
+    }
+
+    /// Calls `look` with the current state.
     ///
     /// # Errors
     /// The state machine has failed, and may have applied a part of a command.
     #[doc(hidden)]
-    fn read<T>(store: &Self::Store, look: impl FnOnce(&Self::View) -> T) -> Result<T, StoreError>;
+    fn read<T>(reader: &Self::Reader, look: impl FnOnce(&Self::View) -> T)
+    -> Result<T, StoreError>;
 
     /// Returns the replies of the store, and the callers that wait for them.
     #[doc(hidden)]
@@ -134,6 +156,7 @@ impl<S: StateMachine> ReplicatedState for S {
     type Options = ();
     type View = S;
     type Store = MachineStore<S>;
+    type Reader = Arc<MachineStore<S>>;
 
     fn open_store(dir: &Path, _: &Arc<()>) -> Result<MachineStore<S>, StoreError> {
         MachineStore::open(dir)
@@ -143,7 +166,11 @@ impl<S: StateMachine> ReplicatedState for S {
         MachineStore::<S>::import(from, dir, at)
     }
 
-    fn read<T>(store: &MachineStore<S>, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
+    fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
+        Some(Arc::clone(store))
+    }
+
+    fn read<T>(store: &Self::Reader, look: impl FnOnce(&S) -> T) -> Result<T, StoreError> {
         store.read(look)
     }
 
@@ -162,6 +189,7 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Options = M::Options;
     type View = M;
     type Store = OnDiskStore<M>;
+    type Reader = Arc<OnDiskStore<M>>;
 
     fn open_store(dir: &Path, options: &Arc<M::Options>) -> Result<OnDiskStore<M>, StoreError> {
         OnDiskStore::open(dir, options)
@@ -171,7 +199,11 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
         OnDiskStore::<M>::import(from, dir, at, options)
     }
 
-    fn read<T>(store: &OnDiskStore<M>, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
+    fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
+        Some(Arc::clone(store))
+    }
+
+    fn read<T>(store: &Self::Reader, look: impl FnOnce(&M) -> T) -> Result<T, StoreError> {
         Ok(look(store.machine()))
     }
 

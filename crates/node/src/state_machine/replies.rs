@@ -74,7 +74,7 @@ pub(crate) struct ReplyTicket<R> {
 }
 
 impl<R> Replies<R> {
-    pub(super) fn new() -> Result<Self, StoreError> {
+    pub(crate) fn new() -> Result<Self, StoreError> {
         let origin = getrandom::u64().map_err(|error| StoreError::Other {
             cause: format!("cannot draw a random number: {error}"),
         })?;

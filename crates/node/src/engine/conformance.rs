@@ -1,0 +1,122 @@
+//! Tests an engine on real nodes, above all for the WAL rule.
+//!
+//! The group is a pair that commits only on both replicas, and a witness. So once the mirror is
+//! shut down, the primary goes on executing transactions that cannot commit.
+
+use std::error::Error;
+use std::fmt::Debug;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
+
+use super::Engine;
+use crate::state_machine::copy_files;
+use crate::{Node, NodeConfig, PrimaryGuard};
+
+type Verdict = Result<(), Box<dyn Error + Send + Sync>>;
+
+const COMMITTED: Range<u64> = 0..20;
+const UNCOMMITTED: Range<u64> = 20..40;
+/// Long enough that a busy machine causes no failover.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Checks that a mirror replays what the primary has executed, and that a store which
+/// [runs ahead](StateStore::runs_ahead) keeps uncommitted changes out of its checkpoints, snapshots
+/// and fingerprints. It blocks for a few seconds, and cuts no power, so it finds no missing sync.
+///
+/// - `dir` is an empty directory, and `peers` are three free loopback addresses.
+/// - `execute` runs a transaction that leaves a trace of its number in the store. It must not wait
+///   for the commit.
+/// - `observe` returns the content of a store, with the changes that are not committed yet.
+///
+/// # Errors
+/// The first promise that the engine has broken, or the error of a node or of `execute`.
+pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
+    engine: &Engine<S>,
+    dir: &Path,
+    peers: &[String; 3],
+    execute: impl Fn(&PrimaryGuard<Engine<S>>, u64) -> Result<(), Box<dyn Error + Send + Sync>>,
+    observe: impl Fn(&S) -> T,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let open = |name: &str, address: &String| {
+        let config = NodeConfig::new(dir.join(name), address, peers)
+            .with_init(true)
+            .with_replicas(2)
+            .with_min_in_sync(2)
+            .with_takeover(PATIENCE)
+            .with_write_timeout(PATIENCE);
+        Node::<Engine<S>>::open_with_blocking(config, engine.clone())
+    };
+    let primary = open("primary", &peers[0])?;
+    let mirror = open("mirror", &peers[1])?;
+    let witness = open("witness", &peers[2])?;
+
+    let guard = primary.blocking().primary()?;
+    let store = guard.store()?;
+    if !store.runs_ahead() {
+        return Err("the store does not declare that it runs ahead".into());
+    }
+    for number in COMMITTED {
+        execute(&guard, number)?;
+    }
+
+    let committed = primary.blocking().read(ReadLevel::Linearizable, &observe)?;
+    let replayed = mirror.blocking().read(ReadLevel::Linearizable, &observe)?;
+    expect_equal("the mirror", &replayed, &committed)?;
+    let mirrors_fingerprint = mirror.blocking().read(ReadLevel::Local, fingerprint)??;
+    primary.blocking().take_snapshot()?;
+    mirror.blocking().shutdown()?;
+
+    for number in UNCOMMITTED {
+        execute(&guard, number)?;
+    }
+    if observe(&store) == committed {
+        return Err("`observe` does not show what `execute` has changed".into());
+    }
+    if let (Some(found), Some(expected)) = (fingerprint(&*store)?, mirrors_fingerprint) {
+        expect_equal("the fingerprint of the primary", &found, &expected)?;
+    }
+
+    // A checkpoint may wait for the outcome of the transactions, which comes with the shutdown.
+    let snapshot = dir.join("snapshot");
+    std::thread::scope(|scope| {
+        let saving = scope.spawn(|| save(&*store, &snapshot));
+        primary.blocking().shutdown()?;
+        saving.join().map_err(|_| "the store has panicked")?
+    })?;
+    witness.blocking().shutdown()?;
+
+    let closed = dir.join("primary/store");
+    let crashed = dir.join("crashed");
+    copy_files(&closed, &crashed)?;
+    drop(store);
+
+    let copies = [
+        ("the store after a crash", crashed),
+        ("the reopened store", closed),
+        ("the snapshot", snapshot),
+    ];
+    for (what, dir) in copies {
+        expect_equal(what, &observe(&(engine.open)(&dir)?), &committed)?;
+    }
+    Ok(())
+}
+
+fn save(store: &impl StateStore, snapshot_dir: &Path) -> Verdict {
+    store.checkpoint()?;
+    store.snapshot()?.write_to(snapshot_dir)?;
+    Ok(())
+}
+
+fn fingerprint(store: &impl StateStore) -> Result<Option<u64>, StoreError> {
+    store.fingerprint()?.map(FingerprintJob::run).transpose()
+}
+
+fn expect_equal<T: PartialEq + Debug>(what: &str, found: &T, committed: &T) -> Verdict {
+    if found == committed {
+        return Ok(());
+    }
+    Err(format!("{what} has {found:?}, but the committed state has {committed:?}").into())
+}

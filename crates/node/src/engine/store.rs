@@ -1,0 +1,381 @@
+//! The store that a replica drives in place of an engine's own.
+//!
+//! It joins the parts of large records, keeps a primary's own records from a store that runs ahead,
+//! and replaces that store when its epoch has ended. It does no I/O itself, so the simulator runs it.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use outrigger_replica::{
+    FingerprintJob, PendingCommit, Reopen, Replica, Snapshot, StateStore, StoreError, batches,
+};
+use outrigger_wal::format::Record;
+use outrigger_wal::{Epoch, Lsn, LsnRange};
+use parking_lot::Mutex;
+
+use super::parts::{self, Assembly, PART_BYTES};
+use crate::state_machine::Replies;
+
+type Open<S> = Box<dyn Fn() -> Result<S, StoreError> + Send + Sync>;
+
+/// Drives an engine's store from the log.
+pub struct EngineStore<S> {
+    open: Open<S>,
+    runs_ahead: bool,
+    slot: Mutex<Slot<S>>,
+    /// The last known positions, for the time in which no store is open.
+    applied: AtomicU64,
+    checkpointed: AtomicU64,
+    pub(super) replies: Replies<()>,
+}
+
+enum Slot<S> {
+    Open(Arc<Instance<S>>),
+    /// Its epoch has ended, and it gets no new users.
+    Retired(Arc<Instance<S>>),
+    Empty,
+}
+
+/// An engine's store, from when it is opened until it is dropped.
+struct Instance<S> {
+    store: S,
+    assembly: Mutex<Assembly>,
+    /// How far the log has been passed to it. The store stays before a record that is incomplete.
+    position: AtomicU64,
+    /// How far its predecessor had come. Before that LSN its state is old, and may be fuzzy.
+    replay_end: Lsn,
+    /// The epoch in which it runs ahead. All records from then on are its own.
+    ahead_in: OnceLock<Epoch>,
+    /// Locked during an append, so that the parts of two records do not mix.
+    appending: Mutex<()>,
+    appended: AtomicU64,
+    is_retired: AtomicBool,
+}
+
+/// An engine's store, borrowed from its node by
+/// [`PrimaryGuard::store`](crate::PrimaryGuard::store).
+///
+/// The node cannot reopen or replace the store while this exists, so keep it for one transaction at
+/// most.
+pub struct StoreRef<S> {
+    instance: Arc<Instance<S>>,
+    /// A rebuild waits for the users of this one.
+    _owner: Arc<EngineStore<S>>,
+}
+
+/// What a reader has to wait for before it may reveal what it has seen.
+#[derive(Debug)]
+pub enum Seen {
+    /// Nothing.
+    Committed,
+    /// The commit of these records.
+    Pending(PendingCommit),
+    /// It may have seen changes that will never be committed.
+    InDoubt,
+}
+
+impl<S: StateStore> EngineStore<S> {
+    /// Opens a store with `open`, and keeps that function to reopen it.
+    ///
+    /// # Errors
+    /// Those of `open`.
+    pub fn open(
+        open: impl Fn() -> Result<S, StoreError> + Send + Sync + 'static,
+    ) -> Result<Self, StoreError> {
+        let store = open()?;
+        Ok(Self {
+            open: Box::new(open),
+            runs_ahead: store.runs_ahead(),
+            applied: store.applied().0.into(),
+            checkpointed: store.checkpointed().0.into(),
+            slot: Mutex::new(Slot::Open(Instance::new(store, Lsn::ZERO))),
+            replies: Replies::new()?,
+        })
+    }
+
+    /// Returns the store for transactions, if `serving_epoch` is still `epoch`.
+    pub fn for_primary(
+        self: &Arc<Self>,
+        epoch: Epoch,
+        serving_epoch: impl FnOnce() -> Option<Epoch>,
+    ) -> Option<StoreRef<S>> {
+        // ORDER: the epoch is checked while the instance is held. Otherwise its successor could be
+        // marked, and would skip the records of the next primary.
+        let instance = self.instance()?;
+        if serving_epoch() != Some(epoch) {
+            return None;
+        }
+
+        if self.runs_ahead && *instance.ahead_in.get_or_init(|| epoch) != epoch {
+            return None;
+        }
+        Some(StoreRef { instance, _owner: Arc::clone(self) })
+    }
+
+    /// Returns the store for a read, unless it has yet to be reopened or to finish its replay.
+    pub fn for_reader(
+        self: &Arc<Self>,
+        serving_epoch: impl FnOnce() -> Option<Epoch>,
+    ) -> Option<StoreRef<S>> {
+        let instance = self.instance()?;
+        let is_outdated = instance.ahead_in.get().is_some_and(|it| serving_epoch() != Some(*it));
+        if is_outdated || instance.position() < instance.replay_end {
+            return None;
+        }
+        Some(StoreRef { instance, _owner: Arc::clone(self) })
+    }
+
+    fn instance(&self) -> Option<Arc<Instance<S>>> {
+        match &*self.slot.lock() {
+            Slot::Open(instance) => Some(Arc::clone(instance)),
+            Slot::Retired(_) | Slot::Empty => None,
+        }
+    }
+
+    /// Closes the store, unless somebody still uses it.
+    fn try_close(&self) -> bool {
+        let mut slot = self.slot.lock();
+        let (Slot::Open(instance) | Slot::Retired(instance)) =
+            std::mem::replace(&mut *slot, Slot::Empty)
+        else {
+            return true;
+        };
+
+        instance.is_retired.store(true, Ordering::Release);
+        match Arc::try_unwrap(instance) {
+            Ok(instance) => {
+                // Closing a database may take long.
+                drop(slot);
+                drop(instance);
+                true
+            }
+            Err(instance) => {
+                *slot = Slot::Retired(instance);
+                false
+            }
+        }
+    }
+
+    fn move_to(&self, instance: &Instance<S>, assembly: &Assembly, to: Lsn) {
+        if to <= instance.position() {
+            return;
+        }
+
+        // A checkpoint inside a record would lose its first parts.
+        let complete = assembly.incomplete_from().unwrap_or(to);
+        if complete > instance.store.applied() {
+            instance.store.advance(complete);
+        }
+        instance.position.store(to.0, Ordering::Release);
+        self.applied.store(to.0, Ordering::Release);
+    }
+}
+
+impl<S: StateStore> Reopen for EngineStore<S> {
+    fn try_reopen(&self) -> Result<bool, StoreError> {
+        if !self.try_close() {
+            return Ok(false);
+        }
+
+        let committed = Lsn(self.applied.load(Ordering::Acquire));
+        let store = (self.open)()?;
+        let opened_at = store.applied().max(store.checkpointed());
+        if opened_at > committed {
+            return Err(StoreError::Corrupt {
+                place: "the store".to_owned(),
+                what: format!(
+                    "it opens at LSN {opened_at}, but its epoch has committed only up to \
+                     {committed}, so it breaks the WAL rule"
+                ),
+            });
+        }
+
+        self.applied.store(store.applied().0, Ordering::Release);
+        *self.slot.lock() = Slot::Open(Instance::new(store, committed));
+        Ok(true)
+    }
+}
+
+impl<S: StateStore + 'static> StateStore for EngineStore<S> {
+    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        let instance = self.instance().ok_or_else(not_open)?;
+        let is_own = instance.ahead_in.get().is_some();
+
+        // The run comes again after a full disk, so the assembly changes only with the store.
+        let mut assembly = instance.assembly.lock();
+        let mut next_assembly = assembly.clone();
+        let mut records = Vec::new();
+        for batch in batches(run, instance.position())? {
+            let complete = next_assembly.push(batch)?;
+            records.extend(complete.filter(|_| !is_own).map(Record::from));
+        }
+
+        let applied = instance.store.applied();
+        records.retain(|record| record.end > applied);
+        if !records.is_empty() {
+            instance.store.apply(&records)?;
+        }
+
+        *assembly = next_assembly;
+        if let Some(last) = run.last() {
+            self.move_to(&instance, &assembly, last.end);
+        }
+        Ok(())
+    }
+
+    fn applied(&self) -> Lsn {
+        Lsn(self.applied.load(Ordering::Acquire))
+    }
+
+    fn advance(&self, to: Lsn) {
+        if let Some(instance) = self.instance() {
+            self.move_to(&instance, &instance.assembly.lock(), to);
+        }
+    }
+
+    fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        match self.instance() {
+            Some(instance) => instance.store.checkpoint(),
+            None => Ok(self.checkpointed()),
+        }
+    }
+
+    fn checkpointed(&self) -> Lsn {
+        let Some(instance) = self.instance() else {
+            return Lsn(self.checkpointed.load(Ordering::Acquire));
+        };
+
+        let checkpointed = instance.store.checkpointed();
+        self.checkpointed.store(checkpointed.0, Ordering::Release);
+        checkpointed
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        // Only this instance knows that it must leave the files alone.
+        let instance = self.instance().ok_or_else(not_open)?;
+        Ok(instance.store.snapshot()?.with_guard(instance))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let Some(instance) = self.instance() else { return Ok(None) };
+        let position = instance.position();
+        if position < instance.replay_end || position != instance.store.applied() {
+            return Ok(None);
+        }
+        let Some(job) = instance.store.fingerprint()? else { return Ok(None) };
+
+        Ok(Some(FingerprintJob::new(move |fingerprint| {
+            let is_cancelled = || instance.is_retired() || fingerprint.check_cancelled().is_err();
+            let hash = job.run_until(&is_cancelled)?;
+            fingerprint.add(hash.to_le_bytes())
+        })))
+    }
+
+    fn runs_ahead(&self) -> bool {
+        self.runs_ahead
+    }
+
+    /// An engine that waits in an append may hold a lock that its `advance` needs.
+    fn is_busy(&self) -> bool {
+        self.instance().is_some_and(|it| it.appending.is_locked() || it.store.is_busy())
+    }
+
+    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        let Some(instance) = self.instance() else { return Ok(()) };
+        instance.store.verify(&mut |bytes| keep_going(bytes) && !instance.is_retired())
+    }
+
+    fn rewritten_bytes(&self) -> Option<u64> {
+        self.instance()?.store.rewritten_bytes()
+    }
+
+    fn approximate_bytes(&self) -> Option<u64> {
+        self.instance()?.store.approximate_bytes()
+    }
+}
+
+impl<S> fmt::Debug for EngineStore<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EngineStore").field("applied", &self.applied).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateStore> Instance<S> {
+    fn new(store: S, replay_end: Lsn) -> Arc<Self> {
+        Arc::new(Self {
+            position: store.applied().0.into(),
+            store,
+            assembly: Mutex::default(),
+            replay_end,
+            ahead_in: OnceLock::new(),
+            appending: Mutex::default(),
+            appended: AtomicU64::default(),
+            is_retired: AtomicBool::default(),
+        })
+    }
+
+    fn position(&self) -> Lsn {
+        Lsn(self.position.load(Ordering::Acquire))
+    }
+
+    fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Acquire)
+    }
+}
+
+impl<S> StoreRef<S> {
+    /// Appends a record of any size. Returns `None` if the epoch has ended.
+    pub(crate) fn append_to(
+        this: &Self,
+        replica: &Replica,
+        epoch: Epoch,
+        record: &[u8],
+    ) -> Option<PendingCommit> {
+        let _appending = this.instance.appending.lock();
+        let pending = if record.len() <= PART_BYTES {
+            replica.append_or_wait(epoch, &[record])?
+        } else {
+            let mut parts = parts::split(record);
+            let mut whole = replica.append_or_wait(epoch, &parts.next()?)?;
+            for part in parts {
+                whole.extend_to(&replica.append_or_wait(epoch, &part)?);
+            }
+            whole
+        };
+
+        this.instance.appended.store(pending.end().0, Ordering::Release);
+        Some(pending)
+    }
+
+    /// Tells a reader that has looked at the store what it may have seen.
+    pub(crate) fn seen(this: &Self, replica: &Replica) -> Seen {
+        let Some(epoch) = this.instance.ahead_in.get() else { return Seen::Committed };
+
+        // A change whose append has failed is in no record, but then the epoch has ended.
+        let end = Lsn(this.instance.appended.load(Ordering::Acquire));
+        match replica.pending_commit(*epoch, LsnRange { start: end, end }) {
+            Some(pending) => Seen::Pending(pending),
+            None => Seen::InDoubt,
+        }
+    }
+}
+
+impl<S> Deref for StoreRef<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        &self.instance.store
+    }
+}
+
+impl<S> fmt::Debug for StoreRef<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreRef").finish_non_exhaustive()
+    }
+}
+
+fn not_open() -> StoreError {
+    StoreError::other("the store is being reopened, because its epoch has ended")
+}

@@ -1,0 +1,137 @@
+//! An engine for tests that runs ahead: a list of entries, each of which is its own redo.
+
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::{FingerprintJob, PendingCommit, Snapshot, StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Record;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Engine;
+use crate::{PrimaryGuard, WriteError};
+
+const FILE: &str = "ledger";
+
+/// Where a ledger breaks the WAL rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Leak {
+    Nowhere,
+    Checkpoint,
+    Close,
+    Snapshot,
+    Fingerprint,
+}
+
+pub(crate) struct Ledger {
+    file: PathBuf,
+    leak: Leak,
+    state: Mutex<State>,
+    checkpointed: Mutex<Lsn>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct State {
+    applied: Lsn,
+    /// The end of each record, and its hash.
+    entries: Vec<(Lsn, u64)>,
+}
+
+impl Ledger {
+    pub(crate) fn engine(leak: Leak) -> Engine<Self> {
+        Engine::new(move |dir| Ok(Self::open(dir, leak)))
+    }
+
+    pub(crate) fn open(dir: &Path, leak: Leak) -> Self {
+        let file = dir.join(FILE);
+        let saved = std::fs::read(&file).map(|bytes| postcard::from_bytes(&bytes).unwrap());
+        let state: State = saved.unwrap_or_default();
+        Self { file, leak, checkpointed: state.applied.into(), state: state.into() }
+    }
+
+    pub(crate) fn execute(
+        guard: &PrimaryGuard<Engine<Self>>,
+        entry: impl AsRef<[u8]>,
+    ) -> Result<PendingCommit, WriteError> {
+        let ledger = guard.store()?;
+        let mut state = ledger.state.lock();
+        let commit = guard.append(&entry)?;
+        state.entries.push((commit.end(), xxh3_64(entry.as_ref())));
+        Ok(commit)
+    }
+
+    pub(crate) fn entries(&self) -> Vec<u64> {
+        self.state.lock().entries.iter().map(|(_, hash)| *hash).collect()
+    }
+
+    fn state_for(&self, purpose: Leak) -> State {
+        let mut state = self.state.lock().clone();
+        state.entries.retain(|(end, _)| *end <= state.applied || self.leak == purpose);
+        state
+    }
+
+    fn save(&self, purpose: Leak) -> Lsn {
+        let mut checkpointed = self.checkpointed.lock();
+        let state = self.state_for(purpose);
+        // The directory of a test may be removed before its node has closed.
+        if std::fs::write(&self.file, postcard::to_stdvec(&state).unwrap()).is_ok() {
+            *checkpointed = state.applied;
+        }
+        *checkpointed
+    }
+}
+
+/// Returns what [`Ledger::entries`] shows after these entries.
+pub(crate) fn hashes(entries: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u64> {
+    entries.into_iter().map(|entry| xxh3_64(entry.as_ref())).collect()
+}
+
+impl StateStore for Ledger {
+    fn runs_ahead(&self) -> bool {
+        true
+    }
+
+    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        for record in run {
+            state.entries.push((record.end, xxh3_64(&record.body)));
+            state.applied = record.end;
+        }
+        Ok(())
+    }
+
+    fn applied(&self) -> Lsn {
+        self.state.lock().applied
+    }
+
+    fn advance(&self, to: Lsn) {
+        self.state.lock().applied = to;
+    }
+
+    fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        Ok(self.save(Leak::Checkpoint))
+    }
+
+    fn checkpointed(&self) -> Lsn {
+        *self.checkpointed.lock()
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        let state = self.state_for(Leak::Snapshot);
+        Ok(Snapshot::inline(state.applied, FILE, postcard::to_stdvec(&state).unwrap()))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let entries = postcard::to_stdvec(&self.state_for(Leak::Fingerprint).entries).unwrap();
+        Ok(Some(FingerprintJob::new(|fingerprint| fingerprint.add(entries))))
+    }
+}
+
+impl Drop for Ledger {
+    fn drop(&mut self) {
+        if self.leak == Leak::Close {
+            self.save(Leak::Close);
+        }
+    }
+}

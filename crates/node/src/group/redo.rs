@@ -1,0 +1,77 @@
+//! What the guard of a primary offers to an engine with its own redo.
+
+use outrigger_replica::{PendingCommit, ReadLevel, Replica, ReplicaError, StateStore};
+
+use super::{PrimaryGuard, WriteError};
+use crate::engine::{Engine, StoreRef};
+use crate::{Error, ErrorKind};
+
+impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
+    /// Returns the store, to execute a transaction in it. It has replayed the whole log of the
+    /// earlier epochs.
+    ///
+    /// # Errors
+    /// [`WriteError::EpochEnded`].
+    pub fn store(&self) -> Result<StoreRef<S>, WriteError> {
+        Ok(self.store_and_replica()?.0)
+    }
+
+    /// Appends a record of any size, and returns its LSNs without waiting for a disk or a mirror.
+    /// A store replays all of it or nothing.
+    ///
+    /// Records keep the order of the calls, and those that commit are always the first ones of the
+    /// epoch: none is refused while a later one could be accepted. Instead this blocks the thread
+    /// while the log's buffer is full, and during a switchover.
+    ///
+    /// # Errors
+    /// [`WriteError::EpochEnded`]. The record will never be replayed, and every later call fails too.
+    ///
+    /// # Durability
+    /// None, until [`PendingCommit::committed`] or [`PendingCommit::wait`] says so. Release the
+    /// engine's locks before that wait, so that the next transactions share the same sync.
+    pub fn append(&self, record: impl AsRef<[u8]>) -> Result<PendingCommit, WriteError> {
+        let (store, replica) = self.store_and_replica()?;
+        StoreRef::append_to(&store, &replica, self.epoch, record.as_ref())
+            .ok_or(WriteError::EpochEnded)
+    }
+
+    /// Waits until the engine may answer with what it has read from [`Self::store`]: everything
+    /// that was appended so far is committed, and a majority has confirmed that this node is still
+    /// the primary. A transaction that appends a record needs only the commit of that record.
+    ///
+    /// A store that does not run ahead may lack the latest commits, so use
+    /// [`Node::read`](super::Node::read) for that.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotPrimary`] if the epoch has ended, or [`ErrorKind::Timeout`] after
+    /// [`NodeConfig::write_timeout`](super::NodeConfig::write_timeout). What was read must not be
+    /// revealed then.
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
+    pub async fn confirm_read(&self) -> Result<(), Error> {
+        let ended = || Error::new(ErrorKind::NotPrimary, "the epoch of this guard has ended");
+        let shared = &self.node.shared;
+        let (store, replica) = self.store_and_replica().map_err(|_| ended())?;
+        let seen = StoreRef::seen(&store, &replica);
+        drop(store);
+
+        let limit = shared.local.config.write_timeout;
+        let confirmed = async {
+            match replica.readable(ReadLevel::Linearizable, limit).await {
+                Ok(_) if replica.serving_epoch() == Some(self.epoch) => Ok(()),
+                Err(error @ ReplicaError::Timeout { .. }) => Err(Error::from(error)),
+                _ => Err(ended()),
+            }
+        };
+        tokio::try_join!(shared.settle(seen), confirmed)?;
+        Ok(())
+    }
+
+    fn store_and_replica(&self) -> Result<(StoreRef<S>, Replica), WriteError> {
+        let running = self.node.shared.running().ok_or(WriteError::EpochEnded)?;
+        let replica = running.member.replica();
+        let store = running.store.for_primary(self.epoch, || replica.serving_epoch());
+        Ok((store.ok_or(WriteError::EpochEnded)?, replica.clone()))
+    }
+}
