@@ -481,8 +481,8 @@ async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
         }
 
         let is_retried = gate == Gate::Full;
-        let applied = store.snapshot(&KeyRange::all()).unwrap();
-        assert_eq!(applied.count(), if is_retried { written } else { written - 1 });
+        let applied = store.inner.pairs();
+        assert_eq!(applied.len(), if is_retried { written } else { written - 1 });
         assert_eq!((outcome.is_ok(), a.close().is_ok()), (is_retried, is_retried));
         assert_eq!(Arc::strong_count(&store), 1, "the store is still in use");
     }

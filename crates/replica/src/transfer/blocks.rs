@@ -20,9 +20,10 @@ const READ_BYTES: u64 = 256 << 10;
 /// Size of one read if only headers are needed. It includes the next headers where blocks are
 /// small.
 const HEADER_READ_BYTES: u64 = 16 << 10;
-/// Maximum numbers of digests and of blocks in a response.
+/// Maximum number of digests in a response.
 const MAX_DIGESTS: usize = 4096;
-const MAX_BLOCKS: usize = 256;
+/// A response has at most one block for this many of its bytes, because each takes a page to read.
+const BYTES_PER_BLOCK: usize = 1024;
 
 static ZERO_PAGE: [u8; 4096] = [0; 4096];
 
@@ -56,15 +57,23 @@ pub(super) fn read_digests(
 
 /// Answers [`TransferRequest::ReadBlocks`](super::TransferRequest::ReadBlocks).
 pub fn read_blocks(source: &mut dyn LogSource, range: BlockRange) -> TransferResponse {
+    read_blocks_within(source, range, PART_BYTES)
+}
+
+pub(super) fn read_blocks_within(
+    source: &mut dyn LogSource,
+    range: BlockRange,
+    max_bytes: usize,
+) -> TransferResponse {
     let mut buffer = ReadBuffer::new(source);
     let mut at = range.from;
     let mut skip = range.skip;
     let to = range.to.min(buffer.summary.durable);
     let mut bytes = Vec::new();
     let mut unreadable = None;
-    let mut room = PART_BYTES;
+    let mut room = max_bytes;
 
-    while at < to && bytes.len() < MAX_BLOCKS && room > 0 {
+    while at < to && bytes.len() < max_bytes / BYTES_PER_BLOCK && room > 0 {
         match read_part(&mut buffer, at, skip, room) {
             // A part ends with its block, unless it fills the response.
             Ok((end, part)) => {

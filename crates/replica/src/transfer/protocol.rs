@@ -14,7 +14,8 @@ use super::{ChunkHash, ChunkRange, ListedFile};
 use crate::generation::PrimaryHistory;
 use crate::runtime::{FingerprintRound, UnrepairedRange};
 
-/// Maximum size of the blocks in a response, in bytes. A longer block is sent in parts.
+/// Maximum size of the blocks in a response outside a base backup, in bytes. A longer block is sent
+/// in parts.
 pub(crate) const PART_BYTES: usize = 256 << 10;
 
 /// A request to a replica.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use outrigger_net::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::blocks::{read_blocks, read_digests};
+use super::blocks::{read_blocks, read_blocks_within, read_digests};
 use super::served_snapshot::ServedSnapshot;
 use super::{
     ChunkHash, OpenParams, SessionInfo, TransferRequest, TransferResponse, TransferSource,
@@ -28,6 +28,9 @@ const MAX_BACKUPS: usize = 2;
 const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
 const LOG_RETENTION: Duration = Duration::from_secs(1_800);
+/// Maximum size of the blocks in a response of a base backup. The log after a snapshot can be as
+/// large as the state, and each response takes a round trip.
+const BACKUP_LOG_BYTES: usize = 2 << 20;
 
 /// A response, or the refusal that takes its place.
 type Answer<T = TransferResponse> = Result<T, TransferResponse>;
@@ -162,11 +165,10 @@ impl TransferServer {
             TransferRequest::BlockDigests { from, to, depth } => {
                 read_digests(source, from, to, depth)
             }
-            TransferRequest::ReadBlocks { session, range } => {
-                if let Some(session) = session {
-                    self.session(connection, session)?;
-                }
-                read_blocks(source, range)
+            TransferRequest::ReadBlocks { session: None, range } => read_blocks(source, range),
+            TransferRequest::ReadBlocks { session: Some(session), range } => {
+                self.session(connection, session)?;
+                read_blocks_within(source, range, BACKUP_LOG_BYTES)
             }
             TransferRequest::RequestFingerprints => {
                 let at = source.request_fingerprints().map_err(TransferResponse::refused)?;
