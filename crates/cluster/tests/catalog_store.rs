@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger_cluster::{Catalog, CatalogError, Change};
 use outrigger_net::ConfigVersion;
 use outrigger_replica::{
-    Conflict, DurableReport, FileSlots, Initiator, MemorySlots, Rules, StateStore, StoreError,
+    Conflict, DurableReport, FileSlots, Initiator, MemorySlots, Rules, StateStore,
 };
 use outrigger_wal::format::RecordFlag;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};

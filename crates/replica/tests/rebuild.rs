@@ -713,13 +713,18 @@ fn a_session_lives_as_long_as_its_latest_connection() {
 }
 
 #[test]
-fn a_source_that_is_no_longer_the_primary_releases_its_snapshot() {
-    let mut primary = filled(5);
+fn a_former_primary_releases_its_snapshot_only_if_its_store_runs_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut primary = filled(5).with_files(dir.path());
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
 
     primary.refuses = Some(BackupRefused::NotServing);
     let list = TransferRequest::ListFiles { session, from: 0 };
+    let reply = source.answer(Micros(0), CONNECTION, &mut primary, &list);
+    assert!(matches!(reply, TransferResponse::Files(_)), "{reply:?}");
+
+    primary.files.as_mut().unwrap().runs_ahead = true;
     let reply = source.answer(Micros(0), CONNECTION, &mut primary, &list);
     assert!(matches!(reply, TransferResponse::SessionGone(_)), "{reply:?}");
     assert!(primary.held.is_empty());

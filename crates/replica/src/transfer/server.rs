@@ -120,11 +120,12 @@ impl TransferServer {
     }
 
     /// Ends the sessions whose clients have not come back in time, and releases all snapshots if
-    /// the replica is no longer the primary.
+    /// the store runs ahead and is no longer the primary's.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
         self.sessions.retain(|_, Session { target, snapshot, client }| {
-            // The store may have to be reopened now, which its snapshot would hold up.
-            let is_deposed = snapshot.is_some() && !source.summary().is_primary;
+            // Such a store has to be reopened now, which its snapshot would hold up.
+            let is_deposed =
+                snapshot.is_some() && !source.summary().is_primary && source.store().runs_ahead();
             let limit = if snapshot.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
             let is_abandoned = matches!(*client, Client::GoneSince(at) if now.since(at) >= limit);
             if !is_deposed && !is_abandoned {

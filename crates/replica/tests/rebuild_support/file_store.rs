@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 pub struct FileStore {
     dir: PathBuf,
     pub pairs: PairStore,
+    pub runs_ahead: bool,
     /// Further files that each snapshot has.
     pub extra_files: Vec<StoreFile>,
 }
@@ -19,8 +20,12 @@ pub struct FileStore {
 impl FileStore {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         std::fs::create_dir_all(dir.join("tables")).unwrap();
-        let mut store =
-            Self { dir: dir.to_owned(), extra_files: Vec::new(), pairs: PairStore::default() };
+        let mut store = Self {
+            dir: dir.to_owned(),
+            runs_ahead: false,
+            extra_files: Vec::new(),
+            pairs: PairStore::default(),
+        };
         if dir.join("current").exists() {
             let (at, _) = store.current()?;
             let table = std::fs::read(dir.join(format!("tables/{}", at.0))).unwrap();
@@ -68,6 +73,10 @@ impl StateStore for FileStore {
 
     fn checkpointed(&self) -> Lsn {
         self.pairs.checkpointed()
+    }
+
+    fn runs_ahead(&self) -> bool {
+        self.runs_ahead
     }
 
     fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {

@@ -83,8 +83,6 @@ pub enum FileId {
     Rebuild,
     /// The next version of that file, before a rename: `rebuild-new`.
     RebuildNew,
-    /// State that a rebuild has fetched, by chunk number: `{:016x}.chunk`.
-    Chunk(u64),
 }
 
 impl FileId {
@@ -98,12 +96,6 @@ impl FileId {
     /// Marker file: exists while the name of a rewritten segment may be in the page cache only.
     pub(crate) const UNSYNCED_NAMES: Self = Self::Prepared(u32::MAX - 2);
 
-    /// Whether writes to the file must survive a crash. Chunks of a rebuild need not: their
-    /// checksums reveal what the disk has lost, and the rebuild fetches it again.
-    pub(crate) const fn must_be_durable(self) -> bool {
-        !matches!(self, Self::Chunk(_))
-    }
-
     /// Returns the directory that holds the file.
     #[must_use]
     pub const fn dir(self) -> Dir {
@@ -112,11 +104,7 @@ impl FileId {
                 Dir::Log
             }
             Self::Saved(..) => Dir::Saved,
-            Self::Control(_)
-            | Self::ControlNew
-            | Self::Rebuild
-            | Self::RebuildNew
-            | Self::Chunk(_) => Dir::Instance,
+            Self::Control(_) | Self::ControlNew | Self::Rebuild | Self::RebuildNew => Dir::Instance,
         }
     }
 
@@ -133,7 +121,6 @@ impl FileId {
             Self::ControlNew => "control-new".to_owned(),
             Self::Rebuild => "rebuild".to_owned(),
             Self::RebuildNew => "rebuild-new".to_owned(),
-            Self::Chunk(n) => format!("{n:016x}.chunk"),
         }
     }
 
@@ -163,7 +150,7 @@ impl FileId {
                 "control-new" => Self::ControlNew,
                 "rebuild" => Self::Rebuild,
                 "rebuild-new" => Self::RebuildNew,
-                name => Self::Chunk(hex(name.strip_suffix(".chunk")?)?),
+                _ => return None,
             },
         };
         (id.name() == name).then_some(id)

@@ -171,23 +171,6 @@ fn open_files_are_bounded_but_those_with_unsynced_writes_stay_open() {
     assert!(files.open_count() <= files::MAX_IDLE_FILES);
 }
 
-/// A rebuild of 512 MB fetches 2,000 chunks, and most processes may have only 1,024 files open.
-#[test]
-fn rebuild_chunks_do_not_stay_open() {
-    let dir = tempfile::tempdir().unwrap();
-    let files = Files::open(options(dir.path())).unwrap();
-    for number in 0..3 * files::MAX_IDLE_FILES as u64 {
-        let file = FileId::Chunk(number);
-        files.execute(&DiskOp::Create(file)).unwrap();
-        let parts = vec![Bytes::from_static(b"pairs")];
-        files.execute(&DiskOp::Write { file, at: 0, parts, dsync: false }).unwrap();
-    }
-
-    assert!(files.open_count() <= files::MAX_IDLE_FILES);
-    let first = DiskOp::Read { file: FileId::Chunk(0), at: 0, len: 9 };
-    assert_eq!(files.execute(&first).unwrap(), DiskOutput::Bytes("pairs".into()));
-}
-
 /// Direct I/O needs aligned memory, and parts rarely are.
 #[test]
 fn unsynced_direct_writes_keep_every_byte_of_unaligned_parts() {

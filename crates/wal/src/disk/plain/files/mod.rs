@@ -217,15 +217,13 @@ impl Files {
         at: u64,
         parts: &[Bytes],
     ) -> io::Result<()> {
-        handle.unsynced.store(file.must_be_durable(), Ordering::Relaxed);
+        handle.unsynced.store(true, Ordering::Relaxed);
         if self.write_direct(file, handle, at, parts, None)? {
             return Ok(());
         }
 
         write::write_all(&handle.file, at, &slices(parts), None)?;
-        if file.must_be_durable() {
-            write::start_writeback(&handle.file, at, parts);
-        }
+        write::start_writeback(&handle.file, at, parts);
         Ok(())
     }
 
