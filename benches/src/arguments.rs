@@ -8,7 +8,7 @@ use outrigger_testkit::Error;
 use crate::output::Verdict;
 use crate::suites::{append, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{archive, calm, chaos, failover, group, memory, paths, scale};
+use crate::suites::{archive, calm, chaos, failover, group, join, memory, paths, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -44,6 +44,9 @@ pub(crate) enum Bench {
     #[command(hide = true)]
     #[cfg(feature = "cluster")]
     MemoryNode(memory::NodeOptions),
+    /// Add a node to a group with a large state in files, next to `cp` and `sync`
+    #[cfg(feature = "cluster")]
+    Join(join::Options),
     /// Archive and restore, next to plain programs
     #[cfg(feature = "cluster")]
     Archive(archive::Options),
@@ -92,6 +95,8 @@ impl Bench {
             Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
+            #[cfg(feature = "cluster")]
+            Self::Join(options) => join::run(options),
             #[cfg(feature = "cluster")]
             Self::Memory(options) => memory::run(options),
             #[cfg(feature = "cluster")]

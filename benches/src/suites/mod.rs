@@ -24,6 +24,8 @@ pub(crate) mod failover;
 mod file_store;
 #[cfg(feature = "cluster")]
 pub(crate) mod group;
+#[cfg(feature = "cluster")]
+pub(crate) mod join;
 mod latency;
 #[cfg(feature = "cluster")]
 pub(crate) mod memory;
