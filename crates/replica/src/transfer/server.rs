@@ -29,8 +29,8 @@ const RECONNECT_TIME: Duration = Duration::from_secs(60);
 /// How long the log is retained for a replica that has its base backup and has disconnected.
 const LOG_RETENTION: Duration = Duration::from_secs(1_800);
 /// Maximum size of the blocks in a response of a base backup. The log after a snapshot can be as
-/// large as the state, and each response takes a round trip.
-const BACKUP_LOG_BYTES: usize = 2 << 20;
+/// large as the state, and each response takes a round trip, so this nearly fills a message.
+const BACKUP_LOG_BYTES: usize = 960 << 10;
 
 /// A response, or the refusal that takes its place.
 type Answer<T = TransferResponse> = Result<T, TransferResponse>;

@@ -188,7 +188,7 @@ impl Applier {
             result
         };
         let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(work)?;
-        Ok(Self { rounds, queue, thread: Mutex::new(Some(thread)) })
+        Ok(Self { fingerprints: own_fingerprints, rounds, queue, thread: Mutex::new(Some(thread)) })
     }
 
     /// Queues blocks. The thread takes them once it is woken. If it has exited, it has already
