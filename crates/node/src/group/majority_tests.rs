@@ -19,8 +19,9 @@ use super::admin::GroupState;
 use super::forwarded_write::Forwarding;
 use super::protocol::{NodeRequest, NodeResponse};
 use super::tests::{Counters, Group, add, wait_for_status};
-use super::{MemberKind, Node, NodeConfig, NodeRole, WriteOptions, Written};
+use super::{MemberKind, Node, NodeConfig, NodeRole, WriteError, WriteOptions, Written};
 use crate::Staleness;
+use crate::node_core::Request;
 use crate::state_machine::write::Attempt;
 use crate::state_machine::{ReplicatedState, StateMachine};
 
@@ -40,6 +41,23 @@ async fn found<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S
     nodes[0].init().await.unwrap();
     wait_for_status(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == 3).await;
     nodes
+}
+
+#[tokio::test]
+async fn a_named_write_of_a_guard_is_in_doubt_if_its_epoch_ends_before_its_commit() {
+    let group = Group::new(3);
+    let config = |at| config(&group, 3, at).with_replicas(2).with_min_in_sync(2);
+    let open = async |at| Node::<Counters>::open(config(at).with_takeover(LIMIT)).await.unwrap();
+    let (first, second, _witness) = tokio::join!(open(0), open(1), open(2));
+    first.init().await.unwrap();
+    let guard = first.primary().await.unwrap();
+    second.shutdown().await.unwrap();
+
+    // The first poll appends the write, which cannot commit without the mirror.
+    let once = WriteOptions::new().once(1, 1);
+    let close = first.shared.local.inbox.request(Request::Close);
+    let (written, _) = tokio::join!(guard.write_with(add("a"), once), close);
+    assert!(matches!(written, Err(WriteError::InDoubt { .. })), "{written:?}");
 }
 
 #[tokio::test]
