@@ -20,6 +20,7 @@ pub use outrigger_wal::{ClusterId, Compress};
 
 /// The store of an [`Engine`]: its contract, its snapshots, and how it fails.
 pub mod store {
+    pub use outrigger_node::NodeEntries;
     #[cfg(feature = "conformance")]
     pub use outrigger_node::check_engine;
     pub use outrigger_replica::{

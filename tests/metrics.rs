@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
-use outrigger_node::{CertificateAuthority, Subject, WriteOptions};
+use outrigger_node::{CertificateAuthority, Subject};
 use outrigger_testkit::{TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
 

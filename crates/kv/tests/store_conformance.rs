@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_kv::{LsmOptions, LsmStore, MemoryStore, SessionLimits};
+use outrigger_kv::{LsmOptions, LsmStore, MemoryStore};
 use outrigger_replica::StoreError;
 use outrigger_replica::conformance::{self, Harness};
 
@@ -17,7 +17,7 @@ impl Harness for Memory {
     type Store = MemoryStore;
 
     fn open(&self, dir: &Path) -> Result<MemoryStore, StoreError> {
-        MemoryStore::open(dir, SessionLimits::default())
+        MemoryStore::open(dir)
     }
 
     fn crash(&self, store: MemoryStore, _: &Path) -> Result<MemoryStore, StoreError> {

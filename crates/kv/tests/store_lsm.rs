@@ -400,7 +400,7 @@ fn a_corrupt_manifest_is_detected_and_not_offered_for_a_backup() {
     bytes[middle] ^= 0x08;
     std::fs::write(manifest.path(), bytes).unwrap();
 
-    for found in [store.verify(&mut |_| true), store.files().map(drop)] {
+    for found in [store.verify(&mut |_| true), store.snapshot().map(drop)] {
         assert!(matches!(found, Err(StoreError::Corrupt { .. })), "{found:?}");
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use outrigger_replica::StateStore;
 
 use super::site::{Bucket, Site, open_store, store_with, time};
 use crate::*;
@@ -38,7 +39,7 @@ fn a_lost_snapshot_is_replaced_and_reported_until_the_loss_is_accepted() {
 /// Returns a site with several log objects, and a snapshot of several chunks.
 fn site_with_large_objects() -> Site {
     let mut site = Site::new();
-    site.replica.store = super::rows(site.replica.end(), 0);
+    site.replica.store = store_with("ballast", &vec![7; 9 << 20], site.replica.end());
     site.archive.request_snapshot(0).unwrap();
     site.write([1010]);
 
@@ -77,12 +78,12 @@ fn a_new_snapshot_does_not_reuse_a_truncated_chunk() {
     let truncated = truncate_largest(&site, "/state/");
     let upload = || {
         let manifest = site.archive.manifest(0).unwrap();
-        snapshot::upload(&site.archive, &manifest, &site.replica.store)
+        snapshot::upload(&site.archive, &manifest, site.replica.store.snapshot().unwrap())
     };
 
     assert_eq!(upload().unwrap_err().object(), Some(&*truncated));
 
-    let (_, chunks) = upload().unwrap();
+    let chunks = upload().unwrap();
     assert!(chunks.iter().all(|chunk| chunk.object.name != truncated));
 }
 
@@ -229,7 +230,7 @@ fn a_wrong_state_with_valid_checksums_is_reported_until_it_expires() {
     let mut site = Site::brief();
     let scratch = tempfile::tempdir().unwrap();
     site.replica.commit(1, 1050);
-    site.replica.store = store_with(b"wrong", site.replica.end());
+    site.replica.store = store_with("key", b"wrong", site.replica.end());
     site.round(1050).unwrap();
 
     let mut found = verify(&site.archive, &mut |_| {}).unwrap();

@@ -24,8 +24,8 @@ pub(super) fn open_store(dir: &Path) -> std::result::Result<Arc<dyn StateStore>,
 }
 
 /// Returns a store that has only this row at an LSN.
-pub(super) fn store_with(value: &[u8], at: Position) -> PairStore {
-    let body = PairStore::record("key", value);
+pub(super) fn store_with(key: &str, value: &[u8], at: Position) -> PairStore {
+    let body = PairStore::record(key, value);
     let record = Record { lsn: Lsn::ZERO, end: Lsn(at.lsn), flag: RecordFlag::Record, body };
 
     let store = PairStore::default();

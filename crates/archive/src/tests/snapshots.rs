@@ -23,7 +23,7 @@ fn a_snapshot_sends_only_the_chunks_that_changed_even_if_the_others_have_moved()
     let value = Vec::from_iter(words).into_flattened();
 
     let mut site = Site::new();
-    site.replica.store = store_with(&value, site.replica.end());
+    site.replica.store = store_with("key", &value, site.replica.end());
     site.archive.request_snapshot(0).unwrap();
     site.round(1010).unwrap();
     assert!(restored_value(&site, &Target::Latest) == value);
@@ -65,7 +65,7 @@ fn site_with_fuzzy_snapshot() -> Site {
     site.replica.commit(1, 1010);
     site.replica.commit(1, 1020);
     site.uploader.round(&site.replica, is_urgent).unwrap();
-    let fuzzy = store_with(b"1040", site.replica.end());
+    let fuzzy = store_with("key", b"1040", site.replica.end());
 
     site.replica.commit(1, 1030);
     site.replica.commit(1, 1040);

@@ -42,8 +42,8 @@ impl DivergenceFile {
 
         let saved = match findings.text() {
             text if text == recorded => Ok(()),
-            Some(text) => write_private(path, &text),
-            None => remove_all(path),
+            Some(text) => write_private(path, &text).map_err(|error| error.to_string()),
+            None => remove_all(path).map_err(|error| error.to_string()),
         };
         if let Err(error) = saved {
             tracing::warn!(

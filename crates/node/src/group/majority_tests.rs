@@ -459,7 +459,7 @@ async fn a_node_forwards_no_write_to_itself() {
     let group = Group::new(3);
     let [first, _second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
 
-    let attempt = first.shared.forward_write(None, &[], Instant::now() + LIMIT).await;
+    let attempt = first.shared.forward_write(None, 0, &[], Instant::now() + LIMIT).await;
     assert!(matches!(attempt, Attempt::NotWritten(_)));
     assert_eq!(first.write(()).await, Ok(1));
 }

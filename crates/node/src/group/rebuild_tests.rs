@@ -135,6 +135,7 @@ impl ReplicatedState for Gated {
     type Options = ();
     type View = Accounts;
     type Store = OnDiskStore<Accounts>;
+    type Reader = Arc<Self::Store>;
 
     fn open_store(dir: &Path, options: &Arc<()>) -> Result<Self::Store, StoreError> {
         let gate = GATE.lock().take_if(|_| dir.ends_with("held/rebuilding/store"));
@@ -150,7 +151,11 @@ impl ReplicatedState for Gated {
         OnDisk::<Accounts>::import(from, dir, at, &())
     }
 
-    fn read<T>(store: &Self::Store, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {
+    fn reader(store: &Arc<Self::Store>, _: &outrigger_replica::Replica) -> Option<Self::Reader> {
+        Some(Arc::clone(store))
+    }
+
+    fn read<T>(store: &Self::Reader, look: impl FnOnce(&Accounts) -> T) -> Result<T, StoreError> {
         OnDisk::<Accounts>::read(store, look)
     }
 

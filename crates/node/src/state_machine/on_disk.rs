@@ -114,8 +114,7 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     ///
     /// Call `keep_going` with the number of bytes read, at least once per MiB. It paces the check,
     /// which should end early if it returns `false`.
-    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        let _ = keep_going;
+    fn verify(&self, _keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         Ok(())
     }
 }
