@@ -73,6 +73,12 @@ pub trait Harness: Sync {
     /// to `value`, whatever it was before. Keys are below 10.
     fn record(&self, key: u64, value: u64) -> Bytes;
 
+    /// Returns whether checkpoints and snapshots may have parts of records after their LSN. The
+    /// suite then replays those records before it looks at the state. The default is `false`.
+    fn is_fuzzy(&self) -> bool {
+        false
+    }
+
     /// Closes the store in `dir`, and opens it again. The default closes it by dropping it.
     ///
     /// # Errors

@@ -54,6 +54,8 @@ enum Fault {
     OffersLiveFiles,
     /// This is no fault.
     HasNoFingerprint,
+    /// Nor is this: it keeps what was not durable, and says so.
+    IsFuzzy,
 }
 
 struct BrokenStore {
@@ -189,7 +191,7 @@ impl Harness for Fault {
 
     fn crash(&self, store: BrokenStore, dir: &Path) -> Result<BrokenStore, StoreError> {
         let at = store.checkpointed();
-        if *self != Self::KeepsWhatWasNotDurable || at == Lsn::ZERO {
+        if !matches!(self, Self::KeepsWhatWasNotDurable | Self::IsFuzzy) || at == Lsn::ZERO {
             return self.reopen(store, dir);
         }
 
@@ -213,6 +215,10 @@ impl Harness for Fault {
         PairStore::record(key.to_be_bytes(), value.to_be_bytes())
     }
 
+    fn is_fuzzy(&self) -> bool {
+        *self == Self::IsFuzzy
+    }
+
     fn observe(&self, store: &BrokenStore) -> Result<u64, StoreError> {
         hash(if *self == Self::ShowsHalfABatch { &store.lagging } else { &store.inner })
     }
@@ -233,8 +239,8 @@ fn every_check_finds_a_store_that_breaks_its_promise() {
 }
 
 #[test]
-fn the_store_of_pairs_conforms_with_and_without_a_fingerprint() {
-    for harness in [Fault::None, Fault::HasNoFingerprint] {
+fn the_store_of_pairs_conforms_also_without_a_fingerprint_or_with_fuzzy_checkpoints() {
+    for harness in [Fault::None, Fault::HasNoFingerprint, Fault::IsFuzzy] {
         let scratch = tempfile::tempdir().unwrap();
         let report = conformance::run(&harness, scratch.path());
         assert!(report.is_conformant(), "{harness:?}: {report}");

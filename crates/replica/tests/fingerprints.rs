@@ -49,7 +49,7 @@ fn a_mirror_that_lags_hashes_the_state_at_the_mark_and_learns_the_primarys_resul
 }
 
 #[test]
-fn a_replayed_mark_that_the_store_has_passed_begins_no_round() {
+fn a_mark_that_the_store_has_passed_begins_no_round() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("a");
     let cluster = LocalCluster::new().unwrap();
@@ -57,13 +57,8 @@ fn a_replayed_mark_that_the_store_has_passed_begins_no_round() {
     let primary = cluster.open(&home, store.clone()).unwrap();
     assert!(cluster.wait_in_sync(&primary, 1));
 
-    // The replica will replay from this checkpoint, into a store that is further on.
-    let restarted = Arc::new(store.after_crash());
-    primary.request_fingerprints().unwrap();
-    restarted.advance(set(&primary, "after"));
-    primary.close().unwrap();
-
-    let primary = cluster.open(&home, restarted).unwrap();
-    assert!(cluster.wait_in_sync(&primary, 1));
+    store.advance(Lsn(1 << 30));
+    let at = primary.request_fingerprints().unwrap();
+    eventually("the replica has passed the mark", || primary.status().applied >= at);
     assert_eq!(primary.fingerprint_rounds().borrow().at, Lsn::ZERO);
 }

@@ -44,9 +44,8 @@ fn crash<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
         );
 
         ensure_eq!(store.state.checkpointed(), found, "checkpoint after a crash");
-        let hash = lab.observe(&store)?;
         ensure!(
-            expected.get(&found) == Some(&hash),
+            log.matches(lab, &store, run_end(run), &expected)?,
             "after a crash the state at {found} differs from that of the log"
         );
 
@@ -105,7 +104,7 @@ fn checkpoint_during_apply<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> 
         "after a crash the applied LSN is {found}, but {reported} was reported as durable"
     );
 
-    let matches_log = expected.get(&found) == Some(&lab.observe(&store)?);
+    let matches_log = log.matches(lab, &store, log.end(), &expected)?;
     ensure!(matches_log, "after a crash the state at {found} differs from that of the log");
     Ok(())
 }

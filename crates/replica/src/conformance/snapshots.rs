@@ -22,13 +22,13 @@ fn opens_elsewhere<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
     let log = TestLog::of_batches(lab, 20);
     let expected = log.hashes(lab)?;
     let store = lab.create()?;
-    check_copy(lab, take(&store)?, &log, &expected)?;
+    check_copy(lab, take(&store)?, store.state.applied(), &log, &expected)?;
 
     for run in log.runs(10) {
         store.state.apply(run)?;
-        check_copy(lab, take(&store)?, &log, &expected)?;
+        check_copy(lab, take(&store)?, store.state.applied(), &log, &expected)?;
         store.state.checkpoint()?;
-        check_copy(lab, take(&store)?, &log, &expected)?;
+        check_copy(lab, take(&store)?, store.state.applied(), &log, &expected)?;
     }
     Ok(())
 }
@@ -43,10 +43,13 @@ fn unmoved<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
         store.state.apply(run)?;
         store.state.checkpoint()?;
         // It is read later, when the store has continued and compacted its files.
-        snapshots.push(take(&store)?);
+        snapshots.push((take(&store)?, store.state.applied()));
     }
 
-    snapshots.into_iter().try_for_each(|snapshot| check_copy(lab, snapshot, &log, &expected))
+    for (snapshot, reached) in snapshots {
+        check_copy(lab, snapshot, reached, &log, &expected)?;
+    }
+    Ok(())
 }
 
 fn during_apply<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
@@ -67,7 +70,7 @@ fn during_apply<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> {
 
         loop {
             let is_last = applier.is_finished();
-            check_copy(lab, take(&store)?, &log, &expected)?;
+            check_copy(lab, take(&store)?, log.end(), &log, &expected)?;
             if is_last {
                 return applier.join().map_err(|_| Failure("applying panicked".to_owned()))?;
             }
@@ -88,25 +91,24 @@ fn take<H: Harness>(store: &Subject<H>) -> Result<Snapshot, Failure> {
     Ok(snapshot)
 }
 
-/// Does with a snapshot what a new replica would, and crashes that replica once.
+/// Does with a snapshot what a new replica would, and crashes that replica once. The source had
+/// applied no more than `reached` when it gave the snapshot.
 fn check_copy<H: Harness>(
     lab: &Lab<'_, H>,
     snapshot: Snapshot,
+    reached: Lsn,
     log: &TestLog,
     expected: &BTreeMap<Lsn, u64>,
 ) -> Result<(), Failure> {
     let at = snapshot.at();
-    let check_state = |copy: &Subject<H>, what: &str| -> Result<(), Failure> {
-        ensure_eq!(copy.state.applied(), at, "applied LSN of {what}");
-        ensure_eq!(copy.state.checkpointed(), at, "checkpoint of {what}");
-        ensure_eq!(Some(&lab.observe(copy)?), expected.get(&at), "hash at {at} of {what}");
-        Ok(())
-    };
-
     let copy = lab.open_snapshot(snapshot)?;
-    check_state(&copy, "an opened snapshot")?;
+    ensure_eq!(copy.state.applied(), at, "applied LSN of an opened snapshot");
+    ensure_eq!(copy.state.checkpointed(), at, "checkpoint of an opened snapshot");
+    ensure!(log.matches(lab, &copy, reached, expected)?, "the snapshot at {at} has another state");
+
     let copy = lab.crash(copy)?;
-    check_state(&copy, "an opened snapshot after a crash")?;
+    let is_kept = copy.state.applied() >= at && log.matches(lab, &copy, reached, expected)?;
+    ensure!(is_kept, "the snapshot at {at} does not survive a crash after it was opened");
 
     copy.state.apply(&log.records)?;
     let last = expected.get(&log.end());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
-use super::lab::Lab;
+use super::lab::{Lab, Subject};
 use super::{Failure, Harness};
 use crate::store::StateStore;
 
@@ -68,6 +68,22 @@ impl TestLog {
             whole += 1;
             whole % batches.max(1) == 0
         })
+    }
+
+    /// Returns whether a store that has just been opened has the state of the log. Its files were
+    /// written by a store that had applied no more than `reached`.
+    pub(super) fn matches<H: Harness>(
+        &self,
+        lab: &Lab<'_, H>,
+        store: &Subject<H>,
+        reached: Lsn,
+        expected: &BTreeMap<Lsn, u64>,
+    ) -> Result<bool, Failure> {
+        if lab.harness.is_fuzzy() {
+            let count = self.records.partition_point(|record| record.end <= reached);
+            store.state.apply(&self.records[..count])?;
+        }
+        Ok(expected.get(&store.state.applied()) == Some(&lab.observe(store)?))
     }
 
     /// Returns the hash of the state after each batch, from a store that applies one batch at a
