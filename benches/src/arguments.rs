@@ -6,9 +6,9 @@ use clap::{Args, Parser};
 use outrigger_testkit::Error;
 
 use crate::output::Verdict;
-use crate::suites::{append, stream};
+use crate::suites::{append, engine, join, memory, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{archive, calm, chaos, failover, group, join, memory, paths, scale};
+use crate::suites::{archive, calm, chaos, failover, group, paths, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -26,6 +26,11 @@ pub(crate) enum Bench {
     Append(append::Options),
     /// Stream a log to a mirror in another process or on another host, durable on both sides
     Stream(stream::Options),
+    /// Log an engine's own redo through three nodes, next to SQLite alone and to bare replicas
+    Engine(engine::Options),
+    /// Run a mirror of `engine`
+    #[command(hide = true)]
+    EngineMirror(engine::MirrorOptions),
     /// Measure how long writers wait when a cluster loses a primary, a mirror or a host
     #[cfg(feature = "cluster")]
     Failover(failover::Options),
@@ -38,14 +43,11 @@ pub(crate) enum Bench {
     Group(group::Options),
     /// Measure the memory and the pauses of a node with a large state, during snapshots and while
     /// another node joins
-    #[cfg(feature = "cluster")]
     Memory(memory::Options),
     /// Run a node that `memory` measures
     #[command(hide = true)]
-    #[cfg(feature = "cluster")]
     MemoryNode(memory::NodeOptions),
     /// Add a node to a group with a large state in files, next to `cp` and `sync`
-    #[cfg(feature = "cluster")]
     Join(join::Options),
     /// Archive and restore, next to plain programs
     #[cfg(feature = "cluster")]
@@ -89,17 +91,16 @@ impl Bench {
         match self {
             Self::Append(options) => append::run(options),
             Self::Stream(options) => stream::run(options),
+            Self::Engine(options) => engine::run(options),
+            Self::EngineMirror(options) => engine::run_mirror(options),
             #[cfg(feature = "cluster")]
             Self::Failover(options) => failover::run(options),
             #[cfg(feature = "cluster")]
             Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
-            #[cfg(feature = "cluster")]
             Self::Join(options) => join::run(options),
-            #[cfg(feature = "cluster")]
             Self::Memory(options) => memory::run(options),
-            #[cfg(feature = "cluster")]
             Self::MemoryNode(options) => memory::run_node(options),
             #[cfg(feature = "cluster")]
             Self::Archive(options) => archive::run(options),

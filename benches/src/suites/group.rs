@@ -25,7 +25,7 @@ use super::cpu_time::cpu_time_of;
 use super::distance::relay;
 use super::latency::{LatencyStats, Measurement};
 use super::row::{Aim, ResultTable, Row};
-use super::{InterruptFlag, ScratchDir};
+use super::{InterruptFlag, ScratchDir, addresses};
 use crate::arguments::{Common, parse_seconds};
 use crate::output::{Verdict, announce};
 
@@ -226,12 +226,6 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
 
     wait_for(&nodes[0], |status| status.in_sync == 2).await?;
     Ok(nodes)
-}
-
-/// Returns three addresses of this process alone, from this port on.
-pub(super) fn addresses(first_port: u16) -> Vec<String> {
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    (first_port..first_port + 3).map(|port| format!("127.79.{high}.{low}:{port}")).collect()
 }
 
 /// Where the others reach a node, and where it listens.

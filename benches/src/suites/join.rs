@@ -15,10 +15,9 @@ use outrigger_wal::disk::evict;
 
 use super::comparison::median;
 use super::file_store::{FileStore, cp_and_sync};
-use super::group::addresses;
 use super::latency::as_f64;
 use super::row::{Aim, ResultTable, Row};
-use super::{InterruptFlag, ScratchDir};
+use super::{InterruptFlag, ScratchDir, addresses};
 use crate::arguments::Common;
 use crate::output::Verdict;
 

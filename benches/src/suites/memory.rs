@@ -19,10 +19,9 @@ use rpds::RedBlackTreeMapSync;
 use rustix::process::{Pid, getpid};
 use serde::{Deserialize, Serialize};
 
-use super::group::addresses;
 use super::latency::as_f64;
 use super::row::{Aim, ResultTable, Row};
-use super::{InterruptFlag, ScratchDir};
+use super::{InterruptFlag, ScratchDir, addresses};
 use crate::arguments::Common;
 use crate::output::{Verdict, announce, print_json};
 

@@ -18,16 +18,14 @@ mod concurrency;
 mod cpu_time;
 #[cfg(feature = "cluster")]
 mod distance;
+pub(crate) mod engine;
 #[cfg(feature = "cluster")]
 pub(crate) mod failover;
-#[cfg(feature = "cluster")]
 mod file_store;
 #[cfg(feature = "cluster")]
 pub(crate) mod group;
-#[cfg(feature = "cluster")]
 pub(crate) mod join;
 mod latency;
-#[cfg(feature = "cluster")]
 pub(crate) mod memory;
 #[cfg(feature = "cluster")]
 pub(crate) mod paths;
@@ -36,6 +34,7 @@ mod row;
 #[cfg(feature = "cluster")]
 pub(crate) mod scale;
 pub(crate) mod stream;
+mod test_replica;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,7 +75,6 @@ impl InterruptFlag {
     }
 
     /// Does the work, but drops it and fails as soon as Ctrl-C is received.
-    #[cfg(feature = "cluster")]
     async fn run_until_interrupted<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -95,6 +93,12 @@ impl InterruptFlag {
             interrupted = interruption => Err(interrupted),
         }
     }
+}
+
+/// Returns three addresses of this process alone, from this port on.
+fn addresses(first_port: u16) -> Vec<String> {
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    (first_port..first_port + 3).map(|port| format!("127.79.{high}.{low}:{port}")).collect()
 }
 
 fn load_average() -> String {

@@ -1,7 +1,6 @@
 //! Writes through io_uring, with as many in flight as requested.
 //!
 //! The kernel reads from memory that is never freed, so a run that fails may leave writes behind.
-//! All unsafe code of this crate is here.
 #![expect(unsafe_code, reason = "the kernel reads memory through a pointer")]
 
 use std::fs::File;

@@ -5,14 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_node::settings::ReplicaSettings;
 use outrigger_node::{LockedReplica, ReplicaHost, ReplicaParts};
 use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, ensure, error_at};
-use outrigger_wal::{DurableMark, Epoch};
 
-use super::test_replica::{ConfigRegister, PRIMARY, create};
+use crate::suites::test_replica::{ConfigRegister, PRIMARY, create};
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -48,22 +46,6 @@ pub(super) fn host(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHos
 }
 
 fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {
-    register.record(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: PRIMARY,
-        replicas: vec![ReplicaInfo {
-            instance: PRIMARY,
-            addresses: Vec::new(),
-            is_member: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark::NONE,
-            command_version: 0,
-        }],
-        min_in_sync: MinInSync::One,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
+    register.record_first(&[replica.local_addr()]);
     ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
 }

@@ -23,7 +23,6 @@ mod replica_pair;
 #[cfg(feature = "cluster")]
 mod switchover;
 mod test_credentials;
-mod test_replica;
 mod under_tls;
 
 use std::time::Duration;
@@ -33,8 +32,8 @@ use outrigger_testkit::Error;
 use outrigger_wal::Compress;
 
 use self::replica_pair::ReplicaPair;
-use self::test_replica::LinkOptions;
 use super::row::{ResultTable, Row};
+use super::test_replica::LinkOptions;
 use crate::arguments::{Common, parse_seconds};
 use crate::output::{Verdict, log_to_stderr, print_error};
 

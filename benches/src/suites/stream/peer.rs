@@ -20,12 +20,12 @@ use rustix::net::sockopt;
 
 use super::protocol::{MirrorInfo, Task, Usage, receive, send};
 use super::test_credentials::MirrorCredentials;
-use super::test_replica::{self, ConfigRegister, LinkOptions, MIRROR};
 use crate::output::{self, Verdict};
 use crate::signals::{Interrupted, Stop, catch_stop};
 use crate::suites::ScratchDir;
 use crate::suites::cpu_time::cpu_time;
 use crate::suites::raw::{Device, MAX_WRITE_BYTES, RunLimit, WriteMethod, WritePattern};
+use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, MIRROR};
 
 /// Size of the raw files on either side.
 pub(super) const RAW_BYTES: u64 = 256 << 20;

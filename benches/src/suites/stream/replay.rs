@@ -17,10 +17,10 @@ use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
 use outrigger_wal::{LogId, Lsn, RunningHash};
 
 use super::replica_pair::ReplicaPair;
-use super::test_replica::NullStore;
 use crate::suites::comparison::{compare, median};
 use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, Row};
+use crate::suites::test_replica::NullStore;
 
 /// Rows of a round: 120 MB.
 const ROWS: u64 = 600_000;

@@ -9,18 +9,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_replica::{Replica, Status};
 use outrigger_testkit::{Error, MemorySampler, Process, error_at};
-use outrigger_wal::{DurableMark, Epoch};
 use parking_lot::Mutex;
 
 use super::peer::{RAW_BYTES, usage};
 use super::peer_connection::{PeerConnection, resolve};
 use super::protocol::{MirrorInfo, Task, Usage, receive, send};
-use super::test_replica::{self, ConfigRegister, LinkOptions, MIRROR, PRIMARY};
 use super::{loads, test_credentials};
 use crate::suites::raw::Device;
+use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, MIRROR, PRIMARY};
 use crate::suites::{InterruptFlag, POLL_INTERVAL, ScratchDir};
 
 /// Time limit for the replicas to be in sync.
@@ -124,25 +122,7 @@ impl ReplicaPair {
     }
 
     fn start_replication(&self, mirror: SocketAddr) -> Result<(), Error> {
-        let replica = |instance, address: SocketAddr| ReplicaInfo {
-            instance,
-            addresses: vec![address.to_string()],
-            is_member: instance == PRIMARY,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark::NONE,
-            command_version: 0,
-        };
-
-        self.register.record(ShardConfig {
-            version: ConfigVersion(1),
-            epoch: Epoch { number: 1, nonce: 1 },
-            primary: PRIMARY,
-            replicas: vec![replica(PRIMARY, self.primary.local_addr()), replica(MIRROR, mirror)],
-            min_in_sync: MinInSync::One,
-            accepted_loss: None,
-            commit: DurableMark::NONE,
-        });
+        self.register.record_first(&[self.primary.local_addr(), mirror]);
         self.wait_for("the mirror did not get in sync", is_mirrored)
     }
 

@@ -16,7 +16,7 @@ use outrigger_wal::InstanceId;
 use rustls::pki_types::PrivateKeyDer;
 use serde::{Deserialize, Serialize};
 
-use super::test_replica::{MIRROR, PRIMARY};
+use crate::suites::test_replica::{MIRROR, PRIMARY};
 
 /// Longer than any measurement.
 const VALID_DAYS: u32 = 2;

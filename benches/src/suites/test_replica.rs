@@ -1,23 +1,22 @@
-//! Replicas of the stream benchmark: real ones, with a store that does nothing and a configuration
-//! store in memory.
+//! Bare replicas: real ones, with a store that does nothing and a configuration store in memory.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_net::{ConfigVersion, ShardConfig, Tls};
+use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, Tls};
 use outrigger_replica::{
     ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, Snapshot, StateStore, StoreError,
 };
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
-use outrigger_wal::{ClusterId, Compress, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, Compress, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
 /// The default size of a segment.
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Log that a replica retains although nobody needs it.
-const RETAINED_BYTES: u64 = 256 << 20;
+pub(super) const RETAINED_BYTES: u64 = 256 << 20;
 
 /// Replica on this side.
 pub(super) const PRIMARY: InstanceId = InstanceId(1);
@@ -78,9 +77,28 @@ pub(super) struct ConfigRegister {
 }
 
 impl ConfigRegister {
-    /// Records the first configuration.
-    pub(super) fn record(&self, config: ShardConfig) {
-        *self.config.lock() = Some(config);
+    /// Records the first configuration: [`PRIMARY`] at the first address, and mirrors with the next
+    /// ids, which have yet to join.
+    pub(super) fn record_first(&self, addresses: &[impl ToString]) {
+        let replicas = (PRIMARY.0..).zip(addresses).map(|(id, address)| ReplicaInfo {
+            instance: InstanceId(id),
+            addresses: vec![address.to_string()],
+            is_member: id == PRIMARY.0,
+            excluded: false,
+            kind: ReplicaKind::Full,
+            durable: DurableMark::NONE,
+            command_version: 0,
+        });
+
+        *self.config.lock() = Some(ShardConfig {
+            version: ConfigVersion(1),
+            epoch: Epoch { number: 1, nonce: 1 },
+            primary: PRIMARY,
+            replicas: replicas.collect(),
+            min_in_sync: MinInSync::One,
+            accepted_loss: None,
+            commit: DurableMark::NONE,
+        });
         self.notify();
     }
 
