@@ -100,8 +100,8 @@ impl Database {
         let applied = self.applied();
         let Some(writer) = &mut *writer else { return Ok(applied) };
 
-        // ORDER: this is the WAL rule. If the epoch ends first, `db` stays as it is.
-        let is_committed = writer.last.as_ref().is_none_or(|last| last.wait().is_committed());
+        // ORDER: this is the WAL rule. Without a commit, `db` stays as it is.
+        let is_committed = writer.last.as_ref().is_none_or(PendingCommit::wait_unless_blocked);
         if !is_committed || writer.wal.has_new_frames()? {
             return Ok(writer.flushed);
         }

@@ -98,6 +98,8 @@ fn next_statement(
         guard.blocking().confirm_read()?;
     }
 
+    // After the end of its epoch, a transaction must not keep the store from being reopened.
+    guard.store()?;
     client.send(answer)?;
     client.receive(Some(IDLE_LIMIT))
 }

@@ -105,7 +105,7 @@ pub use store::PairStore;
 pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, is_safe_name};
 pub use store::run::{MAX_LSN, batches};
 pub use store::{
-    FingerprintJob, Fingerprinter, Reopen, RunError, Snapshot, StateStore, StoreError,
+    FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreError, StoreHooks,
 };
 pub use transfer::{
     BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,

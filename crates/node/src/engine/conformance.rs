@@ -7,6 +7,7 @@ use std::error::Error;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
@@ -79,12 +80,13 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
         expect_equal("the fingerprint of the primary", &found, &expected)?;
     }
 
-    // A checkpoint may wait for the outcome of the transactions, which comes with the shutdown.
     let snapshot = dir.join("snapshot");
+    let (done, saved) = channel();
     std::thread::scope(|scope| {
-        let saving = scope.spawn(|| save(&*store, &snapshot));
+        scope.spawn(|| done.send(save(&*store, &snapshot)).is_ok());
+        let saved = saved.recv_timeout(PATIENCE);
         primary.blocking().shutdown()?;
-        saving.join().map_err(|_| "the store has panicked")?
+        saved.map_err(|_| "a snapshot waits for the mirror, which may be waiting for a snapshot")?
     })?;
     witness.blocking().shutdown()?;
 

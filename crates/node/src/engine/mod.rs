@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{Reopen, Replica, StateStore, StoreError};
+use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::make_dir;
 use serde::{Deserialize, Serialize};
@@ -112,7 +112,7 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
         Ok(())
     }
 
-    fn reopen(store: &Arc<EngineStore<S>>) -> Option<Arc<dyn Reopen>> {
+    fn hooks(store: &Arc<EngineStore<S>>) -> Option<Arc<dyn StoreHooks>> {
         Some(Arc::clone(store) as _)
     }
 

@@ -5,7 +5,7 @@
 //! is, and the payload. An engine cannot append batches, so none of its records looks like a part.
 //!
 //! The parts of a record follow each other, but a failover may keep only the first few. The next
-//! record shows that the rest will never come.
+//! epoch or record shows that the rest will never come.
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use outrigger_replica::{
-    FingerprintJob, PendingCommit, Reopen, Replica, Snapshot, StateStore, StoreError, batches,
+    FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError, StoreHooks, batches,
 };
 use outrigger_wal::format::Record;
 use outrigger_wal::{Epoch, Lsn, LsnRange};
@@ -173,7 +173,7 @@ impl<S: StateStore> EngineStore<S> {
     }
 }
 
-impl<S: StateStore> Reopen for EngineStore<S> {
+impl<S: StateStore> StoreHooks for EngineStore<S> {
     fn try_reopen(&self) -> Result<bool, StoreError> {
         if !self.try_close() {
             return Ok(false);
@@ -195,6 +195,15 @@ impl<S: StateStore> Reopen for EngineStore<S> {
         self.applied.store(store.applied().0, Ordering::Release);
         *self.slot.lock() = Slot::Open(Instance::new(store, committed));
         Ok(true)
+    }
+
+    fn on_epoch_applied(&self, start: Lsn) {
+        let Some(instance) = self.instance() else { return };
+        let mut assembly = instance.assembly.lock();
+        if assembly.incomplete_from().is_some_and(|from| from < start) {
+            *assembly = Assembly::default();
+            instance.store.advance(instance.position());
+        }
     }
 }
 
@@ -255,7 +264,7 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         // Only this instance knows that it must leave the files alone.
         let instance = self.instance().ok_or_else(not_open)?;
-        Ok(instance.store.snapshot()?.with_guard(instance))
+        Ok(instance.store.snapshot()?.revocable(move || instance.is_retired()))
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
@@ -277,9 +286,12 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
         self.runs_ahead
     }
 
-    /// An engine that waits in an append may hold a lock that its `advance` needs.
+    /// An engine that waits in an append may hold a lock that its `advance` needs. The replica also
+    /// sees no progress from the end of an epoch to the end of the replay.
     fn is_busy(&self) -> bool {
-        self.instance().is_some_and(|it| it.appending.is_locked() || it.store.is_busy())
+        self.instance().is_none_or(|it| {
+            it.appending.is_locked() || it.position() < it.replay_end || it.store.is_busy()
+        })
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{Reopen, StateStore, StoreError};
+use outrigger_replica::{StateStore, StoreError, StoreHooks};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Epoch, Lsn};
 
@@ -74,6 +74,20 @@ fn a_large_record_is_replayed_whole_or_not_at_all_wherever_a_crash_falls() {
 }
 
 #[test]
+fn a_record_that_a_failover_has_torn_does_not_hold_checkpoints_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let mut log = TestLog::default();
+    log.push_parts(&pattern(2 * PART_BYTES), 1);
+    store.apply(&log.0).unwrap();
+
+    store.on_epoch_applied(Lsn::ZERO);
+    assert_eq!(store.checkpoint(), Ok(log.0[0].lsn));
+    store.on_epoch_applied(log.0[1].end);
+    assert_eq!(store.checkpoint(), Ok(log.0[1].end));
+}
+
+#[test]
 fn a_replay_that_begins_inside_a_record_fails() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = TestLog::default();
@@ -95,10 +109,11 @@ fn nobody_reads_from_the_end_of_an_epoch_until_the_reopened_store_has_caught_up(
     assert_eq!(transaction.applied(), log.0[1].end);
     assert_eq!(entries(&store), None);
 
-    let snapshot = store.snapshot().unwrap();
+    let mut snapshot = store.snapshot().unwrap();
     assert_eq!(store.try_reopen(), Ok(false));
     drop(transaction);
     assert_eq!(store.try_reopen(), Ok(false));
+    snapshot.next_chunk(1).expect_err("an upload would go on to its end");
     drop(snapshot);
     assert_eq!(store.try_reopen(), Ok(true));
     assert!(store.for_primary(EPOCH, || None).is_none());

@@ -169,7 +169,7 @@ fn open_host<S: ReplicatedState>(
     options.core.log.spare_segments = config.spare_segments();
     options.metrics = super::metrics::of_replica(locked.identity().cluster);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
-    options.reopen = S::reopen(store);
+    options.store_hooks = S::hooks(store);
 
     let parts = ReplicaParts {
         options,

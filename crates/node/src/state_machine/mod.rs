@@ -30,7 +30,7 @@ pub(crate) mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{Reopen, Replica, StateStore, StoreError};
+use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -116,9 +116,9 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn import(from: &Path, dir: &Path, at: Lsn, options: &Self::Options) -> Result<(), StoreError>;
 
-    /// Returns what reopens the store, if that may run ahead.
+    /// Returns the hooks of an engine's store.
     #[doc(hidden)]
-    fn reopen(_: &Arc<Self::Store>) -> Option<Arc<dyn Reopen>> {
+    fn hooks(_: &Arc<Self::Store>) -> Option<Arc<dyn StoreHooks>> {
         None
     }
 

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::ReplicaError;
 use super::convoy::Convoy;
 use super::driver::Shared;
-use crate::core::{Input, Levels, SyncLevel};
+use crate::core::{Fitness, Input, Levels, SyncLevel};
 
 /// An epoch of this primary, as writers see it.
 pub(super) struct EpochHandle {
@@ -271,6 +271,26 @@ impl PendingCommit {
         self.flush_with(Shared::drive_and_write);
         let ended = self.handle.commit.wait(self.range.end).blocking();
         self.outcome(SyncLevel::Durable, ended.is_ok())
+    }
+
+    /// Blocks until the write is committed, and returns whether it is. It gives up when the epoch
+    /// ends, and also while too few replicas answer for any commit.
+    ///
+    /// A checkpoint or a snapshot has to wait in this way, because the missing replica may need a
+    /// snapshot before it can return.
+    #[must_use]
+    pub fn wait_unless_blocked(&self) -> bool {
+        self.flush();
+        let Some(shared) = self.handle.shared.upgrade() else { return self.is_committed() };
+
+        let epoch = self.handle.epoch;
+        shared.wait_until(Duration::MAX, |status| {
+            status.commit >= self.end() || status.fitness != Fitness::Working(epoch)
+        });
+
+        // The status is published before the writers are woken.
+        let status = shared.status();
+        (status.serving_epoch == Some(epoch) && status.commit >= self.end()) || self.is_committed()
     }
 
     /// Waits until the write has reached a sync level. Levels below [`SyncLevel::Durable`] end as

@@ -48,7 +48,7 @@ use crate::core::{
     BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, HostFault,
     Input, RetainReason, Role, StreamStatus,
 };
-use crate::store::{Reopen, StateStore, StoreError};
+use crate::store::{StateStore, StoreError, StoreHooks};
 
 pub use self::applier::Replay;
 pub use self::commit::{CommitOutcome, PendingCommit};
@@ -99,7 +99,7 @@ pub struct ReplicaOptions {
     /// The labels and histograms of its metrics. Default: none.
     pub metrics: ReplicaMetrics,
     /// Required for a store that [runs ahead](StateStore::runs_ahead). Default: none.
-    pub reopen: Option<Arc<dyn Reopen>>,
+    pub store_hooks: Option<Arc<dyn StoreHooks>>,
 }
 
 impl ReplicaOptions {
@@ -123,7 +123,7 @@ impl ReplicaOptions {
             recovery_progress: None,
             is_archived: false,
             metrics: ReplicaMetrics::default(),
-            reopen: None,
+            store_hooks: None,
         }
     }
 }

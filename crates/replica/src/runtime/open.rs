@@ -183,7 +183,7 @@ pub(super) fn open(
     check_not_rebuilding(&data_dir)?;
 
     options.core.store_runs_ahead = store.runs_ahead();
-    if store.runs_ahead() && options.reopen.is_none() {
+    if store.runs_ahead() && options.store_hooks.is_none() {
         let what = "run ahead, because nothing reopens it; run it in a `Node`";
         return Err(crate::StoreError::Unsupported { what }.into());
     }
@@ -240,7 +240,7 @@ pub(super) fn open(
     let shared_cell = Arc::new(OnceLock::new());
     let applier = Applier::start(
         store,
-        options.reopen,
+        options.store_hooks,
         schedule,
         core.log().end(),
         Arc::clone(&shared_cell),

@@ -34,6 +34,7 @@ pub struct Snapshot {
     pending: Option<FileChunk>,
     open_file: Option<OpenFile>,
     guard: Box<dyn Send>,
+    is_revoked: Box<dyn Fn() -> bool + Send>,
 }
 
 /// A file of a store.
@@ -99,6 +100,7 @@ impl Snapshot {
             pending: None,
             open_file: None,
             guard: Box::new(guard),
+            is_revoked: Box::new(|| false),
         }
     }
 
@@ -133,6 +135,14 @@ impl Snapshot {
         Self { guard: Box::new((self.guard, guard)), ..self }
     }
 
+    /// Makes [`next_chunk`](Self::next_chunk) fail once `is_revoked` returns `true`, so that a long
+    /// upload lets go of a store that has to close. The function is dropped after the guard.
+    #[must_use]
+    pub fn revocable(self, is_revoked: impl Fn() -> bool + Send + 'static) -> Self {
+        let earlier = self.is_revoked;
+        Self { is_revoked: Box::new(move || earlier() || is_revoked()), ..self }
+    }
+
     /// Returns the LSN of the state.
     #[must_use]
     pub const fn at(&self) -> Lsn {
@@ -151,6 +161,12 @@ impl Snapshot {
     /// # Errors
     /// Fails if a file cannot be read, or if its hash is wrong.
     pub fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
+        if (self.is_revoked)() {
+            return Err(StoreError::other(
+                "the snapshot was revoked, because its store is closing",
+            ));
+        }
+
         loop {
             if let Some(FileChunk { position, mut bytes }) = self.pending.take() {
                 let rest = bytes.split_off(bytes.len().min(chunk_bytes));

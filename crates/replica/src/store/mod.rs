@@ -6,17 +6,17 @@
 mod error;
 pub(crate) mod files;
 mod fingerprint;
+mod hooks;
 #[cfg(feature = "testing")]
 mod pairs;
-mod reopen;
 pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
 pub use files::Snapshot;
 pub use fingerprint::{FingerprintJob, Fingerprinter};
+pub use hooks::StoreHooks;
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
-pub use reopen::Reopen;
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
@@ -103,6 +103,8 @@ pub trait StateStore: Send + Sync {
     /// - *The WAL rule.* Only committed changes may be in the state that it opens with, in a
     ///   snapshot or in a fingerprint. It keeps the others in memory, or in files that it discards
     ///   when it opens.
+    /// - A checkpoint or a snapshot must not wait for a commit that is
+    ///   [blocked](crate::PendingCommit::wait_unless_blocked).
     /// - When its epoch ends, it is dropped, opened again, and given the records from its checkpoint
     ///   on.
     fn runs_ahead(&self) -> bool {
@@ -134,6 +136,9 @@ pub trait StateStore: Send + Sync {
     /// Reads all durable data from its device and verifies its checksums. Calls `keep_going` after
     /// each chunk of at most 1 MiB, with its length in bytes. The check ends early if that returns
     /// `false`. The default checks nothing.
+    ///
+    /// This is also called before any replay, so it must accept whatever the replay will repair in a
+    /// fuzzy checkpoint.
     ///
     /// # Errors
     /// Reports data that is corrupt or cannot be read. The store remains usable.

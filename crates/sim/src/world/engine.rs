@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outrigger_node::EngineStore;
-use outrigger_replica::{Reopen, Snapshot, StateStore, StoreError};
+use outrigger_replica::{Snapshot, StateStore, StoreError, StoreHooks};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;

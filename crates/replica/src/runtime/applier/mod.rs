@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::Block;
+use outrigger_wal::format::{Block, Kind};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
@@ -37,7 +37,7 @@ use super::{FingerprintRound, ReplicaError};
 use crate::core::checkpoint_schedule::CheckpointSchedule;
 use crate::core::{FailureCause, Input};
 use crate::panic;
-use crate::store::{Reopen, StateStore, StoreError};
+use crate::store::{StateStore, StoreError, StoreHooks};
 
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
 /// this thread for each commit would take the CPU from writers that wait for the next one.
@@ -135,7 +135,7 @@ impl Applier {
     /// store.
     pub(super) fn start(
         store: Arc<dyn StateStore>,
-        reopen: Option<Arc<dyn Reopen>>,
+        hooks: Option<Arc<dyn StoreHooks>>,
         schedule: CheckpointSchedule,
         log_end: Lsn,
         shared_cell: Arc<OnceLock<Weak<Shared>>>,
@@ -153,7 +153,7 @@ impl Applier {
             let run = || {
                 let worker = Worker {
                     store: Arc::clone(&store),
-                    reopen,
+                    hooks,
                     shared: Arc::clone(&shared_cell),
                     replay: Replay::new(),
                     fingerprints: Arc::clone(&fingerprints),
@@ -296,7 +296,7 @@ impl Drop for Claim {
 /// The right to apply blocks, with everything that it takes.
 struct Worker {
     store: Arc<dyn StateStore>,
-    reopen: Option<Arc<dyn Reopen>>,
+    hooks: Option<Arc<dyn StoreHooks>>,
     shared: Arc<OnceLock<Weak<Shared>>>,
     replay: Replay,
     fingerprints: Arc<FingerprintThread>,
@@ -350,8 +350,8 @@ impl Worker {
 
     /// Reopens the store, unless the replica is closed before its last user has left.
     fn reopen_store(&self, queue: &Queue) -> Result<(), StoreError> {
-        let reopen = self.reopen.as_ref().ok_or(StoreError::Unsupported { what: "be reopened" })?;
-        while !reopen.try_reopen()? {
+        let hooks = self.hooks.as_ref().ok_or(StoreError::Unsupported { what: "be reopened" })?;
+        while !hooks.try_reopen()? {
             if !queue.pause(REOPEN_DELAY) {
                 return Ok(());
             }
@@ -368,6 +368,11 @@ impl Worker {
         let began = Instant::now();
         let on_mark = |mark, end| self.fingerprints.on_mark(&*self.store, mark, end);
         self.replay.apply_with_marks(&*self.store, blocks, on_mark)?;
+        if let Some(hooks) = &self.hooks
+            && let Some(begin) = blocks.iter().rfind(|block| block.kind() == Kind::EpochBegin)
+        {
+            hooks.on_epoch_applied(begin.lsn());
+        }
 
         let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
