@@ -135,7 +135,7 @@ fn reader_resumes_at_the_end_of_any_record() {
 
     assert!(wal.recycle_below(last).unwrap() > Lsn::ZERO);
     let mut reader = wal.reader(last).unwrap();
-    wal.append(b"later").unwrap();
+    put(&wal, b"later");
     assert_eq!(reader.next_blocking().unwrap().body, "later");
 }
 
