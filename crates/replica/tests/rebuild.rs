@@ -713,18 +713,17 @@ fn a_session_lives_as_long_as_its_latest_connection() {
 }
 
 #[test]
-fn a_former_primary_releases_its_snapshot_only_if_its_store_runs_ahead() {
+fn a_session_ends_when_its_snapshot_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
     let mut primary = filled(5).with_files(dir.path());
     let mut source = TransferServer::new(identity(PRIMARY), 5, 0);
     let session = session_of(source.answer(Micros(0), CONNECTION, &mut primary, &open_request(1)));
 
-    primary.refuses = Some(BackupRefused::NotServing);
     let list = TransferRequest::ListFiles { session, from: 0 };
     let reply = source.answer(Micros(0), CONNECTION, &mut primary, &list);
     assert!(matches!(reply, TransferResponse::Files(_)), "{reply:?}");
 
-    primary.files.as_mut().unwrap().runs_ahead = true;
+    primary.files.as_ref().unwrap().is_closing.store(true, Ordering::Relaxed);
     let reply = source.answer(Micros(0), CONNECTION, &mut primary, &list);
     assert!(matches!(reply, TransferResponse::SessionGone(_)), "{reply:?}");
     assert!(primary.held.is_empty());

@@ -195,8 +195,13 @@ impl Checker {
                 read = ReadPrefix { path: check.open.path.clone(), ..ReadPrefix::default() };
             }
 
-            let checked = check.run(&mut read, &mut buffer);
-            checked.map_err(|cause| StoreError::io(&read.path, "reading back", &cause))?;
+            let checked_bytes = read.len;
+            if let Err(cause) = check.run(&mut read, &mut buffer) {
+                // After a failed sync the page cache may hold bytes that the device lacks, and the
+                // next attempt would keep them. The first error says more than this one could.
+                check.open.file.set_len(checked_bytes).ok();
+                return Err(StoreError::io(&read.path, "reading back", &cause));
+            }
         }
         Ok(())
     }
@@ -248,8 +253,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_of_a_file_is_read_back() {
-        for on_disk in ["abcd", "Xbcd", "abcX", "abc"] {
+    fn each_part_of_a_file_is_read_back_and_kept_only_if_it_is_right() {
+        for (on_disk, kept) in [("abcd", "abcd"), ("Xbcd", ""), ("abcX", "ab"), ("abc", "ab")] {
             let home = tempfile::tempdir().unwrap();
             let files = [ListedFile { name: "file".to_owned(), bytes: 4, hash: None }];
             let path = home.path().join("new");
@@ -262,6 +267,7 @@ mod tests {
                 .and_then(|()| dir.read_back("file", 4, xxh3_128(b"abcd")))
                 .and_then(|()| dir.finish());
             assert_eq!(checked.is_ok(), on_disk == "abcd", "{on_disk}: {checked:?}");
+            assert_eq!(fs::read_to_string(path.join("file")).unwrap(), kept);
         }
     }
 }

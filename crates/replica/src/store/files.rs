@@ -136,11 +136,16 @@ impl Snapshot {
     }
 
     /// Makes [`next_chunk`](Self::next_chunk) fail once `is_revoked` returns `true`, so that a long
-    /// upload lets go of a store that has to close. The function is dropped after the guard.
+    /// upload lets go of a store that has to close. A transfer to another replica ends too. The
+    /// function is dropped after the guard.
     #[must_use]
     pub fn revocable(self, is_revoked: impl Fn() -> bool + Send + 'static) -> Self {
         let earlier = self.is_revoked;
         Self { is_revoked: Box::new(move || earlier() || is_revoked()), ..self }
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        (self.is_revoked)()
     }
 
     /// Returns the LSN of the state.
@@ -161,7 +166,7 @@ impl Snapshot {
     /// # Errors
     /// Fails if a file cannot be read, or if its hash is wrong.
     pub fn next_chunk(&mut self, chunk_bytes: usize) -> Result<Option<FileChunk>, StoreError> {
-        if (self.is_revoked)() {
+        if self.is_revoked() {
             return Err(StoreError::other(
                 "the snapshot was revoked, because its store is closing",
             ));

@@ -48,6 +48,10 @@ impl ServedSnapshot {
         self.files.iter().skip(from).take(FILES_PER_RESPONSE).cloned().collect()
     }
 
+    pub(super) fn is_revoked(&self) -> bool {
+        self.snapshot.is_revoked()
+    }
+
     pub(super) fn total_bytes(&self) -> u64 {
         self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add)
     }

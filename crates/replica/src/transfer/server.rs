@@ -119,16 +119,13 @@ impl TransferServer {
         }
     }
 
-    /// Ends the sessions whose clients have not come back in time, and releases all snapshots if
-    /// the store runs ahead and is no longer the primary's.
+    /// Ends the sessions whose clients have not come back in time, or whose snapshots are revoked.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
         self.sessions.retain(|_, Session { target, snapshot, client }| {
-            // Such a store has to be reopened now, which its snapshot would hold up.
-            let is_deposed =
-                snapshot.is_some() && !source.summary().is_primary && source.store().runs_ahead();
+            let is_revoked = snapshot.as_ref().is_some_and(ServedSnapshot::is_revoked);
             let limit = if snapshot.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
             let is_abandoned = matches!(*client, Client::GoneSince(at) if now.since(at) >= limit);
-            if !is_deposed && !is_abandoned {
+            if !is_revoked && !is_abandoned {
                 return true;
             }
 

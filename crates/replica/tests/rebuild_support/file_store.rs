@@ -2,6 +2,8 @@
 //! the latest one.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 use outrigger_replica::{FileSource, PairStore, Snapshot, StateStore, StoreError, StoreFile};
@@ -12,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 pub struct FileStore {
     dir: PathBuf,
     pub pairs: PairStore,
-    pub runs_ahead: bool,
+    pub is_closing: Arc<AtomicBool>,
     /// Further files that each snapshot has.
     pub extra_files: Vec<StoreFile>,
 }
@@ -22,7 +24,7 @@ impl FileStore {
         std::fs::create_dir_all(dir.join("tables")).unwrap();
         let mut store = Self {
             dir: dir.to_owned(),
-            runs_ahead: false,
+            is_closing: Arc::default(),
             extra_files: Vec::new(),
             pairs: PairStore::default(),
         };
@@ -75,10 +77,6 @@ impl StateStore for FileStore {
         self.pairs.checkpointed()
     }
 
-    fn runs_ahead(&self) -> bool {
-        self.runs_ahead
-    }
-
     fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
         if self.dir.join("invalid").exists() {
             return Err(StoreError::other("the store has an invalid file"));
@@ -97,6 +95,7 @@ impl StateStore for FileStore {
             StoreFile { name: "current".to_owned(), source: current },
         ];
         files.extend_from_slice(&self.extra_files);
-        Ok(Snapshot::new(at, files, ()))
+        let is_closing = Arc::clone(&self.is_closing);
+        Ok(Snapshot::new(at, files, ()).revocable(move || is_closing.load(Ordering::Relaxed)))
     }
 }

@@ -225,7 +225,7 @@ impl LogSource for Primary {
         ReplicaSummary {
             log: identity(PRIMARY).log,
             segment_bytes: SEGMENT,
-            is_primary: self.refuses != Some(BackupRefused::NotServing),
+            is_primary: true,
             start: self.start,
             durable: self.log.durable(),
             commit: self.log.commit(),

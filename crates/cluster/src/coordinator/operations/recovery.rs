@@ -112,10 +112,11 @@ impl Coordinator {
                 self.retire(recovery.replaces, turn);
                 return Ok(None);
             }
-            _ if matches!(row.desired_state, DesiredState::Rebuild(_)) => {
-                recovery.mode = RecoverMode::Full;
+            _ => {
+                if let DesiredState::Rebuild(_) = row.desired_state {
+                    recovery.mode = RecoverMode::Full;
+                }
             }
-            _ => {}
         }
 
         if !recovery.is_awaited {
