@@ -33,7 +33,7 @@ pub struct Snapshot {
     /// The remaining bytes of an inline file.
     pending: Option<FileChunk>,
     open_file: Option<OpenFile>,
-    guard: Box<dyn Send>,
+    _guard: Box<dyn Send>,
     is_revoked: Box<dyn Fn() -> bool + Send>,
 }
 
@@ -99,7 +99,7 @@ impl Snapshot {
             files: files.into_iter(),
             pending: None,
             open_file: None,
-            guard: Box::new(guard),
+            _guard: Box::new(guard),
             is_revoked: Box::new(|| false),
         }
     }
@@ -127,12 +127,6 @@ impl Snapshot {
     pub fn inline(at: Lsn, name: impl Into<String>, bytes: impl Into<Bytes>) -> Self {
         let file = StoreFile { name: name.into(), source: FileSource::Inline(bytes.into()) };
         Self::new(at, vec![file], ())
-    }
-
-    /// Adds a guard, which is dropped after those that the snapshot has already.
-    #[must_use]
-    pub fn with_guard(self, guard: impl Send + 'static) -> Self {
-        Self { guard: Box::new((self.guard, guard)), ..self }
     }
 
     /// Makes [`next_chunk`](Self::next_chunk) fail once `is_revoked` returns `true`, so that a long
