@@ -149,7 +149,12 @@ impl Archiver {
         claimant: Claimant,
     ) -> Result<Self> {
         options.check()?;
-        let source = ReplicaSource { replica: replica.clone(), store, reopened: OnceLock::new() };
+        let source = ReplicaSource {
+            first_end: replica.status().end,
+            replica: replica.clone(),
+            store,
+            reopened: OnceLock::new(),
+        };
         source.retain(Lsn::ZERO);
         let shared = Arc::new(Shared {
             archive,

@@ -21,7 +21,7 @@ use ring::{digest, error::Unspecified, hmac};
 
 use crate::error::{ArchiveError, Result};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 /// An envelope adds at most this to its payload.
 pub(crate) const ENVELOPE_BYTES: u64 = 64;
 

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_replica::StateStore;
+use outrigger_wal::Lsn;
 
 use crate::archive::{Archive, ObjectRef, Rule, name_hash};
 use crate::error::{ArchiveError, Result};
@@ -85,32 +86,34 @@ impl Maintenance {
         let deleted = if self.has_garbage { self.delete_garbage(&manifest) } else { Ok(()) };
         self.has_garbage = deleted.is_err();
         let is_due = self.pending.is_none() && self.is_snapshot_due(source, &manifest);
-        let is_taken = is_due && self.take_snapshot(source, manifest, now)?;
+        if is_due {
+            self.take_snapshot(source, manifest, now)?;
+        }
 
         // A failed deletion is reported last, so that it prevents no snapshot.
         deleted?;
-        Ok(is_taken)
+        Ok(is_due)
     }
 
-    /// Returns `false` if the store has no checkpoint yet that this timeline can use.
-    fn take_snapshot(
-        &mut self,
-        source: &dyn Source,
-        manifest: Manifest,
-        now: Time,
-    ) -> Result<bool> {
+    fn take_snapshot(&mut self, source: &dyn Source, manifest: Manifest, now: Time) -> Result<()> {
         let store = source.store();
         if needs_checkpoint(store, &manifest) {
             store.checkpoint()?;
+        }
+
+        let checkpointed = store.checkpointed();
+        let earliest = Lsn(manifest.current.earliest_replay());
+        if checkpointed < earliest {
+            return Err(ArchiveError::Local(format!(
+                "the store's checkpoint stays at LSN {checkpointed}, and a snapshot needs one at \
+                 LSN {earliest} or later"
+            )));
         }
 
         // ORDER: the commit LSN is read afterwards, so that the files hold nothing later.
         let files = store.snapshot()?;
         let from = files.at();
         let at = source.view().commit.max(store.applied());
-        if from.0 < manifest.current.earliest_replay() {
-            return Ok(false);
-        }
 
         let chunks = snapshot::upload(&self.archive, &manifest, files)?;
         snapshot::check(&chunks)
@@ -131,10 +134,15 @@ impl Maintenance {
             self.pending = Some(PendingSnapshot { seen: manifest, position, snapshot });
             self.record_snapshot()?;
         }
-        Ok(true)
+        Ok(())
     }
 
     fn is_snapshot_due(&self, source: &dyn Source, manifest: &Manifest) -> bool {
+        let view = source.view();
+        if view.commit < view.fuzzy_until {
+            return false;
+        }
+
         let timeline = &manifest.current;
         let applied = source.store().applied().0;
         let Some(last) = timeline.snapshots.last() else { return applied >= timeline.start };

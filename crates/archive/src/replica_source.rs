@@ -29,6 +29,8 @@ pub async fn confirmed_position(replica: &Replica) -> Option<Position> {
 pub(crate) struct ReplicaSource {
     pub(crate) replica: Replica,
     pub(crate) store: Arc<dyn StateStore>,
+    /// The end of the log when archiving began.
+    pub(crate) first_end: Lsn,
     /// The files of the log, once the replica has closed its own access to them.
     pub(crate) reopened: OnceLock<PlainDisk>,
 }
@@ -56,6 +58,8 @@ impl Source for ReplicaSource {
         View {
             start: self.replica.log_start(),
             commit: status.commit,
+            // What was truncated since then was never committed.
+            fuzzy_until: self.first_end.min(status.end),
             is_preferred,
             accepted_loss_epoch: loss.map_or(0, |loss| loss.epoch),
         }

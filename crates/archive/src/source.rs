@@ -15,6 +15,9 @@ pub struct View {
     pub start: Lsn,
     /// The commit LSN, as far as the replica knows it and holds the log.
     pub commit: Lsn,
+    /// The store may hold parts of the records up to here from before a restart, when the replica
+    /// knew of later commits than it does now.
+    pub fuzzy_until: Lsn,
     /// Whether it should upload: it is the first mirror in sync, or a primary without one.
     pub is_preferred: bool,
     /// The epoch that began with the last accepted loss of data; 0 if there was none.

@@ -122,6 +122,7 @@ pub(super) struct Replica {
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
     pub(super) store: PairStore,
+    pub(super) fuzzy_until: Lsn,
     pub(super) padding_bytes: usize,
     now: Time,
     blocks: Vec<(Epoch, Block)>,
@@ -178,6 +179,7 @@ impl Source for Replica {
         View {
             start: Lsn::ZERO,
             commit: self.blocks.last().map_or(Lsn::ZERO, |(_, block)| block.end()),
+            fuzzy_until: self.fuzzy_until,
             is_preferred: !self.has_mirror,
             accepted_loss_epoch: self.accepted_loss_epoch,
         }

@@ -101,3 +101,19 @@ fn retention_keeps_the_log_that_completes_a_snapshot() {
     assert_eq!(*site.restorable()[0].start(), time(1040));
     assert_eq!(restored_value(&site, &Target::Time(time(1045))), "1040");
 }
+
+#[test]
+fn a_restarted_replica_takes_no_snapshot_before_it_knows_all_that_its_files_may_hold() {
+    let mut site = Site::brief();
+    let mut before_restart = site.copy();
+    before_restart.replica.commit(1, 1010);
+    before_restart.replica.commit(1, 1020);
+    site.replica.fuzzy_until = Lsn(before_restart.replica.end().lsn);
+
+    let snapshots = |site: &Site| site.archive.manifest(0).unwrap().current.snapshots.len();
+    site.write([1010]);
+    assert_eq!(snapshots(&site), 1);
+
+    site.write([1020]);
+    assert_eq!(snapshots(&site), 2);
+}

@@ -100,6 +100,7 @@ impl Source for Replica {
         View {
             start: log.start,
             commit: log.end(),
+            fuzzy_until: Lsn::ZERO,
             is_preferred: log.is_preferred,
             accepted_loss_epoch: log.accepted_loss_epoch,
         }
