@@ -17,7 +17,7 @@ use outrigger_wal::disk::write_private;
 use crate::error::Error;
 
 /// The name of the marker file. It lies in the store's directory and disappears with it.
-const MARKER_FILE: &str = "damaged";
+pub(crate) const MARKER_FILE: &str = "outrigger-damaged";
 /// Limit of the check before a mirror opens. Its primary waits longer than that for it.
 const STARTUP_CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two passes over the store.

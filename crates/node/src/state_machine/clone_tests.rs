@@ -81,9 +81,10 @@ fn readers_snapshots_and_fingerprints_all_finish_with_one_clone_between_them() {
         let reader = begin_read();
         apply(store);
         assert_eq!(ALIVE[0].load(SeqCst), 2, "the reader has the one clone");
+        assert!(store.is_busy());
 
         let snapshot = scope.spawn(|| store.checkpoint());
-        eventually("the snapshot waits for its turn", || store.is_busy());
+        eventually("the snapshot waits for its turn", || store.upkeep.is_running());
         let without_clone = fingerprint(store);
         drop(reader);
         assert_eq!(snapshot.join().unwrap(), Ok(Lsn(20)));
@@ -94,7 +95,7 @@ fn readers_snapshots_and_fingerprints_all_finish_with_one_clone_between_them() {
         apply(store);
         let _second = begin_read();
         let command = scope.spawn(|| apply(store));
-        eventually("the command waits for a reader", || store.is_busy());
+        eventually("the command waits for a reader", || store.upkeep.is_running());
         assert_eq!(store.applied(), Lsn(30));
         drop(first);
         command.join().unwrap();

@@ -31,6 +31,10 @@ impl CloneThread {
         Ok(Self { jobs, unfinished: Arc::default(), thread: Some(thread) })
     }
 
+    pub(super) fn is_busy(&self) -> bool {
+        *self.unfinished.lock() > 0
+    }
+
     /// Runs a job after the earlier ones, and waits for it.
     pub(super) fn run<T: Send + 'static>(
         &self,

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, evict, make_dir, remove_all, replace};
+use outrigger_wal::disk::{DiskError, create_private, evict, link, make_dir, remove_all, replace};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
@@ -112,7 +112,9 @@ impl SnapshotFile {
         let path = dir.path().join(FILE);
 
         // Some file systems have no hard links.
-        if fs::hard_link(&original, &path).is_err() {
+        if link(&original, &path).is_err() {
+            // If only the sync of the link has failed, copying to it would truncate the original.
+            remove_all(&path).map_err(StoreError::other)?;
             fs::copy(&original, &path)
                 .map_err(|cause| StoreError::io(&self.dir, "copying the snapshot", &cause))?;
         }

@@ -73,7 +73,7 @@ pub struct MachineStore<S: StateMachine> {
     live: Arc<RwLock<Live<S>>>,
     durable: Arc<Durable>,
     clones: CloneThread,
-    upkeep: Upkeep,
+    pub(super) upkeep: Upkeep,
     pub(super) replies: Replies<S::Reply>,
 }
 
@@ -279,7 +279,7 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
     }
 
     fn is_busy(&self) -> bool {
-        self.upkeep.is_running()
+        self.upkeep.is_running() || self.clones.is_busy()
     }
 
     fn checkpointed(&self) -> Lsn {
