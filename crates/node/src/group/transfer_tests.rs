@@ -88,8 +88,13 @@ static HANGS: [Hang; 3] =
     [const { Hang { release: Mutex::new(None), has_begun: Notify::const_new() } }; 3];
 
 impl<const TEST: usize> HangsOnce<TEST> {
-    /// Makes the next copy hang for as long as the returned value exists.
-    fn hang_next_copy() -> Sender<()> {
+    /// Makes the next copy of the first node hang for as long as the returned value exists.
+    fn hang_next_copy(group: &Group) -> Sender<()> {
+        // With a snapshot at hand, it would not copy its state.
+        let snapshot = group.dir.path().join("0/store/snapshot");
+        outrigger_testkit::eventually("the first snapshot is written", || snapshot.exists());
+        std::fs::remove_file(snapshot).unwrap();
+
         let (sender, receiver) = channel();
         *HANGS[TEST].release.lock() = Some(receiver);
         sender
@@ -131,7 +136,7 @@ async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     first.write(()).await.unwrap();
 
-    let _hang = State::hang_next_copy();
+    let _hang = State::hang_next_copy(&group);
     let third = restart_without_state(&group, third).await;
     State::wait_until_copy_hangs().await;
 
@@ -170,7 +175,7 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
     let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();
 
-    let _hang = State::hang_next_copy();
+    let _hang = State::hang_next_copy(&group);
     let mut rebuilding = pin!(rebuild(dir.path(), None, &options));
     let several_checks = async {
         State::wait_until_copy_hangs().await;
@@ -200,7 +205,7 @@ async fn a_rebuild_does_not_wait_for_a_silent_source_that_is_closing() {
 
     let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();
-    let hang = State::hang_next_copy();
+    let hang = State::hang_next_copy(&group);
     let rebuilding = async {
         let outcome = timeout(TIME_LIMIT, rebuild(dir.path(), None, &options)).await;
         drop(hang);

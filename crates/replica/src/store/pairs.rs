@@ -1,12 +1,13 @@
 //! The smallest store that keeps the contract: pairs in memory, each record setting one of them.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::{make_dir, replace, write_private};
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
@@ -122,15 +123,10 @@ impl State {
     }
 
     fn save(&self, dir: &Path) -> io::Result<()> {
-        outrigger_wal::disk::make_dir(dir).map_err(io::Error::other)?;
+        make_dir(dir).map_err(io::Error::other)?;
         let new = dir.join("pairs-new");
-        let mut file = File::create(&new)?;
-        file.write_all(&self.encode())?;
-
-        // ORDER: the bytes are durable before they replace the previous checkpoint.
-        file.sync_all()?;
-        fs::rename(new, dir.join(FILE))?;
-        File::open(dir)?.sync_all()
+        write_private(&new, self.encode())?;
+        replace(&new, &dir.join(FILE)).map_err(io::Error::other)
     }
 }
 
