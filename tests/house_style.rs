@@ -20,7 +20,21 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("server", &["testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("sim", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
-    ("bench", &["server", "testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    (
+        "bench",
+        &[
+            "outrigger",
+            "server",
+            "testkit",
+            "kv",
+            "node",
+            "cluster",
+            "archive",
+            "replica",
+            "net",
+            "wal",
+        ],
+    ),
 ];
 
 /// The code that may rename or link files itself. A new name is durable only once its directory is

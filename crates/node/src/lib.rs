@@ -33,15 +33,15 @@ mod voter_client;
 mod voter_host;
 
 pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
-#[cfg(feature = "conformance")]
-pub use engine::conformance::check_engine;
-pub use engine::{Engine, EngineStore, NoCommand, Seen, StoreRef};
+pub use engine::{Engine, EngineStore, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
 pub use generation::{admit_replica, primary_history, seal_replica, set_generation_aside};
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]
 pub use group::admin::{GroupState, NodeReport};
+#[cfg(feature = "conformance")]
+pub use group::conformance::check_engine;
 pub use group::{
     Blocking, ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, PrimaryGuard, WriteError,
     WriteOptions, Written,
@@ -70,7 +70,7 @@ pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use set_aside::remove_when_in_sync;
 pub use state_machine::{
     ApplyContext, MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore,
-    ReplicatedState, Replies, StateMachine, copy_through_snapshot, large_map, write_locally,
+    ReplicatedState, Replies, Seen, StateMachine, copy_through_snapshot, large_map, write_locally,
 };
 pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

@@ -1,7 +1,5 @@
 //! A storage engine with its own redo, as the state of a node.
 
-#[cfg(feature = "conformance")]
-pub(crate) mod conformance;
 mod parts;
 mod store;
 #[cfg(test)]
@@ -18,8 +16,8 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::make_dir;
 use serde::{Deserialize, Serialize};
 
-pub use self::store::{EngineStore, Seen, StoreRef};
-use crate::state_machine::{ReplicatedState, Replies, copy_files};
+pub use self::store::{EngineStore, StoreRef};
+use crate::state_machine::{ReplicatedState, Replies, Seen, copy_files};
 
 type Open<S> = dyn Fn(&Path) -> Result<S, StoreError> + Send + Sync;
 
@@ -59,6 +57,10 @@ impl<S: StateStore> Engine<S> {
     pub fn new(open: impl Fn(&Path) -> Result<S, StoreError> + Send + Sync + 'static) -> Self {
         Self { open: Arc::new(open) }
     }
+
+    pub(crate) fn open(&self, dir: &Path) -> Result<S, StoreError> {
+        (self.open)(dir)
+    }
 }
 
 impl<S> Clone for Engine<S> {
@@ -94,7 +96,7 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
 
     fn import(from: &Path, dir: &Path, at: Lsn, engine: &Self) -> Result<(), StoreError> {
         copy_files(from, dir)?;
-        let store = (engine.open)(dir)?;
+        let store = engine.open(dir)?;
         if store.applied() != Lsn::ZERO {
             return Err(StoreError::other(format_args!(
                 "the store is at LSN {} of another log, and must be at zero",

@@ -16,7 +16,7 @@ use outrigger_wal::{Epoch, Lsn, LsnRange};
 use parking_lot::Mutex;
 
 use super::parts::{self, Assembly, PART_BYTES};
-use crate::state_machine::Replies;
+use crate::state_machine::{Replies, Seen};
 
 type Open<S> = Box<dyn Fn() -> Result<S, StoreError> + Send + Sync>;
 
@@ -63,17 +63,6 @@ pub struct StoreRef<S> {
     instance: Arc<Instance<S>>,
     /// A rebuild waits for the users of this one.
     _owner: Arc<EngineStore<S>>,
-}
-
-/// What a reader has to wait for before it may reveal what it has seen.
-#[derive(Debug)]
-pub enum Seen {
-    /// Nothing.
-    Committed,
-    /// The commit of these records.
-    Pending(PendingCommit),
-    /// It may have seen changes that will never be committed.
-    InDoubt,
 }
 
 impl<S: StateStore> EngineStore<S> {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FingerprintJob, PendingCommit, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::write_private;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use crate::{PrimaryGuard, WriteError};
 
 const FILE: &str = "ledger";
 
-/// Where a ledger breaks the WAL rule.
+/// Where a ledger leaks changes that are not committed, or how else it breaks its contract.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Leak {
     Nowhere,
@@ -22,6 +23,10 @@ pub(crate) enum Leak {
     Close,
     Snapshot,
     Fingerprint,
+    /// Its snapshot is the file that the next checkpoint overwrites.
+    LiveFile,
+    /// It opens at LSN zero.
+    ForgottenLsn,
 }
 
 pub(crate) struct Ledger {
@@ -46,7 +51,10 @@ impl Ledger {
     pub(crate) fn open(dir: &Path, leak: Leak) -> Self {
         let file = dir.join(FILE);
         let saved = std::fs::read(&file).map(|bytes| postcard::from_bytes(&bytes).unwrap());
-        let state: State = saved.unwrap_or_default();
+        let mut state: State = saved.unwrap_or_default();
+        if leak == Leak::ForgottenLsn {
+            state.applied = Lsn::ZERO;
+        }
         Self { file, leak, checkpointed: state.applied.into(), state: state.into() }
     }
 
@@ -75,7 +83,7 @@ impl Ledger {
         let mut checkpointed = self.checkpointed.lock();
         let state = self.state_for(purpose);
         // The directory of a test may be removed before its node has closed.
-        if std::fs::write(&self.file, postcard::to_stdvec(&state).unwrap()).is_ok() {
+        if write_private(&self.file, postcard::to_stdvec(&state).unwrap()).is_ok() {
             *checkpointed = state.applied;
         }
         *checkpointed
@@ -118,6 +126,11 @@ impl StateStore for Ledger {
     }
 
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        if self.leak == Leak::LiveFile {
+            let dir = self.file.parent().unwrap();
+            return Ok(Snapshot::in_directory(self.checkpointed(), dir, [FILE], ()));
+        }
+
         let state = self.state_for(Leak::Snapshot);
         Ok(Snapshot::inline(state.applied, FILE, postcard::to_stdvec(&state).unwrap()))
     }

@@ -31,6 +31,8 @@ mod blocking;
 mod client_tls;
 mod command_parts;
 mod config;
+#[cfg(feature = "conformance")]
+pub(crate) mod conformance;
 mod control;
 mod directory;
 mod divergence;

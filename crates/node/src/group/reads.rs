@@ -15,8 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::protocol::{NodeRequest, NodeResponse};
 use super::{Node, NodeRole, RETRY_INTERVAL, Shared};
-use crate::engine::Seen;
-use crate::state_machine::ReplicatedState;
+use crate::state_machine::{ReplicatedState, Seen};
 use crate::{Error, ErrorKind};
 
 /// Pause between two attempts of a wait that has no time limit.

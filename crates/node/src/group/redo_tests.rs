@@ -129,6 +129,8 @@ fn the_conformance_test_catches_each_breach_of_the_wal_rule() {
             (Leak::Checkpoint, "the store after a crash"),
             (Leak::Close, "the reopened store"),
             (Leak::Snapshot, "the snapshot"),
+            (Leak::LiveFile, "a snapshot that was held"),
+            (Leak::ForgottenLsn, "the store after a crash opens at"),
             (Leak::Fingerprint, "the fingerprint"),
         ] {
             scope.spawn(move || {

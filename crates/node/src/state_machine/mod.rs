@@ -30,12 +30,11 @@ pub(crate) mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
+use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError, StoreHooks};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::engine::Seen;
 pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
@@ -148,6 +147,17 @@ pub trait ReplicatedState: 'static {
     /// forgotten.
     #[doc(hidden)]
     fn were_skipped(store: &Self::Store, ends: &[Lsn]) -> Option<Vec<bool>>;
+}
+
+/// What a reader has to wait for before it may reveal what it has seen.
+#[derive(Debug)]
+pub enum Seen {
+    /// Nothing.
+    Committed,
+    /// The commit of these records.
+    Pending(PendingCommit),
+    /// It may have seen changes that will never be committed.
+    InDoubt,
 }
 
 impl<S: StateMachine> ReplicatedState for S {

@@ -181,7 +181,7 @@ pub(crate) async fn write<S: ReplicatedState>(
         }
     };
 
-    let token = ReadToken { epoch, end: pending.end() };
+    let token = pending.token();
 
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {

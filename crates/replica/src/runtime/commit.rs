@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use outrigger_wal::{AppendEpoch, Appender, Epoch, Error, Lsn, LsnRange, Watermark};
 use parking_lot::Mutex;
 
-use super::ReplicaError;
 use super::convoy::Convoy;
 use super::driver::Shared;
+use super::{ReadToken, ReplicaError};
 use crate::core::{Fitness, Input, Levels, SyncLevel};
 
 /// An epoch of this primary, as writers see it.
@@ -102,7 +102,7 @@ impl fmt::Debug for EpochHandle {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use = "a write may have ended in doubt"]
 pub enum CommitOutcome {
-    /// The write is durable on every in-sync replica and part of every later primary's log.
+    /// The write is durable on a majority of the members, and part of every later primary's log.
     Committed {
         /// The epoch in which it was appended.
         epoch: Epoch,
@@ -118,8 +118,8 @@ pub enum CommitOutcome {
         /// The end of its last record.
         end: Lsn,
     },
-    /// The epoch ended before the write was known to be committed. Ask `commit_status` later, or
-    /// look the write up by its name.
+    /// The epoch ended before the write was known to be committed. A read with its
+    /// [token](PendingCommit::token) tells later what became of it.
     InDoubt {
         /// The epoch in which it was appended.
         epoch: Epoch,
@@ -175,6 +175,13 @@ impl PendingCommit {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.handle.epoch
+    }
+
+    /// Returns the token with which a read on any replica sees these records, or learns that a
+    /// failover has lost them.
+    #[must_use]
+    pub fn token(&self) -> ReadToken {
+        ReadToken { epoch: self.epoch(), end: self.end() }
     }
 
     /// Returns whether the write is known to be committed, without waiting. If not, its outcome is

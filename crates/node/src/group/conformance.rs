@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
 
-use super::Engine;
+use super::{Node, NodeConfig, PrimaryGuard};
+use crate::engine::Engine;
 use crate::state_machine::copy_files;
-use crate::{Node, NodeConfig, PrimaryGuard};
 
 type Verdict = Result<(), Box<dyn Error + Send + Sync>>;
 
-const COMMITTED: Range<u64> = 0..20;
+const BEFORE_SNAPSHOT: Range<u64> = 0..10;
+const AFTER_SNAPSHOT: Range<u64> = 10..20;
 const UNCOMMITTED: Range<u64> = 20..40;
 /// Long enough that a busy machine causes no failover.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -33,7 +34,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// - `observe` returns the content of a store, with the changes that are not committed yet.
 ///
 /// # Errors
-/// The first promise that the engine has broken, or the error of a node or of `execute`.
+/// The first promise that the engine has broken, or the error of a node or of `execute`. A store
+/// that does not run ahead is refused; `outrigger_replica::conformance` has the tests for that.
 pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
     engine: &Engine<S>,
     dir: &Path,
@@ -59,15 +61,30 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
     if !store.runs_ahead() {
         return Err("the store does not declare that it runs ahead".into());
     }
-    for number in COMMITTED {
-        execute(&guard, number)?;
-    }
+    let commit = |numbers: Range<u64>| -> Result<T, Box<dyn Error + Send + Sync>> {
+        for number in numbers {
+            execute(&guard, number)?;
+        }
 
-    let committed = primary.blocking().read(ReadLevel::Linearizable, &observe)?;
+        // The read then waits until the store has been advanced past these commits.
+        guard.blocking().confirm_read()?;
+        let state = primary.blocking().read(ReadLevel::Linearizable, &observe)?;
+        primary.blocking().take_snapshot()?;
+        Ok(state)
+    };
+
+    let earlier = commit(BEFORE_SNAPSHOT)?;
+    let held = store.snapshot()?;
+    let committed = commit(AFTER_SNAPSHOT)?;
+    held.write_to(&dir.join("held"))?;
+    let copy = observe(&engine.open(&dir.join("held"))?);
+    expect_equal("a snapshot that was held during a checkpoint", &copy, &earlier)?;
+
     let replayed = mirror.blocking().read(ReadLevel::Linearizable, &observe)?;
     expect_equal("the mirror", &replayed, &committed)?;
     let mirrors_fingerprint = mirror.blocking().read(ReadLevel::Local, fingerprint)??;
     primary.blocking().take_snapshot()?;
+    let checkpointed = store.checkpointed();
     mirror.blocking().shutdown()?;
 
     for number in UNCOMMITTED {
@@ -92,7 +109,8 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
 
     let closed = dir.join("primary/store");
     let crashed = dir.join("crashed");
-    copy_files(&closed, &crashed)?;
+    copy_files(&closed, &crashed)
+        .map_err(|error| format!("cannot copy the checkpoint: {error}"))?;
     drop(store);
 
     let copies = [
@@ -101,7 +119,18 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
         ("the snapshot", snapshot),
     ];
     for (what, dir) in copies {
-        expect_equal(what, &observe(&(engine.open)(&dir)?), &committed)?;
+        let copy = engine.open(&dir)?;
+        let at = copy.applied().min(copy.checkpointed());
+        if at < checkpointed {
+            return Err(format!(
+                "{what} opens at LSN {at}, before its checkpoint at {checkpointed}"
+            )
+            .into());
+        }
+
+        expect_equal(what, &observe(&copy), &committed).map_err(|error| {
+            format!("{error}; by the WAL rule, nothing uncommitted may be there")
+        })?;
     }
     Ok(())
 }
