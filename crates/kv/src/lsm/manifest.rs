@@ -95,7 +95,14 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     }
 
     let failed = |cause: io::Error| io_error(path, "checking the tables", &cause);
-    for table in std::fs::read_dir(path.join(TABLES)).map_err(failed)? {
+    let tables = match std::fs::read_dir(path.join(TABLES)) {
+        // The snapshot of an empty store has no table, and so no directory for them. The crate
+        // creates it, and notices if the manifest names a table that is missing.
+        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
+        listed => listed.map_err(failed)?,
+    };
+
+    for table in tables {
         let table = table.map_err(failed)?.path();
         if !part_count_fits(&table).map_err(failed)? {
             let what = "it claims to have more parts than fit into it".to_owned();
