@@ -216,6 +216,11 @@ impl OnDiskStateMachine for Numbers {
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        // A lost row must be found without a fingerprint too, by the replies.
+        if self.1.is_some() {
+            return Ok(None);
+        }
+
         let numbers = Vec::from_iter(self.begin()?.numbers);
         Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(numbers))))
     }

@@ -1,6 +1,7 @@
 //! Running replicas take their fingerprints exactly where the log says, whatever the store.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_replica::{Fingerprint, LocalCluster, PairStore, Replica, StateStore};
 use outrigger_testkit::eventually;
@@ -55,7 +56,7 @@ fn a_mark_that_the_store_has_passed_begins_no_round() {
     let cluster = LocalCluster::new().unwrap();
     let store = Arc::new(PairStore::default());
     let primary = cluster.open(&home, store.clone()).unwrap();
-    assert!(cluster.wait_in_sync(&primary, 1));
+    assert!(primary.wait_serving(Duration::from_secs(60)));
 
     store.advance(Lsn(1 << 30));
     let at = primary.request_fingerprints().unwrap();

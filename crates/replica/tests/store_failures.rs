@@ -494,7 +494,7 @@ fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
     let cluster = LocalCluster::new().unwrap();
     let store = Arc::new(GatedStore::default());
     let replica = cluster.open(&dir.path().join("a"), store.clone()).unwrap();
-    assert!(cluster.wait_in_sync(&replica, 1));
+    assert!(replica.wait_serving(TIMEOUT));
     let request = || replica.request_fingerprints().unwrap();
     assert_eq!(fingerprint_at(&replica, request()), Fingerprint::Declined);
 

@@ -7,9 +7,9 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::{remove_all, write_private};
 use parking_lot::Mutex;
 
-/// It lies in the store's directory, so that a rebuild replaces it together with the state.
-pub(crate) const DIVERGED_FILE: &str = "outrigger-diverged";
-/// The word before the LSN in that file, if a majority has another state.
+use crate::state_machine::DIVERGED_FILE;
+
+/// The word before the LSN in the file, if a majority has another state.
 const OUTVOTED: &str = "outvoted ";
 
 pub(super) struct DivergenceFile {

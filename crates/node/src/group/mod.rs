@@ -111,7 +111,6 @@ pub use self::primary_guard::PrimaryGuard;
 pub use self::write_options::{WriteOptions, Written};
 pub use crate::state_machine::write::WriteError;
 #[cfg(feature = "archive")]
-pub(crate) use divergence_file::DIVERGED_FILE;
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -54,10 +54,10 @@ impl<'a, H: Harness> Lab<'a, H> {
 
 /// Fails if the directory exists, because a store would then find what an earlier run has left.
 fn create_dir(dir: PathBuf) -> Result<PathBuf, StoreError> {
-    match std::fs::create_dir(&dir) {
-        Ok(()) => Ok(dir),
-        Err(error) => {
-            Err(StoreError::other(format_args!("cannot create {}: {error}", dir.display())))
-        }
+    if dir.exists() {
+        return Err(StoreError::other(format_args!("{} exists already", dir.display())));
     }
+
+    outrigger_wal::disk::make_dir(&dir).map_err(StoreError::other)?;
+    Ok(dir)
 }
