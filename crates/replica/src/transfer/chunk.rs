@@ -44,8 +44,8 @@ impl ChunkRange {
 ///
 /// A replica keeps its own copy of a chunk if the hashes are equal. Clients choose the contents, so
 /// with an ordinary checksum they could make a stale chunk pass for the current one, and SHA-256 is
-/// slower than a disk on many processors. This is GMAC (NIST SP 800-38D) under the random id of the
-/// session. Clients never see that id, so they cannot choose contents that collide.
+/// slower than a disk on many processors. This is the tag of AES-GCM (NIST SP 800-38D) under the
+/// random id of the session. Clients never see that id, so they cannot choose contents that collide.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ChunkHash(u128);
 
@@ -55,10 +55,12 @@ impl ChunkHash {
         let key = UnboundKey::new(&AES_128_GCM, &u128::from(session).to_le_bytes());
         let key = LessSafeKey::new(key.expect("the key has 128 bits"));
 
-        // The nonce may repeat, because nothing is encrypted, and whoever sees a hash has the key.
+        // The nonce may repeat, because the ciphertext is dropped, and whoever sees a hash has the key.
         let nonce = Nonce::assume_unique_for_key([0; 12]);
-        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(bytes), &mut []);
-        let tag = tag.expect("the plaintext is empty");
+
+        // Associated data would need no copy, but `ring` hashes it 16 bytes at a time.
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut bytes.to_vec());
+        let tag = tag.expect("a chunk is far shorter than 64 GiB");
         Self(tag.as_ref().iter().fold(0, |hash, byte| hash << 8 | u128::from(*byte)))
     }
 }
