@@ -88,15 +88,15 @@ impl Map {
 #[derive(Serialize, Deserialize)]
 struct Measured {
     state_mib: f64,
-    /// The higher peak, if there are two nodes.
-    peak_mib: f64,
+    /// The peak of each node.
+    peaks_mib: Vec<f64>,
     longest_pause: Duration,
     time: Duration,
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     let interrupts = InterruptFlag::new()?;
-    let mut table = ResultTable::new("memory", "the state".to_owned(), 1, options.common.json);
+    let mut table = ResultTable::new("memory", "Node".to_owned(), 1, options.common.json);
     let measured = build_runtime()?.block_on(interrupts.run_until_interrupted(async {
         for (map, first_port, peak_aim, pause_aim) in [
             (Map::Plain, 7441, 2.2, Aim::Informational),
@@ -104,11 +104,15 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         ] {
             let cases = measure_in_child(options, map, &addresses(first_port)[..2]).await?;
             for ([peak_name, pause_name], case) in map.cases().into_iter().zip(cases) {
+                let peak_mib = case.peaks_mib.iter().copied().fold(0.0, f64::max);
                 let peak = Row {
-                    ours: case.peak_mib,
+                    ours: peak_mib,
                     raw: Some(case.state_mib),
-                    ratios: vec![case.peak_mib / case.state_mib],
-                    note: Some(format!("it took {:.1?}", case.time)),
+                    ratios: vec![peak_mib / case.state_mib],
+                    note: Some(format!(
+                        "by node: {:.0?}; it took {:.1?}",
+                        case.peaks_mib, case.time
+                    )),
                     ..Row::default()
                 };
                 table.add(peak_name, peak.with_aim("MiB", Aim::RatioAtMost(peak_aim)))?;
@@ -181,7 +185,8 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
         Ok(())
     })
     .await?;
-    let snapshots = Measured { state_mib, peak_mib: grown_mib("VmHWM:")?, longest_pause, time };
+    let snapshots =
+        Measured { state_mib, peaks_mib: vec![grown_mib("VmHWM:")?], longest_pause, time };
 
     let joining = Process::start(map.node_command(dir, peers)?, &dir.join("second.log"))?;
     let joining_empty_mib = memory_mib(joining.pid(), "VmRSS:")?;
@@ -195,8 +200,8 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     .await?;
 
     let joining_mib = memory_mib(joining.pid(), "VmHWM:")? - joining_empty_mib;
-    let peak_mib = grown_mib("VmHWM:")?.max(joining_mib);
-    Ok(print_json(&[snapshots, Measured { state_mib, peak_mib, longest_pause, time }])?)
+    let peaks_mib = vec![grown_mib("VmHWM:")?, joining_mib];
+    Ok(print_json(&[snapshots, Measured { state_mib, peaks_mib, longest_pause, time }])?)
 }
 
 /// Overwrites rows during `work`. Returns the longest time between two writes, and the whole time.

@@ -4,7 +4,7 @@
 //! stored by name. Commands and replies are encoded for every write, where CBOR would cost more
 //! than 5 % of the write rate (docs/design/performance.md).
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufRead, ErrorKind, Read, Write};
 
 use outrigger_replica::StoreError;
 use serde::Serialize;
@@ -61,9 +61,9 @@ impl Original {
     pub(super) fn read_back<T: Serialize + DeserializeOwned>(
         self,
         encoded: impl Read,
-        max_bytes: u64,
+        max_string_bytes: u64,
     ) -> Result<(), StateError> {
-        let (state, left_out) = abridged(|| decode_state::<T>(encoded, max_bytes));
+        let (state, left_out) = abridged(|| decode_state::<T>(encoded, max_string_bytes));
         let decoded = Self { fingerprint: fingerprint(&state?).map_err(invalid)?, left_out };
         if decoded == self {
             return Ok(());
@@ -88,22 +88,49 @@ pub(super) fn encode_state(state: &impl Serialize, to: impl Write) -> Result<Ori
     Ok(Original { fingerprint: fingerprint.map_err(invalid)?, left_out })
 }
 
-/// Decodes a state whose encoding is no longer than `max_bytes`.
+/// Decodes a state in which no string is longer than `max_string_bytes`.
 pub(super) fn decode_state<T: DeserializeOwned>(
     encoded: impl Read,
-    max_bytes: u64,
+    max_string_bytes: u64,
 ) -> Result<T, StateError> {
     use ciborium::de::Error;
 
-    // The decoder refuses a borrowed string that does not fit into its buffer. Pages of the buffer
-    // that no string reaches take no memory.
-    let mut buffer = vec![0; usize::try_from(max_bytes).map_err(invalid)?];
+    // The decoder refuses a borrowed string that does not fit into its buffer.
+    let mut buffer = vec![0; usize::try_from(max_string_bytes).map_err(invalid)?];
     ciborium::de::from_reader_with_buffer(encoded, &mut buffer).map_err(|error| match error {
         Error::Io(cause) if cause.kind() != ErrorKind::UnexpectedEof => StateError::Io(cause),
         Error::Semantic(_, reason) => StateError::Invalid(reason),
         Error::RecursionLimitExceeded => invalid("it has more than 256 levels"),
         other => invalid(other),
     })
+}
+
+/// Returns the length of the longest text or byte string in a stream of CBOR (RFC 8949, section 3).
+/// Whatever the bytes are, that is no more than their number.
+pub(super) fn longest_string(mut encoded: impl BufRead) -> io::Result<u64> {
+    let mut longest = 0;
+    while let Some(&initial) = encoded.fill_buf()?.first() {
+        encoded.consume(1);
+        let (mut argument, argument_bytes) = match initial & 0x1F {
+            small @ ..24 => (u64::from(small), 0),
+            width @ 24..28 => (0, 1 << (width - 24)),
+            _ => (0, 0),
+        };
+        for byte in encoded.by_ref().bytes().take(argument_bytes) {
+            argument = (argument << 8) | u64::from(byte?);
+        }
+
+        // The parts of all other items are items themselves.
+        let is_string = matches!(initial >> 5, 2 | 3);
+        if is_string {
+            let mut string = encoded.by_ref().take(argument);
+            while let bytes @ 1.. = string.fill_buf()?.len() {
+                string.consume(bytes);
+            }
+            longest = longest.max(argument - string.limit());
+        }
+    }
+    Ok(longest)
 }
 
 /// Returns the state that a replica would have after a restart from a snapshot of `state`.
@@ -122,4 +149,24 @@ pub fn copy_through_snapshot<S: Serialize + DeserializeOwned>(state: &S) -> Resu
 
 fn invalid(reason: impl ToString) -> StateError {
     StateError::Invalid(reason.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn the_longest_string_is_found_between_values_that_look_like_strings() {
+        for length in [1, 23, 24, 256, 70_000] {
+            let state =
+                (0x7B7B_7B7B_7B7B_u64, 0.1, "{", Bytes::from(vec![0x7B; length]), [0x77; 9]);
+            let mut encoded = Vec::new();
+            ciborium::into_writer(&state, &mut encoded).unwrap();
+            assert_eq!(longest_string(&*encoded).unwrap(), length as u64);
+        }
+
+        assert_eq!(longest_string(&[0x7B; 12][..]).unwrap(), 3);
+    }
 }

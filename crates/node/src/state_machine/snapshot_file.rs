@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::encoding::{Original, StateError, decode_state, encode_state};
+use super::encoding::{Original, StateError, decode_state, encode_state, longest_string};
 use super::file_snapshot::SnapshotDir;
 
 const FILE: &str = "snapshot";
@@ -202,18 +202,20 @@ impl Write for NewFile {
     }
 }
 
-/// Gives the encoded state and the size of its file to `decode`. The inner error is the reason why
-/// an intact file could not be decoded.
+/// Gives the encoded state and the length of its longest string to `decode`. The inner error is the
+/// reason why an intact file could not be decoded.
 fn read_state<T>(
     path: &Path,
     decode: impl FnOnce(&mut BufReader<Contents>, u64) -> Result<T, StateError>,
 ) -> Result<(Checked, Result<T, String>), StoreError> {
     // The checksum gets a pass of its own, because the embedder's types may panic on corrupt bytes,
-    // or allocate memory for a corrupt length.
-    Reader::open(path)?.finish()?;
+    // or allocate memory for a corrupt length. That pass also sizes the decoder's buffer.
+    let mut reader = Reader::open(path)?;
+    let max_string_bytes = longest_string(&mut reader.contents).map_err(read_error(path))?;
+    reader.finish()?;
 
     let mut reader = Reader::open(path)?;
-    let decoded = match decode(&mut reader.contents, reader.bytes) {
+    let decoded = match decode(&mut reader.contents, max_string_bytes) {
         Ok(state) => Ok(state),
         Err(StateError::Invalid(reason)) => Err(reason),
         Err(StateError::Io(cause)) => return Err(read_error(path)(cause)),
