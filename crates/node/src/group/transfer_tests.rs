@@ -33,13 +33,12 @@ async fn wait_until_all_are_in_sync<S: StateMachine>(mirror: &Node<S>) {
     timeout(TIME_LIMIT, in_sync).await.expect("all nodes are in sync").unwrap();
 }
 
-/// Restarts the third node with a corrupt snapshot, so that it has to fetch the state.
-async fn restart_without_state<S: StateMachine>(group: &Group, third: Node<S>) -> Node<S> {
+/// Shuts the third node down and corrupts its snapshot, so that it has to fetch the state.
+async fn lose_state<S: StateMachine>(group: &Group, third: Node<S>) {
     wait_until_all_are_in_sync(&third).await;
     third.shutdown().await.unwrap();
 
     std::fs::write(group.dir.path().join("2/store/snapshot"), "corrupt").unwrap();
-    Node::open(config(group, 2)).await.unwrap()
 }
 
 #[test]
@@ -70,7 +69,8 @@ async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
     let (first, _second, third) = tokio::join!(open(0), open(1), open(2));
     assert_eq!(first.write(add("a")).await, Ok(1));
 
-    let third = restart_without_state(&group, third).await;
+    lose_state(&group, third).await;
+    let third = Node::<Counters>::open(config(&group, 2)).await.unwrap();
     wait_until_all_are_in_sync(&third).await;
 }
 
@@ -90,10 +90,8 @@ static HANGS: [Hang; 3] =
 impl<const TEST: usize> HangsOnce<TEST> {
     /// Makes the next copy of the first node hang for as long as the returned value exists.
     fn hang_next_copy(group: &Group) -> Sender<()> {
-        // With a snapshot at hand, it would not copy its state.
-        let snapshot = group.dir.path().join("0/store/snapshot");
-        outrigger_testkit::eventually("the first snapshot is written", || snapshot.exists());
-        std::fs::remove_file(snapshot).unwrap();
+        let has_snapshot = group.dir.path().join("0/store/snapshot").exists();
+        assert!(!has_snapshot, "with a snapshot at hand, the node would not copy its state");
 
         let (sender, receiver) = channel();
         *HANGS[TEST].release.lock() = Some(receiver);
@@ -109,8 +107,7 @@ impl<const TEST: usize> HangsOnce<TEST> {
 impl<const TEST: usize> Serialize for HangsOnce<TEST> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let hang = &HANGS[TEST];
-        let is_for_backup = std::thread::current().name() == Some("backup");
-        let release = hang.release.lock().take_if(|_| is_for_backup);
+        let release = hang.release.lock().take();
         if let Some(release) = release {
             hang.has_begun.notify_one();
             release.recv().ok();
@@ -136,8 +133,9 @@ async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     first.write(()).await.unwrap();
 
+    lose_state(&group, third).await;
     let _hang = State::hang_next_copy(&group);
-    let third = restart_without_state(&group, third).await;
+    let third = open(2).await;
     State::wait_until_copy_hangs().await;
 
     second.switch_over(&group.peers[1]).await.unwrap();
