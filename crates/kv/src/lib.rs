@@ -43,6 +43,7 @@ pub use store::{
 use std::path::Path;
 use std::sync::Arc;
 
+use lsm::follow_marks::LsmMarks;
 use migration::Mover;
 use outrigger_cluster::{
     Application, ClientRouter, InstanceConfig, PartitionMapWriter, RoutingTable,
@@ -52,7 +53,6 @@ use outrigger_replica::{StateStore, StoreError};
 use router::{Router, RouterOptions, RouterRequests};
 use routes::RouteReceiver;
 use service::Service;
-use store::LsmMarks;
 use tokio::sync::watch;
 
 fn store_options(config: &InstanceConfig) -> LsmOptions {

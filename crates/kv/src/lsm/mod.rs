@@ -17,6 +17,7 @@
 
 mod compactor;
 mod flusher;
+pub(crate) mod follow_marks;
 mod manifest;
 mod meta;
 mod tree;

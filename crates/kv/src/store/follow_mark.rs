@@ -4,20 +4,16 @@
 //! effect, so a batch and its position in the archive are committed together. The id depends on the
 //! cluster, so a restored cluster ignores the marks of its source.
 
-use std::sync::Weak;
-
 use bytes::Bytes;
-use outrigger_archive::{FollowMark, MarkCodec, StoredMarks};
-use outrigger_replica::StoreError;
+use outrigger_archive::{FollowMark, MarkCodec};
 use outrigger_wal::ClusterId;
 
 use super::{ClientId, Op, Rows, Write, WriteStatus};
-use crate::lsm::LsmStore;
 
 /// How a key-value store keeps the marks of a follower.
 pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record };
 
-const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
+pub(crate) const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
     // The lower half of the id has 62 bits of the cluster's id, and two for the kind of the mark.
     let cluster_bits = (cluster.0 << 2) & u64::MAX as u128;
     ClientId(ClientId::RESERVED.start.0 | cluster_bits | mark as u128)
@@ -27,20 +23,6 @@ fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
     let write = Write { client: client(mark, cluster), sequence: value, op: Op::Settle };
     // Only a settlement without a client has no encoding.
     write.encode().unwrap_or_default()
-}
-
-/// The marks of an instance. They do not keep its store open.
-pub(crate) struct LsmMarks(pub(crate) Weak<LsmStore>);
-
-impl StoredMarks for LsmMarks {
-    fn codec(&self) -> MarkCodec {
-        FOLLOW_MARKS
-    }
-
-    fn read(&self, mark: FollowMark, cluster: ClusterId) -> Result<u64, StoreError> {
-        let store = self.0.upgrade().ok_or_else(|| StoreError::other("the store is closed"))?;
-        Ok(store.mark(client(mark, cluster)).unwrap_or(0))
-    }
 }
 
 /// Returns whether these rows follow an archive. Once this is false, it stays false.

@@ -102,6 +102,7 @@ use crate::process::TaskThread;
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::write::{Attempt, Write, encode_command};
 
+#[cfg(feature = "archive")]
 pub use self::archive::Restore;
 pub use self::blocking::Blocking;
 pub use self::config::NodeConfig;
@@ -110,7 +111,6 @@ pub use self::members::{MemberKind, MemberStatus};
 pub use self::primary_guard::PrimaryGuard;
 pub use self::write_options::{WriteOptions, Written};
 pub use crate::state_machine::write::WriteError;
-#[cfg(feature = "archive")]
 
 /// Pause before a write is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
