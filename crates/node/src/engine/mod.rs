@@ -1,6 +1,6 @@
 //! A storage engine with its own redo, as the state of a node.
 
-mod parts;
+pub(crate) mod parts;
 mod store;
 #[cfg(test)]
 pub(crate) mod test_ledger;

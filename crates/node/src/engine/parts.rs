@@ -17,10 +17,10 @@ const MIDDLE: &[u8] = &[2];
 const LAST: &[u8] = &[3];
 
 /// The largest record that is not split. The smallest segment allows twice as much.
-pub(super) const PART_BYTES: usize = 128 << 10;
+pub(crate) const PART_BYTES: usize = 128 << 10;
 
 /// Returns the batches of a record that is larger than [`PART_BYTES`].
-pub(super) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
+pub(crate) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
     debug_assert!(record.len() > PART_BYTES);
     let last = record.len().div_ceil(PART_BYTES) - 1;
     record.chunks(PART_BYTES).enumerate().map(move |(number, payload)| match number {

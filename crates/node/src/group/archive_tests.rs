@@ -8,6 +8,9 @@ use outrigger_testkit::eventually_async;
 use super::report::NodeReport;
 use super::tests::{Counters, Group, add, founding_config, wait_for_role};
 use super::{Node, NodeConfig, NodeRole, Restore};
+use crate::Engine;
+use crate::engine::parts::{PART_BYTES, split};
+use crate::engine::test_ledger::{Leak, Ledger, hashes};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -59,4 +62,27 @@ async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone
     let first = open(0).await.unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;
     assert_eq!(first.write_once(7, 1, add("a")).await, Ok(2));
+}
+
+#[tokio::test]
+async fn an_engine_is_restored_from_a_log_that_ends_inside_a_large_record() {
+    let open = |config| Node::<Engine<Ledger>>::open_with(config, Ledger::engine(Leak::Nowhere));
+    let old = Group::new(1);
+    let url = format!("file://{}/archive", old.dir.path().display());
+    let node = open(config(&old, 0).with_archive(&url)).await.unwrap();
+    let guard = node.primary().await.unwrap();
+    node.create_restore_point("empty").await.unwrap();
+
+    let large = vec![7; 3 * PART_BYTES];
+    drop(Ledger::execute(&guard, &large).unwrap());
+    let first_part = split(&large).next().unwrap();
+    let torn = node.shared.running().unwrap().member.replica().append_batch(&first_part).unwrap();
+    torn.applied().await.unwrap();
+    node.create_restore_point("torn").await.unwrap();
+    node.shutdown().await.unwrap();
+
+    let new = Group::new(1);
+    let restore = Restore::new(Location::new(url), Target::Latest);
+    let node = open(config(&new, 0).with_restore(restore)).await.unwrap();
+    assert_eq!(node.primary().await.unwrap().store().unwrap().entries(), hashes([large]));
 }
