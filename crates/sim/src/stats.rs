@@ -109,8 +109,8 @@ counters! {
     failed_jobs [Group] "errors of the work on a node's files";
     failed_votes [Group] "nodes failed by their votes";
     outvoted_nodes [Group] "nodes whose states were outvoted";
-    reopened_stores [Group] "stores that were reopened after they had run ahead";
-    undone_stores [Group] "reopened stores that had uncommitted changes";
+    reopened_stores [Shard] "stores that were reopened after they had run ahead";
+    undone_stores [Shard] "reopened stores that had uncommitted changes";
     healed_nodes [Group] "damaged nodes that have healed";
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
     lost_groups [] "groups without any replica that can be read";

@@ -88,6 +88,11 @@ fn committing_without_a_replica_before_its_removal_is_recorded_is_detected() {
 }
 
 #[test]
+fn a_store_that_has_run_ahead_and_is_not_reopened_is_detected() {
+    assert_detected(Suite::Shard, Rule::S12Reopen, 30);
+}
+
+#[test]
 fn shrinking_a_set_that_must_keep_its_size_is_detected() {
     assert_detected(Suite::Shard, Rule::S2MinInSync, 10);
 }
@@ -101,7 +106,7 @@ fn adding_a_replica_without_waiting_for_it_is_detected() {
 #[ignore = "slow"]
 fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
     let runner = Runner::new(Suite::Group);
-    let summary = runner.run_seeds(0..20, 1);
+    let summary = runner.run_seeds(0..40, 1);
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
     let missing = runner.rare_events(&summary.stats, 1);
     assert!(missing.is_empty(), "{missing:?}");

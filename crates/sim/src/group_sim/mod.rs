@@ -81,7 +81,7 @@ impl GroupPlan {
     /// Returns the run of a seed.
     #[must_use]
     pub(crate) fn swarm(seed: u64) -> Self {
-        let mut world = Plan::swarm(seed);
+        let mut world = Plan::swarm(seed).with_drawn_store();
         let rng = &mut Rng::new(seed).fork("group");
         let partition = world.faults.partition / 2;
         let forget = world.faults.forget * 3;
@@ -98,7 +98,6 @@ impl GroupPlan {
         let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
 
-        world.core.store_runs_ahead = rng.fork("engine").chance_per_mille(400);
         world.replicas = world.replicas.min(founders);
         let mut min_in_sync = Some(match world.min_in_sync {
             MinInSync::One => 1,

@@ -238,6 +238,13 @@ impl Plan {
         plan
     }
 
+    /// Lets the seed decide whether the stores run ahead on the primary.
+    #[cfg(feature = "simulators")]
+    pub(crate) fn with_drawn_store(mut self) -> Self {
+        self.core.store_runs_ahead = Rng::new(self.seed).fork("engine").chance_per_mille(400);
+        self
+    }
+
     /// Replaces all faults by stalled connections and the promotions that they cause, back and
     /// forth. A replica then acknowledges blocks that the next epoch truncates, and the
     /// acknowledgement arrives in a later epoch. Some replicas do not learn that they are deposed.
