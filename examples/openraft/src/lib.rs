@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io;
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader, RaftTypeConfig};
-use outrigger_wal::{Lsn, LsnRange, Reader, Wal, WalOptions};
+use outrigger_wal::{Lsn, Reader, Wal, WalOptions};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,7 @@ impl<C: RaftTypeConfig> LogStore<C> {
     }
 
     /// Makes a change, which is visible at once but not durable yet.
-    fn change(&self, change: Change<C>) -> io::Result<LsnRange> {
+    fn change(&self, change: Change<C>) -> io::Result<Range<Lsn>> {
         let body = postcard::to_stdvec(&change).map_err(io::Error::other)?;
 
         let mut state = self.state.lock();
@@ -51,10 +51,10 @@ impl<C: RaftTypeConfig> LogStore<C> {
         state.pending = state.pending.split_off(&self.wal.durable());
         state.pending.insert(range.start, body);
         state.apply(range.start, change);
-        Ok(range)
+        Ok(range.start..range.end)
     }
 
-    async fn change_durably(&self, change: Change<C>) -> io::Result<LsnRange> {
+    async fn change_durably(&self, change: Change<C>) -> io::Result<Range<Lsn>> {
         let range = self.change(change)?;
         self.wal.wait_durable(range.end).await.map_err(io::Error::other)?;
         Ok(range)
