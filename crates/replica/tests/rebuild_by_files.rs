@@ -210,6 +210,26 @@ fn a_suspended_rebuild_keeps_its_files_for_the_next_one() {
 }
 
 #[test]
+fn only_the_files_of_a_suspended_rebuild_are_discarded() {
+    let mut fixture = Fixture::new(30);
+    let dir = fixture.target_dir();
+    let staging = dir.join("rebuilding");
+    let is_verifying = |target: &RebuildTarget| target.progress().step == RebuildStep::Verifying;
+    assert!(!run_until(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), is_verifying));
+    StagingDir::discard(&dir).unwrap();
+    assert!(staging.join("store").exists(), "the rebuild is still under way");
+
+    StagingDir::suspend(&dir).unwrap();
+    StagingDir::discard(&dir).unwrap();
+    assert!(!staging.exists());
+
+    std::fs::create_dir(&staging).unwrap();
+    std::fs::write(staging.join("notes"), "of somebody else").unwrap();
+    StagingDir::discard(&dir).unwrap();
+    assert!(staging.join("notes").exists(), "no rebuild has written this directory");
+}
+
+#[test]
 fn a_store_verifies_the_files_for_which_its_source_has_no_hash() {
     let mut fixture = Fixture::new(1);
     let path = fixture.home.path().join("invalid");
