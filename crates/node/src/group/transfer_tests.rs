@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use outrigger_replica::{Identity, Replica};
+use outrigger_replica::{Identity, Replica, StagingDir};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, Serializer};
@@ -51,6 +51,8 @@ fn the_files_of_a_suspended_rebuild_are_deleted_once_the_old_log_grows() {
     };
     open().blocking().shutdown().unwrap();
     std::fs::create_dir_all(dir.join("rebuilding/store")).unwrap();
+    std::fs::write(dir.join("rebuild"), "").unwrap();
+    StagingDir::suspend(&dir).unwrap();
 
     let node = open();
     node.blocking().write(add("a")).unwrap();

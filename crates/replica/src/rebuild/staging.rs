@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `rebuild` | progress of the rebuild; while it exists, the instance does not start |
 //! | `rebuilding/` | `wal/`, `store/` and control file of the new replica |
+//! | `rebuilding/suspended-rebuild` | proves that a suspended rebuild has left these files |
 //! | `set-aside/` | the old `wal/`, `store/` and control file |
 //!
 //! The old files are never written to. They are moved aside once the new replica is complete and
@@ -16,7 +17,7 @@ use std::sync::Arc;
 
 use outrigger_wal::disk::{
     Disk, DiskError, DiskExt, FileId, PlainDisk, PlainOptions, free_bytes, make_dir, move_to,
-    remove_all,
+    remove_all, replace,
 };
 
 use super::file_receiver::StagedFiles;
@@ -30,6 +31,7 @@ use crate::transfer::ListedFile;
 /// Parts of a replica, in the order in which they are replaced.
 const INSTALLED_PARTS: [&str; 4] = ["control-0", "control-1", "wal", "store"];
 const STAGING: &str = "rebuilding";
+const SUSPENDED_MARKER: &str = "suspended-rebuild";
 const SET_ASIDE: &str = "set-aside";
 const STORE: &str = "store";
 
@@ -145,14 +147,24 @@ impl StagingDir {
     /// # Errors
     /// Returns the operating system's error.
     pub fn suspend(dir: &Path) -> std::io::Result<()> {
-        std::fs::remove_file(dir.join(FileId::Rebuild.name()))?;
-        std::fs::File::open(dir)?.sync_all()
+        let state = dir.join(FileId::Rebuild.name());
+        let staging = dir.join(STAGING);
+        if !is_directory(&staging) {
+            return remove_all(&state).map_err(std::io::Error::other);
+        }
+
+        // The state file becomes the marker, so that a crash never leaves the files without either,
+        // and no file has to be created on a disk that the rebuild may have filled.
+        replace(&state, &staging.join(SUSPENDED_MARKER)).map_err(std::io::Error::other)
     }
 
     /// Returns whether `dir` has files of a [suspended](Self::suspend) rebuild.
     #[must_use]
     pub fn is_suspended(dir: &Path) -> bool {
-        path_exists(&dir.join(STAGING)) && !path_exists(&dir.join(FileId::Rebuild.name()))
+        let staging = dir.join(STAGING);
+        is_directory(&staging)
+            && path_exists(&staging.join(SUSPENDED_MARKER))
+            && !path_exists(&dir.join(FileId::Rebuild.name()))
     }
 
     /// Deletes the files of a [suspended](Self::suspend) rebuild, if there is one.
@@ -160,10 +172,20 @@ impl StagingDir {
     /// # Errors
     /// Returns the operating system's error.
     pub fn discard(dir: &Path) -> std::io::Result<()> {
-        if Self::is_suspended(dir) {
-            std::fs::remove_dir_all(dir.join(STAGING))?;
+        if !Self::is_suspended(dir) {
+            return Ok(());
         }
-        Ok(())
+
+        let staging = dir.join(STAGING);
+        for entry in std::fs::read_dir(&staging)? {
+            let entry = entry?;
+            if entry.file_name() != SUSPENDED_MARKER {
+                remove_all(&entry.path()).map_err(std::io::Error::other)?;
+            }
+        }
+
+        // ORDER: the marker goes last, so that an interrupted removal can be repeated.
+        remove_all(&staging).map_err(std::io::Error::other)
     }
 }
 
@@ -208,6 +230,7 @@ impl Staging for StagingDir {
     fn reset(&mut self) -> Result<(), DiskError> {
         let staging = self.dir.join(STAGING);
         if is_directory(&staging) && is_directory(&staging.join(STORE)) {
+            remove_all(&staging.join(SUSPENDED_MARKER))?;
             for part in INSTALLED_PARTS.into_iter().filter(|part| *part != STORE) {
                 remove_all(&staging.join(part))?;
             }
