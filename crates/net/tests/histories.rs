@@ -44,6 +44,12 @@ fn an_empty_replica_starts_at_zero_unless_the_log_was_recycled() {
 }
 
 #[test]
+fn an_empty_replica_is_not_said_to_have_diverged() {
+    let message = RebuildReason::Recycled { divergence: Lsn::ZERO, start: lsn(2) }.to_string();
+    assert!(message.starts_with("the replica needs the log from 0/0 on"), "{message}");
+}
+
+#[test]
 fn a_rebuild_is_free_of_risk_only_if_the_replica_is_known_to_be_behind() {
     let risk = |primary: &History, replica: &History| match compare_histories(primary, replica) {
         Verdict::NeedsBaseBackup { reason } => reason.risk(primary, replica),
