@@ -122,7 +122,8 @@ impl fmt::Display for RebuildReason {
             Self::Recycled { divergence, start } => {
                 write!(
                     f,
-                    "the logs diverge at {divergence}, and the primary's now begins at {start}"
+                    "the replica needs the log from {divergence} on, but the primary's now begins \
+                     at {start}"
                 )
             }
             Self::BeforeReplicaStart { divergence, start } => {

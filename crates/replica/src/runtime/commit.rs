@@ -33,6 +33,8 @@ pub(super) struct EpochHandle {
     pub(super) convoy: Mutex<Convoy>,
     /// Whether the epoch has ended because the primary could not work.
     pub(super) is_unfit: AtomicBool,
+    /// Whether a switchover has ended the epoch, which commits all of its records first.
+    pub(super) has_switched_over: AtomicBool,
     /// Number of linearizable reads that have arrived.
     pub(super) reads: AtomicU64,
     /// Number of the last read for which the other replicas confirmed this primary. It counts

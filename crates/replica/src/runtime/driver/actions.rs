@@ -127,22 +127,38 @@ impl Shared {
                     applied: Arc::default(),
                     convoy: Mutex::default(),
                     is_unfit: AtomicBool::new(false),
+                    has_switched_over: AtomicBool::new(false),
                     reads: AtomicU64::new(0),
                     confirmed: Arc::default(),
                 }));
                 tracing::info!(%shard, ?event, "this replica is the primary");
             }
+            Event::SwitchedOver { epoch, at, to } => {
+                if let Some(handle) = &*self.epoch_handle.lock() {
+                    handle.has_switched_over.store(true, Ordering::Relaxed);
+                }
+                tracing::info!(%shard, %epoch, %at, %to, "this primary has switched over to a \
+                                                          mirror");
+            }
             Event::SteppedDown { epoch, .. } => {
+                let mut has_switched_over = false;
+
                 // ORDER: `is_unfit` is set first, because writers read it as soon as the epoch
                 // ends.
                 if let Some(handle) = &*self.epoch_handle.lock() {
                     let is_unfit = state.core.fitness() == Fitness::SteppedDown(*epoch);
                     handle.is_unfit.store(is_unfit, Ordering::Release);
+                    has_switched_over = handle.has_switched_over.load(Ordering::Relaxed);
                 }
 
                 self.end_epoch();
-                tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
-                                                writes are in doubt");
+                if has_switched_over {
+                    tracing::info!(%shard, ?event, "this primary has stepped down with all of its \
+                                                    writes committed");
+                } else {
+                    tracing::warn!(%shard, ?event, "this primary has stepped down; any uncommitted \
+                                                    writes are in doubt");
+                }
             }
             Event::Failed { cause, text } => {
                 self.end_epoch();
@@ -150,11 +166,7 @@ impl Shared {
                 state.status_update.failed = Some(text.clone());
                 self.applied.fail(Error::Closed);
                 self.epoch_changes.fail(Error::Closed);
-                tracing::error!(
-                    %shard, %text,
-                    "this replica has failed and no longer serves; remove the cause, and start it \
-                     again"
-                );
+                tracing::error!(%shard, %text, "this replica has failed and no longer serves");
             }
             Event::JoinedInSync { replica, from, to, shipped_bytes, .. } => {
                 let join = Join {
@@ -234,9 +246,6 @@ impl Shared {
 fn log_event(shard: ShardId, event: &Event) {
     match event {
         Event::Serving { epoch } => tracing::info!(%shard, %epoch, "this primary serves"),
-        Event::SwitchedOver { epoch, at, to } => {
-            tracing::info!(%shard, %epoch, %at, %to, "this primary has switched over to a mirror");
-        }
         Event::Rerouted { replica } => {
             tracing::info!(
                 %shard, %replica,
