@@ -145,15 +145,50 @@ fn a_file_outside_the_store_or_listed_twice_is_refused() {
     let mut primary = filled(5);
     for name in ["../control-0", "/etc/passwd", "pairs", "pairs/."] {
         let add = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
-            let Ok(TransferResponse::Files(mut files)) = TransferResponse::decode(&answer) else {
-                return answer;
-            };
-            files.push(files[0].clone());
-            files[1].name = name.to_owned();
-            body(&TransferResponse::Files(files))
+            let mut response = TransferResponse::decode(&answer).unwrap();
+            match &mut response {
+                TransferResponse::BackupOpened(info) => info.file_count += 1,
+                TransferResponse::Files(files) => {
+                    files.push(files[0].clone());
+                    files[1].name = name.to_owned();
+                    files[1].bytes = 0;
+                }
+                _ => return answer,
+            }
+            body(&response)
         };
         let ended = Wire::new(1).run(&mut primary, &mut Directory::default(), plan(), add);
         assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{name}: {ended:?}");
+    }
+}
+
+#[test]
+fn a_list_of_files_beyond_its_bounds_is_refused_at_once() {
+    let mut primary = filled(5);
+    for (fault, lists) in [("endless", 0), ("long name", 1), ("more files", 1), ("more bytes", 1)] {
+        let lie = |_: &mut Wire, _: &mut Primary, _: &mut RebuildTarget, answer: Bytes| {
+            let mut response = TransferResponse::decode(&answer).unwrap();
+            match (fault, &mut response) {
+                ("endless", TransferResponse::BackupOpened(info)) => info.file_count = usize::MAX,
+                ("long name", TransferResponse::BackupOpened(info)) => info.file_count += 1,
+                ("long name", TransferResponse::Files(files)) if !files.is_empty() => {
+                    files[0].name = "x".repeat(1000);
+                }
+                ("more files", TransferResponse::Files(files)) => {
+                    files.push(files[0].clone());
+                    files[1].name = "another".to_owned();
+                    files[1].bytes = 0;
+                }
+                ("more bytes", TransferResponse::Files(files)) => files[0].bytes += 1,
+                _ => return answer,
+            }
+            body(&response)
+        };
+
+        let mut wire = Wire::new(1);
+        let ended = wire.run(&mut primary, &mut Directory::default(), plan(), lie);
+        assert!(matches!(ended, Err(RebuildError::InvalidResponse(_))), "{fault}: {ended:?}");
+        assert_eq!(wire.asked.get("list").copied().unwrap_or(0), lists, "{fault}");
     }
 }
 
