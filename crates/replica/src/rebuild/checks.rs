@@ -1,5 +1,5 @@
-//! Checks before a rebuild: the identity of the directory, and whether the log of the source can be
-//! continued.
+//! Checks before a rebuild: the identity of the directory, whether the log of the source can be
+//! continued, and whether its files are what it has announced.
 
 use outrigger_wal::disk::DiskExt;
 use outrigger_wal::format::is_segment_bytes;
@@ -7,7 +7,12 @@ use outrigger_wal::format::is_segment_bytes;
 use super::RebuildError;
 use super::staging::Staging;
 use crate::control::{ControlError, ControlFile, Identity};
-use crate::transfer::SessionInfo;
+use crate::store::files::is_safe_name;
+use crate::transfer::{ListedFile, SessionInfo};
+
+/// LIMIT: the files of a snapshot, because their list is held in memory. With files of only 4 MiB,
+/// this is a store of 64 TiB.
+const MAX_FILES: usize = 1 << 24;
 
 /// Reads the old control file. A corrupt or missing one counts as none.
 pub(super) fn read_old_control(
@@ -39,6 +44,11 @@ pub(super) fn check_identity(found: &Identity, expected: &Identity) -> Result<()
 
 /// Returns an error if the description of a backup is not consistent.
 pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(), RebuildError> {
+    if info.file_count > MAX_FILES {
+        let what = format!("a snapshot of {} files, and the limit is {MAX_FILES}", info.file_count);
+        return Err(RebuildError::InvalidResponse(what));
+    }
+
     let SessionInfo { state_lsn, log_start, log_end, segment_bytes, ref epochs, .. } = *info;
     let is_size_valid = is_segment_bytes(segment_bytes)
         && (identity.segment_bytes == 0 || identity.segment_bytes == segment_bytes);
@@ -62,4 +72,36 @@ pub(super) fn check_session(info: &SessionInfo, identity: &Identity) -> Result<(
         "a state at LSN {state_lsn}, with the log from {log_start} to {log_end} in segments of \
          {segment_bytes} bytes"
     )))
+}
+
+/// Returns an error if `more` cannot follow the files that were `listed` so far.
+pub(super) fn check_listed_files(
+    info: &SessionInfo,
+    listed: &[ListedFile],
+    more: &[ListedFile],
+) -> Result<(), RebuildError> {
+    let SessionInfo { file_count, state_bytes, .. } = *info;
+    let count = listed.len().saturating_add(more.len());
+    if more.is_empty() || count > file_count {
+        let what = format!("a list of {count} files instead of {file_count}");
+        return Err(RebuildError::InvalidResponse(what));
+    }
+
+    // This also bounds the length of a name before it is kept.
+    if let Some(file) = more.iter().find(|file| !is_safe_name(&file.name)) {
+        let what = format!("the invalid file name {:?}", file.name);
+        return Err(RebuildError::InvalidResponse(what));
+    }
+
+    if count < file_count {
+        return Ok(());
+    }
+
+    // The disk is known to have room only for the announced size.
+    let bytes = listed.iter().chain(more).map(|file| file.bytes).fold(0, u64::saturating_add);
+    if bytes > state_bytes {
+        let what = format!("files of {bytes} bytes instead of {state_bytes}");
+        return Err(RebuildError::InvalidResponse(what));
+    }
+    Ok(())
 }

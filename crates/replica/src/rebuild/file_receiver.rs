@@ -89,8 +89,9 @@ impl FileReceiver {
     ) -> Result<Self, RebuildError> {
         let mut names = BTreeSet::new();
         for ListedFile { name, .. } in &files {
-            if !is_safe_name(name) || !names.insert(Path::new(name)) {
-                let what = format!("the invalid or repeated file name {name:?}");
+            debug_assert!(is_safe_name(name), "names are checked as they arrive");
+            if !names.insert(Path::new(name)) {
+                let what = format!("the repeated file name {name:?}");
                 return Err(RebuildError::InvalidResponse(what));
             }
         }

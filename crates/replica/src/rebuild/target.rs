@@ -12,7 +12,7 @@ use outrigger_wal::disk::DiskExt;
 use outrigger_wal::{Lsn, Micros};
 
 use super::RebuildError;
-use super::checks::{check_identity, check_session, read_old_control};
+use super::checks::{check_identity, check_listed_files, check_session, read_old_control};
 use super::file_receiver::FileReceiver;
 use super::log_receiver::LogReceiver;
 use super::plan::{Progress, RebuildAction, RebuildPlan};
@@ -269,7 +269,9 @@ impl RebuildTarget {
             (TransferResponse::BackupOpened(info), Phase::Open) => {
                 self.handle_session(now, staging, *info)
             }
-            (TransferResponse::Files(more), Phase::List(files)) if !more.is_empty() => {
+            (TransferResponse::Files(more), Phase::List(files)) => {
+                let Some(info) = &self.session else { return Ok(()) };
+                check_listed_files(info, files, &more)?;
                 files.extend(more);
                 Ok(())
             }
