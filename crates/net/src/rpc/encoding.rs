@@ -12,7 +12,7 @@ use crate::codec::{CodecError, FieldReader, FieldWriter};
 use crate::shard_config::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, ShardConfig};
 
 /// The version of the encoding.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 /// Stands in for the version in front of a compressed encoding.
 const COMPRESSED: u8 = 0x80;
 /// Smaller values are not worth compressing.
