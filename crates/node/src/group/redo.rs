@@ -25,6 +25,8 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     ///
     /// # Errors
     /// [`WriteError::EpochEnded`]. The record will never be replayed, and every later call fails too.
+    /// If the shard is read-only because its log is corrupt on every replica, this call fails the
+    /// node, since the store may already hold a change that the log cannot take.
     ///
     /// # Durability
     /// None, until [`PendingCommit::committed`] or [`PendingCommit::wait`] says so. Release the
