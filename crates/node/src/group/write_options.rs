@@ -10,7 +10,8 @@ use crate::state_machine::write::Execution;
 /// ```
 /// # use outrigger_node::{Node, StateMachine, WriteError, WriteOptions, Written};
 /// # async fn run<S: StateMachine>(node: Node<S>, command: S::Command) -> Result<(), WriteError> {
-/// # let (session, sequence) = (0x5eed, 1);
+/// # let session = 0x5eed;
+/// # let sequence = 1;
 /// let options = WriteOptions::new().once(session, sequence);
 /// let Written { reply, token, .. } = node.write_with(command, options).await?;
 /// # Ok(()) }
