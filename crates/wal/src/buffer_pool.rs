@@ -23,8 +23,9 @@ const BUFFER_BYTES: usize = 4 << 20;
 /// A larger block gets a dedicated buffer, which is freed together with the block.
 const MAX_SHARED_BLOCK_BYTES: usize = BUFFER_BYTES / 4;
 const _: () = assert!(MAX_SHARED_BLOCK_BYTES <= FIRST_BUFFER_BYTES);
-/// Number of used-up buffers that are remembered until their blocks were dropped.
-const MAX_RETIRED_BUFFERS: usize = 6;
+/// Number of used-up buffers that are remembered until their blocks were dropped. They have to hold
+/// more than a busy log keeps in memory, or else each is forgotten before it can be reused.
+const MAX_RETIRED_BUFFERS: usize = 14;
 
 /// Pool of page-aligned buffers, each shared by several blocks. Used-up buffers are kept oldest
 /// first, because their blocks are dropped in about that order.
@@ -210,6 +211,22 @@ mod tests {
         }
 
         assert_eq!(places[1], places[2]);
+    }
+
+    #[test]
+    fn buffers_are_reused_under_the_largest_default_backlog() {
+        let backlog = usize::try_from(crate::LogOptions::default().max_pending_bytes).unwrap();
+        let mut pool = BufferPool::default();
+        let mut blocks = VecDeque::new();
+        for _ in 0..100 {
+            let mut buffer = pool.acquire(0);
+            buffer.extend_from_slice(&[7; PAGE]);
+            pool.release(buffer.split_off(PAGE));
+            blocks.push_front(buffer.freeze());
+            blocks.truncate(backlog / BUFFER_BYTES);
+        }
+
+        assert!(pool.reuse().is_some());
     }
 
     #[test]
