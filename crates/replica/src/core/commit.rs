@@ -139,6 +139,10 @@ impl ReplicaCore {
             self.control_writer.persist();
         }
 
+        let free_bytes = self.free_bytes().unwrap_or(0);
+        let spare_bytes = self.spare_space.bytes(free_bytes, self.options.slots.min_free_bytes);
+        self.log.set_spare_bytes(spare_bytes);
+
         // ORDER: the retention point is durable before any log below it is recycled.
         let is_control_written = !self.control_writer.is_dirty() && self.control_writer.is_idle();
         if is_control_written && floor.0 / segment > self.log.start().0 / segment {

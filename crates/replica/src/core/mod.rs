@@ -74,6 +74,7 @@ mod read_index;
 mod recorded_set;
 mod replication;
 mod slots;
+mod spare_space;
 mod store_ahead;
 mod switchover;
 
@@ -115,6 +116,7 @@ use output::Output;
 use phase::Phase;
 use primary_stream::PrimaryMarks;
 use slots::Slots;
+use spare_space::SpareSpace;
 use store_ahead::StorePhase;
 use switchover::Requesters;
 
@@ -156,6 +158,7 @@ pub struct ReplicaCore {
     apply_queue: ApplyQueue,
     store_phase: StorePhase,
     checkpointed: Lsn,
+    spare_space: SpareSpace,
     slots: Slots,
 
     phase: Phase,
@@ -248,6 +251,7 @@ impl ReplicaCore {
             apply_queue: ApplyQueue::new(log.boundary_before(applied).unwrap_or(applied), applied),
             store_phase: StorePhase::Replaying,
             checkpointed: applied,
+            spare_space: SpareSpace::default(),
             slots: Slots::new(options.slots),
             phase: Phase::Waiting,
             links: Links::new(),
@@ -318,7 +322,10 @@ impl ReplicaCore {
                     primary.read_index.on_reads(count);
                 }
             }
-            Input::Checkpointed(to) => self.checkpointed = self.checkpointed.max(to),
+            Input::Checkpointed(to) => {
+                self.spare_space.on_checkpoint(to.since(self.checkpointed));
+                self.checkpointed = self.checkpointed.max(to);
+            }
             Input::StoreReopened(checkpointed) => self.on_store_reopened(checkpointed),
             Input::StoreFailed(text) => self.fail(FailureCause::Other, text, out),
             Input::LogTruncated(result) => self.on_log_truncated(*result, out),

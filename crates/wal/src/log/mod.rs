@@ -641,6 +641,13 @@ impl Log {
         self.start
     }
 
+    /// Sets the space that recycled segment files may take while they wait to be reused, if that is
+    /// more than [`LogOptions::spare_segments`]. The next poll begins to delete any surplus.
+    pub fn set_spare_bytes(&mut self, bytes: u64) {
+        let files = usize::try_from(bytes / self.segment_bytes).unwrap_or(usize::MAX);
+        self.segments.set_max_spares(files.max(self.options.spare_segments));
+    }
+
     fn check_not_poisoned(&self) -> Result<(), Error> {
         match &self.poison {
             Some(cause) => Err(Error::Poisoned { cause: cause.clone() }),

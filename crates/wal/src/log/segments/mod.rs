@@ -85,6 +85,10 @@ impl Segments {
         }
     }
 
+    pub(crate) const fn set_max_spares(&mut self, max_spares: usize) {
+        self.max_spares = max_spares;
+    }
+
     pub(crate) fn is_ready(&self, segment: u64) -> bool {
         self.ready.contains(&segment)
     }

@@ -260,3 +260,16 @@ fn full_disk_removes_the_partial_file_and_reuses_a_retired_one() {
     assert!(harness.segments.is_ready(2));
     assert_eq!((harness.segments.fault(), harness.zeros()), (None, 1));
 }
+
+#[test]
+fn spare_files_are_deleted_only_when_their_limit_falls() {
+    let mut harness = Harness::new(0..10, 2);
+    harness.segments.set_max_spares(8);
+    harness.retire_below(8);
+    harness.settle(8 * SIZE + 1);
+    assert_eq!(harness.segments.spares.len(), 8);
+
+    harness.segments.set_max_spares(2);
+    harness.settle(8 * SIZE + 1);
+    assert_eq!(harness.segments.spares.len(), 2);
+}

@@ -1,0 +1,53 @@
+//! How much recycled log a replica keeps as spare files.
+//!
+//! A checkpoint of a large state frees much log at once, and the log then grows by as much again.
+//! Deleting those files can stall the device, and their replacements have to be filled with zeros.
+//! So the replica estimates the log between two checkpoints, as PostgreSQL does in
+//! `UpdateCheckPointDistanceEstimate`, and keeps files for it.
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SpareSpace {
+    distance_bytes: u64,
+}
+
+impl SpareSpace {
+    /// Notes a checkpoint that is `distance_bytes` after the previous one. The estimate rises at
+    /// once and falls slowly, so that a checkpoint that somebody asked for changes little.
+    pub(super) fn on_checkpoint(&mut self, distance_bytes: u64) {
+        // The same checkpoint may be reported twice.
+        if distance_bytes > 0 {
+            let decayed = self.distance_bytes.saturating_sub(self.distance_bytes / 10);
+            self.distance_bytes = decayed.max(distance_bytes);
+        }
+    }
+
+    /// Returns the space for spare files. They never take more than is free beyond the reserve, so
+    /// they are gone before the disk counts as short of space.
+    pub(super) fn bytes(self, free_bytes: u64, reserve_bytes: u64) -> u64 {
+        let wanted = self.distance_bytes.saturating_add(self.distance_bytes / 4);
+        wanted.min(free_bytes.saturating_sub(reserve_bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spare_space_follows_the_distance_of_checkpoints() {
+        let mut space = SpareSpace::default();
+        for distance in [100, 8_000, 0, 0, 0, 1] {
+            space.on_checkpoint(distance);
+        }
+        assert_eq!(space.bytes(u64::MAX, 0), 9_000);
+
+        (0..50).for_each(|_| space.on_checkpoint(100));
+        assert_eq!(space.bytes(u64::MAX, 0), 125);
+    }
+
+    #[test]
+    fn spare_space_is_given_up_before_the_disk_is_short() {
+        let space = SpareSpace { distance_bytes: 8_000 };
+        assert_eq!([3_000, 1_000, 0].map(|free| space.bytes(free, 1_000)), [2_000, 0, 0]);
+    }
+}
