@@ -3,6 +3,9 @@
 //! It is written and read as a stream, so the encoded state is never in memory. A new file replaces
 //! it atomically, and nothing changes it in place.
 //!
+//! The file of the previous snapshot is kept, and the next one overwrites it. Deleting a large file
+//! can stall the whole device for hundreds of milliseconds, and the log's syncs with it.
+//!
 //! | bytes | field |
 //! |---|---|
 //! | 7, 1 | magic, format version |
@@ -11,12 +14,16 @@
 //! | 16 | XXH3-128 of all bytes before, little-endian |
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Take, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, Take, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, evict, link, make_dir, remove_all, replace};
+use outrigger_wal::disk::{
+    DiskError, evict, link, make_dir, move_to, private_options, remove_all, replace,
+};
+use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
@@ -25,7 +32,12 @@ use super::encoding::{Original, StateError, decode_state, encode_state, longest_
 use super::file_snapshot::SnapshotDir;
 
 const FILE: &str = "snapshot";
+/// The snapshot that is being written, or the spare file into which the next one will be.
 const NEW_FILE: &str = "snapshot-new";
+/// A second name of the snapshot, which keeps its file while it is replaced.
+const OLD_FILE: &str = "snapshot-old";
+/// A smaller file is deleted sooner than it is renamed twice.
+const MIN_SPARE_BYTES: u64 = 4 << 20;
 const MAGIC: [u8; 7] = *b"OUTRSNP";
 const VERSION: u8 = 2;
 const CHECKSUM_BYTES: u64 = 16;
@@ -36,6 +48,8 @@ const SYNC_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
     dir: PathBuf,
+    /// Held while the snapshot is read beside a writer, because its file may become the spare one.
+    readers: RwLock<()>,
 }
 
 /// A snapshot whose checksum is right.
@@ -52,8 +66,11 @@ impl SnapshotFile {
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
         make_dir(dir).map_err(StoreError::other)?;
         SnapshotDir::remove_abandoned(dir)?;
+
+        // After a crash, either may be a second name of the snapshot.
         remove_all(&dir.join(NEW_FILE)).map_err(StoreError::other)?;
-        Ok(Self { dir: dir.to_owned() })
+        remove_all(&dir.join(OLD_FILE)).map_err(StoreError::other)?;
+        Ok(Self { dir: dir.to_owned(), readers: RwLock::new(()) })
     }
 
     /// Decodes the state; `None` if no snapshot was written yet.
@@ -79,12 +96,16 @@ impl SnapshotFile {
         state: T,
     ) -> Result<Checked, StoreError> {
         let new = self.dir.join(NEW_FILE);
+        if self.may_be_read(&new) {
+            remove_all(&new).map_err(StoreError::other)?;
+        }
+
         let checked = self.write_and_read_back(&new, at, state).inspect_err(|_| {
             // A file that stays only takes space, and the caller needs the first error.
             fs::remove_file(&new).ok();
         })?;
 
-        replace(&new, &self.dir.join(FILE)).map_err(|error| match error {
+        self.swap_with(&new).map_err(|error| match error {
             DiskError::NoSpace { .. } => self.write_error(&ErrorKind::StorageFull.into()),
             other => self.write_error(&io::Error::other(other.to_string())),
         })?;
@@ -93,6 +114,7 @@ impl SnapshotFile {
 
     /// Verifies the checksum, as [`StateStore::verify`](outrigger_replica::StateStore::verify).
     pub(super) fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        let _reading = self.readers.read();
         let Some(path) = self.existing()? else { return Ok(()) };
 
         let mut reader = Reader::open(&path)?;
@@ -107,6 +129,7 @@ impl SnapshotFile {
     /// Returns the snapshot under a second name, which outlives its replacement by the next one;
     /// `None` if there is no intact snapshot.
     pub(super) fn share(&self) -> Result<Option<Snapshot>, StoreError> {
+        let _reading = self.readers.read();
         let Some(original) = self.existing()? else { return Ok(None) };
         let dir = SnapshotDir::create(&self.dir)?;
         let path = dir.path().join(FILE);
@@ -129,6 +152,28 @@ impl SnapshotFile {
 
         let source = FileSource::OnDisk { path, hash: Some(hash) };
         Ok(Some(Snapshot::new(at, vec![StoreFile { name: FILE.to_owned(), source }], dir)))
+    }
+
+    /// Returns whether somebody may still read the snapshot that the spare file has held.
+    fn may_be_read(&self, spare: &Path) -> bool {
+        // ORDER: the readers first, because one of them may be about to link the file.
+        self.readers.is_locked() || !spare.metadata().is_ok_and(|file| file.nlink() == 1)
+    }
+
+    /// Makes `new` the snapshot, and leaves the previous file under that name if it is large.
+    fn swap_with(&self, new: &Path) -> Result<(), DiskError> {
+        let current = self.dir.join(FILE);
+        let old = self.dir.join(OLD_FILE);
+        let is_large = current.metadata().is_ok_and(|file| file.len() >= MIN_SPARE_BYTES);
+        // Some file systems have no hard links.
+        let is_kept = is_large && link(&current, &old).is_ok();
+
+        // ORDER: the old file can be overwritten only once its replacement is durable.
+        replace(new, &current)?;
+        if is_kept {
+            move_to(&old, new)?;
+        }
+        Ok(())
     }
 
     fn existing(&self) -> Result<Option<PathBuf>, StoreError> {
@@ -163,17 +208,20 @@ impl SnapshotFile {
 }
 
 fn write(path: &Path, at: Lsn, state: &impl Serialize) -> Result<Original, StateError> {
-    let file = NewFile { file: create_private(path)?, checksum: Xxh3::new(), unsynced_bytes: 0 };
+    let file = private_options().open(path)?;
+    let file = NewFile { file, checksum: Xxh3::new(), unsynced_bytes: 0 };
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
     writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
     let original = encode_state(state, &mut writer)?;
 
     let NewFile { mut file, checksum, .. } = writer.into_inner().map_err(io::Error::from)?;
     file.write_all(&checksum.digest128().to_le_bytes())?;
+    let bytes = file.stream_position()?;
+    file.set_len(bytes)?;
     file.sync_data()?;
 
     // The page cache proves nothing about the device. If this hint is ignored, the cache is read.
-    evict(&file, 0..file.metadata()?.len());
+    evict(&file, 0..bytes);
     Ok(original)
 }
 
@@ -294,4 +342,59 @@ impl Read for Contents {
 
 fn read_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     move |cause| StoreError::io(path, "reading the snapshot", &cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Later snapshots are shorter, so that remains of an earlier one would show.
+    fn save(file: &SnapshotFile, number: u8) {
+        let state = number.to_string().repeat((5 << 20) - usize::from(number));
+        file.save(Lsn(number.into()), state).unwrap();
+    }
+
+    #[test]
+    fn large_snapshots_take_turns_in_two_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SnapshotFile::open(dir.path()).unwrap();
+        save(&file, 1);
+        // While it is open, no other file can get its inode.
+        let first = File::open(dir.path().join(FILE)).unwrap();
+
+        save(&file, 2);
+        save(&file, 3);
+
+        let third = dir.path().join(FILE).metadata().unwrap();
+        assert_eq!(third.ino(), first.metadata().unwrap().ino());
+        assert_eq!(file.load::<String>().unwrap().unwrap().0.at, Lsn(3));
+    }
+
+    #[test]
+    fn a_snapshot_that_is_shared_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SnapshotFile::open(dir.path()).unwrap();
+        save(&file, 1);
+        let shared = file.share().unwrap().unwrap();
+
+        save(&file, 2);
+        save(&file, 3);
+
+        let FileSource::OnDisk { path, .. } = &shared.files()[0].source else { panic!() };
+        assert_eq!(Reader::open(path).unwrap().finish().unwrap().at, Lsn(1));
+    }
+
+    #[test]
+    fn a_snapshot_that_is_being_verified_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = SnapshotFile::open(dir.path()).unwrap();
+        save(&file, 1);
+
+        let mut later = 2..=3;
+        let verified = file.verify(&mut |_| {
+            later.by_ref().for_each(|number| save(&file, number));
+            true
+        });
+        verified.unwrap();
+    }
 }
