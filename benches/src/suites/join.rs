@@ -1,7 +1,7 @@
-//! `outrigger-bench join`: a node joins a group that has a large state in files and takes writes,
-//! next to `cp` and `sync` of those files under the same writes.
+//! `outrigger-bench join`: a third node joins a group that has a large state in files and takes
+//! writes, next to `cp` and `sync` of those files under the same writes.
 //!
-//! Both nodes run in this process and share one disk. The files are not in the page cache when
+//! All nodes run in this process and share one disk. The files are not in the page cache when
 //! either side begins, because a state of production size would not be.
 
 use std::fs::{self, File};
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Size of the state; the disk needs room for four times as much
+    /// Size of the state; the disk needs room for five times as much
     #[arg(long, value_name = "MIB", default_value_t = 4_096)]
     #[arg(value_parser = value_parser!(u64).range(1..=1 << 30))]
     state_mib: u64,
@@ -88,6 +88,8 @@ async fn run_round(dir: &Path, state: &Path) -> Result<Round, Error> {
     let first = open(config(0).with_init(true).with_import(state)).await?;
     first.primary().await?;
     let second = open(config(1)).await?;
+    let third = open(config(2)).await?;
+    join(&first, &second, &peers[..2]).await?;
 
     let files = dir.join("0/store");
     let both = async {
@@ -95,20 +97,33 @@ async fn run_round(dir: &Path, state: &Path) -> Result<Round, Error> {
 
         evict_all(&files)?;
         let began = Instant::now();
-        first.add_node(&peers[1], MemberKind::Replica).await?;
-        let mut status = second.status();
-        status.wait_for(|status| status.role == NodeRole::Mirror && status.in_sync == 2).await?;
+        join(&first, &third, &peers[..3]).await?;
         Ok::<_, Error>(Round { join: began.elapsed(), copy })
     };
 
     let round = tokio::select! {
         round = both => round?,
         Err(error) = keep_writing(&first) => return Err(error),
-        failure = second.failed() => return Err(failure.to_string().into()),
     };
+    third.shutdown().await?;
     second.shutdown().await?;
     first.shutdown().await?;
     Ok(round)
+}
+
+/// Adds the last of the `members`, and waits until it is in sync.
+async fn join(primary: &FileNode, new: &FileNode, members: &[String]) -> Result<(), Error> {
+    let joined = async {
+        primary.add_node(members.last().ok_or("no members")?, MemberKind::Replica).await?;
+        let mut status = new.status();
+        status.wait_for(|it| it.role == NodeRole::Mirror && it.in_sync == members.len()).await?;
+        Ok(())
+    };
+
+    tokio::select! {
+        joined = joined => joined,
+        failure = new.failed() => Err(failure.to_string().into()),
+    }
 }
 
 async fn time_copy(from: &Path, to: &Path) -> Result<Duration, Error> {

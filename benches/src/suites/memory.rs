@@ -1,5 +1,5 @@
 //! `outrigger-bench memory`: the peak memory and the longest pause of a node with a large state,
-//! while it takes snapshots and while another node joins.
+//! while a third node joins, and while it takes snapshots after that.
 //!
 //! Each kind of map gets a new process, because an allocator keeps memory that was freed. Memory is
 //! counted from that of the node with an empty state. Rows are overwritten at random all the time,
@@ -33,7 +33,7 @@ const WARM_UP_MIB: usize = 40;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Size of the state in memory; two nodes together need up to 4.5 times as much
+    /// Size of the state in memory; the nodes together need up to seven times as much
     #[arg(long, value_name = "MIB", default_value_t = 1_024)]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     state_mib: u32,
@@ -45,7 +45,7 @@ pub(crate) struct Options {
 pub(crate) struct NodeOptions {
     map: Map,
     dir: PathBuf,
-    /// The first node and the one that joins
+    /// The nodes of the group; a mirror is the last of them
     #[arg(value_delimiter = ',')]
     peers: Vec<String>,
     /// Be the first node, and measure a state of this size
@@ -102,7 +102,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             (Map::Plain, 7441, 2.2, Aim::Informational),
             (Map::Persistent, 7451, 1.5, Aim::AtMost(100.0)),
         ] {
-            let cases = measure_in_child(options, map, &addresses(first_port)[..2]).await?;
+            let cases = measure_in_child(options, map, &addresses(first_port)).await?;
             for ([peak_name, pause_name], case) in map.cases().into_iter().zip(cases) {
                 let peak_mib = case.peaks_mib.iter().copied().fold(0.0, f64::max);
                 let peak = Row {
@@ -153,10 +153,10 @@ pub(crate) fn run_node(options: &NodeOptions) -> Result<Verdict, Error> {
 
 async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> Result<(), Error> {
     let NodeOptions { map, dir, peers, .. } = options;
-    let [first, second] = &peers[..] else { return Err("expected two peers".into()) };
+    let [first, .., last] = &peers[..] else { return Err("expected several peers".into()) };
     let Some(state_mib) = options.state_mib else {
-        let node = Node::<S>::open(NodeConfig::new(dir.join("second"), second, peers)).await?;
-        announce(second.parse()?)?;
+        let node = Node::<S>::open(NodeConfig::new(dir.join(last), last, peers)).await?;
+        announce(last.parse()?)?;
         return Err(node.failed().await.to_string().into());
     };
 
@@ -164,6 +164,10 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     config.settings.retain_bytes = 0;
     config.write_timeout = Duration::from_secs(600);
     let node = Node::<S>::open(config).await?;
+    let _second = Process::start(map.node_command(dir, &peers[..2])?, &dir.join("second.log"))?;
+    node.add_node(&peers[1], MemberKind::Replica).await?;
+    node.status().wait_for(|status| status.in_sync == 2).await?;
+
     for _ in 0..WARM_UP_MIB * 16 {
         node.write(Overwrite { rows: 0..0, padding: "p".repeat(64 << 10) }).await?;
     }
@@ -178,7 +182,24 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     }
     let state_mib = grown_mib("VmRSS:")?;
 
+    node.take_snapshot().await?;
+
+    let joining = Process::start(map.node_command(dir, peers)?, &dir.join("third.log"))?;
+    let joining_empty_mib = memory_mib(joining.pid(), "VmRSS:")?;
+    reset_peak()?;
+    let (longest_pause, time) = under_writes(&node, rows, async {
+        node.add_node(last, MemberKind::Replica).await?;
+        node.status().wait_for(|status| status.in_sync == 3).await?;
+        Ok(())
+    })
+    .await?;
+
+    let joining_mib = memory_mib(joining.pid(), "VmHWM:")? - joining_empty_mib;
+    let peaks_mib = vec![grown_mib("VmHWM:")?, joining_mib];
+    let join = Measured { state_mib, peaks_mib, longest_pause, time };
+
     // The second snapshot shows whether the memory of the first one is used again.
+    reset_peak()?;
     let (longest_pause, time) = under_writes(&node, rows, async {
         node.take_snapshot().await?;
         node.take_snapshot().await?;
@@ -188,20 +209,12 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     let snapshots =
         Measured { state_mib, peaks_mib: vec![grown_mib("VmHWM:")?], longest_pause, time };
 
-    let joining = Process::start(map.node_command(dir, peers)?, &dir.join("second.log"))?;
-    let joining_empty_mib = memory_mib(joining.pid(), "VmRSS:")?;
-    // This sets the peak back to the present size.
-    std::fs::write("/proc/self/clear_refs", "5")?;
-    let (longest_pause, time) = under_writes(&node, rows, async {
-        node.add_node(second, MemberKind::Replica).await?;
-        node.status().wait_for(|status| status.in_sync == 2).await?;
-        Ok(())
-    })
-    .await?;
+    Ok(print_json(&[snapshots, join])?)
+}
 
-    let joining_mib = memory_mib(joining.pid(), "VmHWM:")? - joining_empty_mib;
-    let peaks_mib = vec![grown_mib("VmHWM:")?, joining_mib];
-    Ok(print_json(&[snapshots, Measured { state_mib, peaks_mib, longest_pause, time }])?)
+/// Sets the peak memory of this process back to its present size.
+fn reset_peak() -> std::io::Result<()> {
+    std::fs::write("/proc/self/clear_refs", "5")
 }
 
 /// Overwrites rows during `work`. Returns the longest time between two writes, and the whole time.

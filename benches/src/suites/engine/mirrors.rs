@@ -36,7 +36,7 @@ pub(super) struct Layout {
     #[arg(value_delimiter = ',')]
     peers: Vec<String>,
     #[arg(long)]
-    segment_mib: Option<u32>,
+    segment_mib: u32,
 }
 
 #[derive(Debug, Args)]
@@ -110,7 +110,7 @@ impl Layout {
             let mut command = Command::new(std::env::current_exe()?);
             command.args(["engine-mirror", kind.get_name()]).arg(&self.dir);
             command.arg(self.peers.join(",")).arg(format!("--index={index}"));
-            command.args(self.segment_mib.map(|mib| format!("--segment-mib={mib}")));
+            command.arg(format!("--segment-mib={}", self.segment_mib));
             Process::start(command, &self.dir.join(format!("{index}.log")))
         };
         (1..COPIES).map(start).collect()
@@ -125,9 +125,7 @@ impl Layout {
         let mut config = NodeConfig::new(dir, &self.peers[index], &self.peers);
         config.init = index == 0;
         config.settings.retain_bytes = RETAINED_BYTES;
-        if let Some(mib) = self.segment_mib {
-            config.segment_bytes = u64::from(mib) << 20;
-        }
+        config.segment_bytes = u64::from(self.segment_mib) << 20;
         Ok(Node::open_with_blocking(config, engine)?)
     }
 
