@@ -196,8 +196,8 @@ class Node(Party):
     def start(self):
         return self.spawn(f"outrigger-pg serve --config {self.name}.toml")
 
-    def segments(self, generation=0):
-        return sorted(Path(f"{self.name}/store/wal-{generation}").glob("?" * 24))
+    def segments(self, resets=0):
+        return sorted(Path(f"{self.name}/store/wal-{resets}").glob("?" * 24))
 
 
 class Group:

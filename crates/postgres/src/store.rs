@@ -64,15 +64,15 @@ impl Store {
     }
 
     pub(crate) fn segments(&self) -> Result<Segments, Refusal> {
-        let State { generation, log, .. } = self.state();
-        let dir = log_dir(&self.dir, generation);
-        Ok(Segments { dir, generation, log: log.ok_or(Refusal::NoLog)? })
+        let State { resets, log, .. } = self.state();
+        let dir = log_dir(&self.dir, resets);
+        Ok(Segments { dir, resets, log: log.ok_or(Refusal::NoLog)? })
     }
 
     /// Writes what an accepted command has added to a log that was on `earlier_timeline`.
     fn write(&self, state: &State, command: &Command, earlier_timeline: u32) -> io::Result<()> {
         let Some(log) = &state.log else { return Ok(()) };
-        let dir = log_dir(&self.dir, state.generation);
+        let dir = log_dir(&self.dir, state.resets);
 
         for (name, text) in log.source.history.files(earlier_timeline, log.timeline()) {
             let path = dir.join(name);
@@ -163,7 +163,7 @@ impl Store {
     fn remove_trimmed(&self, state: &State) -> io::Result<()> {
         let Some(log) = &state.log else { return Ok(()) };
 
-        for file in list(&log_dir(&self.dir, state.generation))? {
+        for file in list(&log_dir(&self.dir, state.resets))? {
             if ends_by(&file, log, log.start) {
                 fs::remove_file(file.path())?;
             }
@@ -177,12 +177,12 @@ impl Store {
         let committed = self.committed.lock().clone();
         let state = &committed.state;
 
-        for generation in 0..=state.generation {
-            let is_set_aside = generation < state.generation;
-            let target_dir = log_dir(target, generation);
+        for resets in 0..=state.resets {
+            let is_set_aside = resets < state.resets;
+            let target_dir = log_dir(target, resets);
             make_dir(&target_dir)?;
 
-            for file in list(&log_dir(&self.dir, generation))? {
+            for file in list(&log_dir(&self.dir, resets))? {
                 let is_finished = state.log().is_ok_and(|log| ends_by(&file, log, log.end()));
                 let copy = target_dir.join(file.file_name());
                 if is_set_aside || is_finished {
@@ -293,7 +293,7 @@ impl OnDiskStateMachine for Store {
 #[derive(Clone)]
 pub(crate) struct Segments {
     pub(crate) dir: PathBuf,
-    pub(crate) generation: u32,
+    pub(crate) resets: u32,
     pub(crate) log: Log,
 }
 
@@ -346,8 +346,8 @@ impl Segments {
     }
 }
 
-fn log_dir(dir: &Path, generation: u32) -> PathBuf {
-    dir.join(format!("wal-{generation}"))
+fn log_dir(dir: &Path, resets: u32) -> PathBuf {
+    dir.join(format!("wal-{resets}"))
 }
 
 fn list(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {

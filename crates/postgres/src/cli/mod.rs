@@ -182,7 +182,7 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
 
     let old_log = format!("the log from {} to {}", Lsn(log.start), Lsn(log.end()));
     ensure!(is_confirmed, "this gives up {old_log}; repeat it with --accept-data-loss");
-    group.order(|_| Ok(Order::Reset { generation: state.generation })).await?;
+    group.order(|_| Ok(Order::Reset { resets: state.resets })).await?;
 
     let dir = report.log.map(|log| log.directory).unwrap_or_default();
     Ok(format!("{old_log} stays in {} until you remove it; take a new base backup", dir.display()))

@@ -36,7 +36,7 @@ pub(crate) enum Command {
     /// Records the settings that the source had when its log ended at `flushed`.
     Promise { session: u64, promise: Promise, flushed: u64 },
     /// Records what is in the archive, and trims all of that but the latest `keep_bytes`.
-    Archived { generation: u32, end: u64, timeline: u32, keep_bytes: u64 },
+    Archived { resets: u32, end: u64, timeline: u32, keep_bytes: u64 },
     /// Obeys an administrator, and closes the session.
     Order(Order),
 }
@@ -46,11 +46,11 @@ pub(crate) enum Order {
     /// Changes the mode. The group does not observe while the source waits for it.
     SetMode(Mode),
     /// Refuses the source from now on, if its newest timeline is still `branch`.
-    Fence { generation: u32, branch: Branch },
+    Fence { resets: u32, branch: Branch },
     /// Accepts any server with all of the log again, if no session has opened or closed since.
     Unfence { session: u64 },
-    /// Sets the log of this generation aside, so that any primary can begin a new one.
-    Reset { generation: u32 },
+    /// Sets the log aside for any primary to begin a new one, unless it has been reset since.
+    Reset { resets: u32 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ pub(crate) struct State {
     /// `None` until `init` has chosen one.
     pub(crate) mode: Option<Mode>,
     /// The number of resets. Each log has a directory of its own.
-    pub(crate) generation: u32,
+    pub(crate) resets: u32,
     /// Grows when a session opens or closes, so only the open one has this number.
     pub(crate) session: u64,
     /// The end of the log when the session opened, if the source had no tail to compare.
@@ -85,8 +85,8 @@ impl State {
             Command::Promise { session, ref promise, flushed } => {
                 self.record_promise(session, promise, flushed)?;
             }
-            Command::Archived { generation, end, timeline, keep_bytes } => {
-                Rule::KeepAcknowledged.require(generation == self.generation, Refusal::Stale)?;
+            Command::Archived { resets, end, timeline, keep_bytes } => {
+                Rule::KeepAcknowledged.require(resets == self.resets, Refusal::Stale)?;
                 self.log_mut()?.record_archived(end, timeline, keep_bytes);
             }
             Command::Order(order) => {
@@ -163,11 +163,11 @@ impl State {
                 }
                 self.log_mut()?.fence = Fence::Nobody;
             }
-            Order::Reset { generation } => {
-                if generation != self.generation {
+            Order::Reset { resets } => {
+                if resets != self.resets {
                     return Err(self.refuse_outdated_order());
                 }
-                self.generation += 1;
+                self.resets += 1;
                 self.log = None;
             }
         }
@@ -187,7 +187,7 @@ impl State {
     pub(crate) fn fence_order(&self) -> Result<Order, Refusal> {
         let history = &self.log()?.source.history;
         let branch = *history.branches.last().ok_or(Refusal::NoLog)?;
-        Ok(Order::Fence { generation: self.generation, branch })
+        Ok(Order::Fence { resets: self.resets, branch })
     }
 
     /// Checks everything about a would-be source that needs none of its log.

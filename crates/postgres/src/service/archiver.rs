@@ -20,7 +20,7 @@ const REPORTED_OUTPUT_BYTES: usize = 500;
 /// Archives the next files and trims, or waits a moment if there is nothing to do.
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let segments = service.node.read(ReadLevel::Local, Store::segments).await??;
-    let Segments { generation, ref log, .. } = segments;
+    let Segments { resets, ref log, .. } = segments;
     let config = &service.config;
 
     let (end, timeline) = match archive_next(&config.archive_command, &segments).await {
@@ -41,7 +41,7 @@ pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
 
     let can_trim = log.trimmed_start(keep_bytes) > log.start;
     if can_trim || end > log.archived || timeline > log.archived_timeline {
-        primary.write(Command::Archived { generation, end, timeline, keep_bytes }).await??;
+        primary.write(Command::Archived { resets, end, timeline, keep_bytes }).await??;
     } else {
         sleep(PAUSE).await;
     }

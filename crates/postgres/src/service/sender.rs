@@ -198,7 +198,7 @@ impl Session {
         let state = self.service.state().await?;
         match answer(state.log()?, query)? {
             Answer::Row(columns) => self.wire.put_row(&columns),
-            Answer::Stream(cursor) => self.replicate(cursor, state.generation).await?,
+            Answer::Stream(cursor) => self.replicate(cursor, state.resets).await?,
         }
         Ok(())
     }
@@ -229,9 +229,9 @@ impl Session {
     }
 
     /// Performs `START_REPLICATION`: streams one timeline, and names the next if there is one.
-    async fn replicate(&mut self, cursor: Cursor, generation: u32) -> Result<()> {
+    async fn replicate(&mut self, cursor: Cursor, resets: u32) -> Result<()> {
         self.wire.put(tag::COPY_BOTH_RESPONSE, &[&[0; 3]]);
-        let child = self.stream(cursor, generation).await?;
+        let child = self.stream(cursor, resets).await?;
         self.wire.put(tag::COPY_DONE, &[]);
 
         if let Some(child) = child {
@@ -247,7 +247,7 @@ impl Session {
     }
 
     /// Streams until the client stops, or until the timeline has a child, which it returns.
-    async fn stream(&mut self, mut cursor: Cursor, generation: u32) -> Result<Option<Branch>> {
+    async fn stream(&mut self, mut cursor: Cursor, resets: u32) -> Result<Option<Branch>> {
         let Self { service, wire, .. } = self;
         let mut seen = Lsn::ZERO;
         let mut keepalives = interval(KEEPALIVE_INTERVAL);
@@ -256,7 +256,7 @@ impl Session {
             within(CLIENT_TIMEOUT, wire.flush()).await?;
 
             let segments = service.node.read(ReadLevel::Local, Store::segments).await??;
-            ensure!(segments.generation == generation, "the group was reset");
+            ensure!(segments.resets == resets, "the group was reset");
             let end = segments.log.end().to_be_bytes();
             let next = cursor.next(&segments.log)?;
 

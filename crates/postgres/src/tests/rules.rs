@@ -144,7 +144,7 @@ fn a_delayed_order_has_no_effect() {
     let unfence = Order::Unfence { session: state.session };
     stream(&mut state, &first().promote()).unwrap();
 
-    let reset = Order::Reset { generation: 0 };
+    let reset = Order::Reset { resets: 0 };
     let obeyed =
         [fence, unfence, reset, reset].map(|order| state.apply(&Command::Order(order)).is_ok());
     assert_eq!(obeyed, [false, false, true, false]);
@@ -167,9 +167,9 @@ fn a_flipped_bit_in_a_record_or_a_page_header_is_not_acknowledged() {
 #[test]
 fn acknowledged_log_is_neither_overwritten_nor_trimmed_before_it_is_archived() {
     let state = holding(&first().switch().commit(2, 100).switch());
-    let start_after = |generation, end| {
+    let start_after = |resets, end| {
         let mut state = state.clone();
-        state.apply(&Command::Archived { generation, end, timeline: 1, keep_bytes: 0 }).ok();
+        state.apply(&Command::Archived { resets, end, timeline: 1, keep_bytes: 0 }).ok();
         state.log().unwrap().start
     };
     Rule::KeepAcknowledged.decides(|| start_after(0, 2 * SEGMENT) == 2 * SEGMENT);

@@ -59,8 +59,7 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 5 | 6 => servers[other] = latest.promote().commit(fill, 100),
                 7..=9 => command = Some(servers[other].connect(&state)),
                 10 => {
-                    command =
-                        Some(Command::Archived { generation: 0, end, timeline: 0, keep_bytes: 0 })
+                    command = Some(Command::Archived { resets: 0, end, timeline: 0, keep_bytes: 0 })
                 }
                 11 => {
                     store.sync().unwrap();
@@ -155,7 +154,7 @@ fn the_log_before_a_reset_survives_trimming_and_a_rebuild() {
     let dir = tempfile::tempdir().unwrap();
     let copy = tempfile::tempdir().unwrap();
     let store = holding(&dir, &first());
-    apply(&store, Command::Order(Order::Reset { generation: 0 })).unwrap();
+    apply(&store, Command::Order(Order::Reset { resets: 0 })).unwrap();
     apply(&store, first().switch().connect(&store.state())).unwrap();
     store.sync().unwrap();
     store.copy_to(copy.path()).unwrap();
