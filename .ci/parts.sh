@@ -1,6 +1,6 @@
 # What .ci/run and .ci/soak share: where things are, timed parts, the demo's proof, the fuzzer.
-# Sourced, not run. Each script sets `bin` to the directory of its executables, and `sim` to the
-# simulator.
+# Sourced, not run. Each script sets `bin` to the directory of its executables, `sim` to the
+# simulator, and `fuzzers` to the directory in which the fuzz targets are built.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
@@ -10,24 +10,22 @@ export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$root/target}
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0
 [[ -d ${CARGO_HOME:-$HOME/.cargo}/bin ]] && PATH=$PATH:${CARGO_HOME:-$HOME/.cargo}/bin
 
-scratch=$CARGO_TARGET_DIR/ci
-rm -rf "$scratch"
-mkdir -p "$scratch"
+# empty_scratch DIRECTORY: provides the empty directories `scratch` and `tmp`.
+empty_scratch() {
+  scratch=$1
+  rm -rf "$scratch" "/dev/shm/outrigger-ci-$$"
 
-# What processes write that are killed, and machines are not: in memory where there is plenty,
-# because the disk of a shared machine stalls for seconds now and then, which is a failure of that
-# machine and not of ours.
-tmp=$scratch/tmp
-if [[ -w /dev/shm && $(df --output=avail -B1M /dev/shm 2>/dev/null | tail -n 1) -gt 16384 \
-  && $(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo) -gt 16384 ]]; then
-  tmp=/dev/shm/outrigger-ci-$$
-  trap 'rm -rf "$tmp"' EXIT
-fi
-mkdir -p "$tmp"
-
-# The crates for embedders, in the order in which they are published.
-published=(-p outrigger-wal -p outrigger-net -p outrigger-replica -p outrigger-archive
-  -p outrigger-node -p outrigger-cluster -p outrigger)
+  # What processes write that are killed, and machines are not: in memory where there is plenty,
+  # because the disk of a shared machine stalls for seconds now and then, which is a failure of that
+  # machine and not of ours.
+  tmp=$scratch/tmp
+  if [[ -w /dev/shm && $(df --output=avail -B1M /dev/shm 2>/dev/null | tail -n 1) -gt 16384 \
+    && $(awk '/^MemAvailable/ { print int($2 / 1024) }' /proc/meminfo) -gt 16384 ]]; then
+    tmp=/dev/shm/outrigger-ci-$$
+    trap 'rm -rf "$tmp"' EXIT
+  fi
+  mkdir -p "$scratch" "$tmp"
+}
 
 report=()
 failed=()
@@ -200,30 +198,32 @@ demo_once() {
   return $ok
 }
 
-# fuzz_all SECONDS FUZZER: runs `FUZZER TARGET ARGUMENTS...` for each target. New inputs go to the
-# first directory, which is scratch, because the corpus in the tree changes only by hand.
-fuzz_all() {
-  local seconds=$1 fuzzer=$2 file target bad=0
-  mkdir -p fuzz/artifacts
-  for file in fuzz/fuzz_targets/*.rs; do
-    target=$(basename "$file" .rs)
-    mkdir -p "$scratch/corpus/$target" "fuzz/corpus/$target"
-    echo "fuzz $target, $seconds s"
-    "$fuzzer" "$target" "$scratch/corpus/$target" "fuzz/corpus/$target" -artifact_prefix=fuzz/artifacts/ \
-      -max_total_time="$seconds" -rss_limit_mb=1024 -timeout=60 -print_final_stats=1 \
-      >"$scratch/fuzz-$target.txt" 2>&1 || { tail -n 40 "$scratch/fuzz-$target.txt"; bad=1; }
-    grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || bad=1
-  done
-  return $bad
+fuzz_targets() {
+  basename -s .rs fuzz/fuzz_targets/*.rs
 }
 
-# simulators SEEDS [CLUSTER_SEEDS]: a shard, a group, an archive and a whole cluster lose nothing.
-simulators() {
-  local world
-  for world in '' --group --archive; do
-    "$sim" $world --seeds "$1"
-  done
-  "$sim" --cluster --seeds "${2:-$1}"
+host=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
+
+# fuzz_build ARGUMENTS...: builds the targets into `fuzzers`, with libFuzzer and coverage. They have
+# no sanitizer, which stable Rust lacks.
+fuzz_build() {
+  local coverage=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
+  RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${coverage[*]}" limit 2400 cargo build --locked \
+    --manifest-path fuzz/Cargo.toml --target "$host" --target-dir "$fuzzers" "$@"
+}
+
+# fuzz_one SECONDS TARGET: new inputs go to the first directory, which is scratch, because the
+# corpus in the tree changes only by hand.
+fuzz_one() {
+  local seconds=$1 target=$2 bad=0
+  mkdir -p fuzz/artifacts "$scratch/corpus/$target" "fuzz/corpus/$target"
+  echo "fuzz $target, $seconds s"
+  limit $((seconds + 120)) "$fuzzers/$host/debug/$target" \
+    "$scratch/corpus/$target" "fuzz/corpus/$target" -artifact_prefix=fuzz/artifacts/ \
+    -max_total_time="$seconds" -rss_limit_mb=1024 -timeout=60 -print_final_stats=1 \
+    >"$scratch/fuzz-$target.txt" 2>&1 || { tail -n 40 "$scratch/fuzz-$target.txt"; bad=1; }
+  grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || bad=1
+  return $bad
 }
 
 # The simulator must fail. Another failure (a panic, a wrong option, too few events) proves nothing,
@@ -242,7 +242,7 @@ finds_a_seed() {
 # The tests cover the others: scripted runs find the loss without each rule of Rule::SCRIPTED, and
 # the model check of the voters finds it without S8OneOpen and S8BothLists, and the model of
 # generations without each rule of Rule::GENERATIONS.
-rules() {
+without_each_rule() {
   local rule rules
   rules=$(sed -n '/const ALL/,/];/s/^ *Self::\([SL][0-9][0-9A-Za-z]*\),$/\1/p' crates/replica/src/rules.rs)
   [[ $(wc -l <<<"$rules") -ge 8 ]] || die "crates/replica/src/rules.rs lists no rules"

@@ -47,6 +47,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The upgrade test builds the commit in .ci/api-baseline.
-      - run: rustup toolchain install nightly --profile minimal
-      # Network namespaces and loop devices need root. The counts fit the time limit of a job.
-      - run: sudo --preserve-env env "PATH=$PATH" YEAR_DAYS=120 bash .ci/soak 20000 5 120 200 300 200 200000
+      - uses: mamba-org/setup-micromamba@v2 # It installs the newest PostgreSQL.
+      # Network namespaces and loop devices need root. A part that was not run fails the job too.
+      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/soak
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak-${{ github.run_attempt }}
+          path: target/soak
