@@ -37,7 +37,7 @@ def main(faults, seed):
     chance, counts = random.Random(seed), collections.Counter()
     print(f"seed {seed}", flush=True)
     run("mkdir archive")
-    group, primary, standby = protected(takeover=None, archive_command=ARCHIVE, keep_bytes=4 << 20,
+    group, primary, standby = protected(takeover=None, archive_command=ARCHIVE, max_log_bytes=32 << 20,
                                         checkpoint_bytes=4 << 20)
     for server in primary, standby:
         server.configure(restore_command="cp ../archive/%f %p", wal_keep_size="64MB")

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from failovers import assert_complete, assert_refused, protected
-from lab import PGBIN, PORT, USER, Group, Node, Party, Server, Writers, main, run, run_as_self, until
+from lab import PORT, USER, Group, Node, Party, Server, Writers, main, run, run_as_self, until
 from harness import browser  # lab.py has put it on the path
 
 ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
@@ -200,7 +200,7 @@ def a_link_on_which_the_tail_takes_seconds_still_carries_commits():
 
 def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
     run("mkdir archive")
-    group, a, b = protected(archive_command=ARCHIVE, keep_bytes=2 << 20, checkpoint_bytes=1 << 20)
+    group, a, b = protected(archive_command=ARCHIVE, max_log_bytes=8 << 20, checkpoint_bytes=1 << 20)
     writers, first = Writers(a), group.nodes[0].segments()[0]
     Path("bulk.sql").write_text("select pg_logical_emit_message(true, 'x', repeat('x', 300000))")
     bulk = Party("bulk").spawn(f"pgbench -h {a.host} -n -f bulk.sql -R 5 -T 600")
@@ -225,21 +225,6 @@ def nodes_are_rebuilt_and_replaced_while_the_log_is_trimmed():
     assert "older segments from the archive" in group.take_over(b.follow(), "--timeout 2", 1)
     group.take_over(b.configure(restore_command="cp ../archive/%f %p"))
     assert_complete(b, writers)
-
-
-def pgbackrest_takes_the_segments_even_twice():
-    if not PGBIN.is_relative_to("/usr/lib/postgresql"):
-        return print("SKIPPED: Debian's pgBackRest knows only Debian's PostgreSQL")
-    a = Server("a").create()
-    a.stop()
-    tool = "pgbackrest --no-config --stanza db --repo1-path $HOME/repo --lock-path $HOME --log-level-file off"
-    run(f"{tool} --pg1-path $HOME/a --no-online stanza-create")
-    Group([a.start()], size=1, archive_command=f"{tool} archive-push %p").protect(a)
-    Writers(a).commit().stop()
-    name = a.sql("select pg_walfile_name(pg_switch_wal())")
-    until(lambda: not run(f"zcmp repo/archive/db/*/*/{name}*.gz a/pg_wal/{name}"),
-          what="pgBackRest has the segment")
-    run(f"{tool} archive-push $HOME/node0/store/wal-0/{name}")
 
 
 def a_mirror_with_a_corrupt_or_missing_segment_is_rebuilt():
@@ -293,34 +278,6 @@ def a_primary_that_waits_for_an_absent_standby_is_reported():
     b.configure(synchronous_standby_names="outrigger").follow(a)
     waiting.commit()
     group.shows("protected", 0)
-
-
-def a_failing_archive_and_a_full_disk_are_reported_and_pass():
-    if not USER:
-        return print("SKIPPED: only root can mount a small disk")
-    run_as_self(f"mkdir node0; mount -t tmpfs -o size=200M,uid={USER},mode=700 none node0")
-    try:
-        group, a, b = protected(size=1, archive_command=ARCHIVE, keep_bytes=0, min_free_bytes=90 << 20,
-                                checkpoint_bytes=4 << 20)
-        writers = Writers(a)
-        group.shows("archive_command fails")
-        group.shows("MiB left")
-        until(lambda: a.write_alone(5_000_000) or "min_free_bytes" in group.ask("state", 1),
-              what="`state` reports the lack of space")
-        run("mkdir archive")
-        writers.commit()
-        until(lambda: len(group.nodes[0].segments()) < 3, what="the log is trimmed")
-        group.restart(min_free_bytes=0)
-        writers.commit()
-        run("cat /dev/zero >node0/filler", 1)
-        a.write_alone(5_000_000)
-        until(lambda: "full" in group.nodes[0].log(), what="the node logs that its disk is full")
-        run("rm node0/filler")
-        writers.commit()
-        group.take_over(b.configure(restore_command="cp ../archive/%f %p").follow())
-        assert_complete(b, writers)
-    finally:
-        run_as_self(["umount", "-l", "node0"])
 
 
 def the_group_logs_in_as_libpq_does():

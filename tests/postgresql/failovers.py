@@ -94,7 +94,7 @@ def a_fenced_primary_that_lives_on_commits_nothing():
 
 
 def a_crash_inside_a_record_loses_nothing():
-    group, a, b = protected(keep_bytes=1 << 40)
+    group, a, b = protected()
 
     def crash():
         """Returns whether it has cut a record of which the group has the first segments."""

@@ -28,7 +28,8 @@ STAND_INS = dict(
     apt="""#!/bin/sh -e
         shift; ls "$@"; [ -n "$2" ] || exit 0
         dpkg-deb -x "$2" /package; cp -r /package/etc /
-        printf 'takeover="3s"\\ndisk_probe_timeout="60s"\\nmin_free_bytes=0' >>/etc/outrigger-pg/node.toml""",
+        printf 'takeover="3s"\\ndisk_probe_timeout="60s"' >>/etc/outrigger-pg/node.toml
+        sed -i '/^max_log_bytes/s/=.*/= 268_435_456/' /etc/outrigger-pg/node.toml""",
     systemctl="""#!/bin/sh -e
         key() { sed -n "s/^$1=//p" /package/lib/systemd/system/$unit.service; }; unit=$3
         install -d -o $(key User) /var/lib/$(key StateDirectory)

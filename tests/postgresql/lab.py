@@ -208,7 +208,7 @@ class Group:
         # A busy machine must cause no failover in the group.
         self.settings = dict(
             postgresql=f"host={','.join(it.host for it in servers)} user=outrigger",
-            archive_command="true", admin_tls="tls/operator-ann", min_free_bytes=0, takeover="3s",
+            admin_tls="tls/operator-ann", max_log_bytes=1280 << 20, takeover="3s",
             disk_probe_timeout="60s")
         self.configure(**settings)
         for node in self.nodes:

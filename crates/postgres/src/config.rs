@@ -7,15 +7,16 @@ use outrigger::NodeConfig;
 use serde::Deserialize;
 
 use crate::rules::Rule;
+use crate::version;
 
-/// `retain_bytes` and `slot_max_bytes` are settings of the library. Its log repeats what the
-/// segments hold, so little of it is retained, and a mirror that has been away for long fetches the
-/// segments instead.
+/// `retain_bytes` is a setting of the library, whose log only repeats what the segments hold.
 const DEFAULTS: &str = "name = 'outrigger'
-    keep_bytes = 1_073_741_824
-    min_free_bytes = 536_870_912
-    retain_bytes = 0
-    slot_max_bytes = 4_294_967_296";
+    max_log_bytes = 8_589_934_592
+    retain_bytes = 0";
+
+/// Commands that are commonly used to switch an archive off. The group would take the log for
+/// archived, and report no standby that has lost it.
+const DUMMY_COMMANDS: [&str; 7] = ["", ":", "true", "/bin/true", "/usr/bin/true", "exit 0", "cd ."];
 
 #[derive(Deserialize)]
 pub(crate) struct Config {
@@ -23,11 +24,9 @@ pub(crate) struct Config {
     pub(crate) postgresql: String,
     /// The group's name as a standby, and that of its slot.
     pub(crate) name: String,
-    pub(crate) archive_command: String,
-    /// How much log stays for standbys although it is archived.
-    pub(crate) keep_bytes: u64,
-    /// The group stops receiving while its primary has less disk space than this.
-    pub(crate) min_free_bytes: u64,
+    pub(crate) archive_command: Option<String>,
+    /// The budget for PostgreSQL's segments on each node.
+    pub(crate) max_log_bytes: u64,
     /// The address of `/metrics` and `/health`.
     pub(crate) metrics: Option<String>,
     /// The directory with the certificate that commands use.
@@ -46,11 +45,19 @@ impl Config {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut table: toml::Table = DEFAULTS.parse()?;
         table.extend(text.parse::<toml::Table>()?);
+        let has_slot_limit = table.contains_key("slot_max_bytes");
         let mut config: Self = table.try_into()?;
         config.validate()?;
 
         let node = &mut config.node;
         node.data_dir = std::path::absolute(&node.data_dir)?;
+        node.command_version = version::COMMANDS;
+
+        // A mirror that has been away for longer fetches the segments instead of the library's log.
+        if !has_slot_limit {
+            let settings = &mut node.settings;
+            settings.slot_max_bytes = (config.max_log_bytes / 4).max(settings.checkpoint_bytes);
+        }
 
         // With a witness the library would go on with one copy, which may share a host with
         // PostgreSQL's primary.
@@ -60,6 +67,20 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the space that a node may take beyond `max_log_bytes`.
+    pub(crate) const fn overhead_bytes(&self) -> u64 {
+        let NodeConfig { settings, segment_bytes, max_apply_lag_bytes, .. } = &self.node;
+
+        // The library's log reaches back two snapshots, and has spare files for a third. Trimmed
+        // segments stay for up to two as well.
+        let between_snapshots = settings.checkpoint_bytes.saturating_add(*segment_bytes);
+        between_snapshots
+            .saturating_mul(5)
+            .saturating_add(*max_apply_lag_bytes)
+            .saturating_add(settings.slot_max_bytes)
+            .saturating_add(settings.retain_bytes)
+    }
+
     fn validate(&self) -> Result<()> {
         // The name goes into queries as it is, and PostgreSQL allows no others for a slot.
         let is_plain =
@@ -67,7 +88,13 @@ impl Config {
         let has_valid_length = (1..50).contains(&self.name.len());
         ensure!(is_plain && has_valid_length, "`name` must be 1 to 49 of a-z, 0-9 and _");
 
-        ensure!(!self.archive_command.trim().is_empty(), "`archive_command` is empty");
+        if let Some(command) = &self.archive_command {
+            ensure!(
+                !DUMMY_COMMANDS.contains(&command.trim()),
+                "`archive_command = {command:?}` archives nothing, so log that a standby needs \
+                 could be lost unnoticed; remove the key if you have no archive"
+            );
+        }
 
         // The library allows plaintext on loopback. We do not, because the log has every row.
         ensure!(

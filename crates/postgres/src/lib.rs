@@ -17,6 +17,7 @@ mod store;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod version;
 
 pub use cli::main;
 #[cfg(any(test, feature = "testing"))]

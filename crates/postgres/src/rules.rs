@@ -1,4 +1,4 @@
-//! The nine safety rules, which docs/operating/postgresql.md explains. Tests switch each one off to
+//! The safety rules, which docs/operating/postgresql.md explains. Tests switch each one off to
 //! show what it prevents; in the program they always hold.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,8 +17,10 @@ pub(crate) enum Rule {
     OneSession,
     /// Check each page header, and each record's checksum and link.
     CheckRecords,
-    /// Append only at the next position, and trim only what is archived.
+    /// Append only at the next position, and trim nothing that waits for the archive.
     KeepAcknowledged,
+    /// Within the budget, trim only what every listed server has.
+    KeepForStandbys,
     /// Send a standby no part of an unfinished record.
     ServeWholeRecords,
 }

@@ -18,10 +18,15 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::log::{Command, Log, Receipt, Refusal, Scanner, Server, State, take};
+use crate::version;
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 const STATE_FILE: &str = "state";
+/// The state file has this, its version, the encoded [`Committed`], and a checksum of all three.
+const STATE_MAGIC: &[u8] = b"outrigger-pg";
+/// The archiver's directory beside the segments. It is no part of the state.
+pub(crate) const ARCHIVE_STATUS: &str = "archive_status";
 const READ_BYTES: u64 = 256 << 10;
 /// How much of the latest log the node's checks read. A snapshot is checked too, and must not take
 /// long, so older segments are checked only on their way to the archive.
@@ -183,6 +188,10 @@ impl Store {
             make_dir(&target_dir)?;
 
             for file in list(&log_dir(&self.dir, resets))? {
+                if file.file_name() == ARCHIVE_STATUS {
+                    continue;
+                }
+
                 let is_finished = state.log().is_ok_and(|log| ends_by(&file, log, log.end()));
                 let copy = target_dir.join(file.file_name());
                 if is_set_aside || is_finished {
@@ -205,8 +214,7 @@ impl OnDiskStateMachine for Store {
     type Transaction<'a> = Transaction<'a>;
 
     fn open(dir: &Path, (): &()) -> Result<Self> {
-        let path = dir.join(STATE_FILE);
-        let committed = read_state(&path).map_err(|error| StoreError::io(&path, "read", &error))?;
+        let committed = read_state(&dir.join(STATE_FILE))?;
         Ok(Self { dir: dir.to_owned(), committed: committed.into(), ..Self::default() })
     }
 
@@ -350,7 +358,7 @@ fn log_dir(dir: &Path, resets: u32) -> PathBuf {
     dir.join(format!("wal-{resets}"))
 }
 
-fn list(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
+pub(crate) fn list(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     if dir.try_exists()? { fs::read_dir(dir)?.collect() } else { Ok(Vec::new()) }
 }
 
@@ -382,20 +390,39 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> io::Result<File> {
 }
 
 fn write_state(path: &Path, committed: &Committed) -> io::Result<File> {
-    let mut bytes = postcard::to_stdvec(committed).map_err(io::Error::other)?;
+    let encoded = postcard::to_stdvec(committed).map_err(io::Error::other)?;
+    let mut bytes = [STATE_MAGIC, &version::STATE.to_le_bytes(), &encoded].concat();
     bytes.extend(crc32c(&bytes).to_le_bytes());
     write_file(path, &bytes)
 }
 
-fn read_state(path: &Path) -> io::Result<Committed> {
-    if !path.try_exists()? {
-        return Ok(Committed::default());
-    }
+fn read_state(path: &Path) -> Result<Committed> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Committed::default()),
+        read => read.map_err(|error| StoreError::io(path, "read", &error))?,
+    };
 
-    let bytes = fs::read(path)?;
-    let (encoded, checksum) = bytes.split_last_chunk().ok_or(ErrorKind::InvalidData)?;
-    if crc32c(encoded) != u32::from_le_bytes(*checksum) {
-        return Err(ErrorKind::InvalidData.into());
+    // ORDER: the checksum comes first. A corrupt store is rebuilt, while one of another version
+    // must be left as it is, and a flipped bit must not pass for that.
+    let content = match bytes.split_last_chunk() {
+        Some((content, checksum)) if crc32c(content) == u32::from_le_bytes(*checksum) => content,
+        _ => {
+            let place = path.display().to_string();
+            return Err(StoreError::Corrupt { place, what: "its checksum is wrong".to_owned() });
+        }
+    };
+
+    let (found, encoded) = match content.strip_prefix(STATE_MAGIC) {
+        Some([low, high, encoded @ ..]) => (u16::from_le_bytes([*low, *high]), encoded),
+        _ => (0, content),
+    };
+    if found != version::STATE {
+        return Err(StoreError::other(format_args!(
+            "{} has version {found}, but this program reads version {}; run the release that \
+             wrote it",
+            path.display(),
+            version::STATE
+        )));
     }
-    postcard::from_bytes(encoded).map_err(io::Error::other)
+    postcard::from_bytes(encoded).map_err(StoreError::other)
 }

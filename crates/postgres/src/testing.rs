@@ -223,7 +223,7 @@ pub fn fuzz_server(input: &[u8]) {
         let mut wire = Wire::new(socket);
         loop {
             let query: String = wire.receive().await?.strings().collect();
-            if let Ok(Request::Order(order)) = serde_json::from_str(&query) {
+            if let Ok(Some(Request::Order(order))) = Request::from_query(&query) {
                 state.apply(&Command::Order(order)).ok();
             }
 

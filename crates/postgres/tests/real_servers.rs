@@ -39,6 +39,15 @@ fn a_fenced_primary_that_lives_on_commits_nothing() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_standby_whose_log_was_discarded_is_reported_until_it_has_caught_up() {
+    run_case(
+        "retention.py",
+        "a_standby_whose_log_was_discarded_is_reported_until_it_has_caught_up",
+    );
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn a_crash_inside_a_record_loses_nothing() {
     run_case("failovers.py", "a_crash_inside_a_record_loses_nothing");
 }

@@ -145,9 +145,9 @@ impl Trial {
                  address = '{address}'
                  peers = {peers:?}
                  postgresql = '{servers}'
-                 archive_command = 'true'
                  plaintext = true
-                 min_free_bytes = 0
+                 max_log_bytes = 268_435_456
+                 checkpoint_bytes = 8_388_608
                  takeover = '3s'
                  disk_probe_timeout = '60s'"
             );

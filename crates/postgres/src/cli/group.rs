@@ -90,7 +90,7 @@ impl Group {
             .with_context(|| format!("cannot connect to {endpoint}"))?;
 
         client.timeout = PATIENCE;
-        let answer = client.value(&serde_json::to_string(request)?).await?;
+        let answer = client.value(&request.to_query()?).await?;
         Ok(serde_json::from_str(&answer)?)
     }
 
@@ -124,7 +124,8 @@ impl Group {
     }
 }
 
-/// Repeats `attempt` for up to [`PATIENCE`], unless it lacks a permission, which no wait cures.
+/// Repeats `attempt` for up to [`PATIENCE`], unless it lacks a permission or has another version,
+/// which no wait cures.
 pub(super) async fn patiently<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -133,8 +134,9 @@ pub(super) async fn patiently<T>(attempt: impl AsyncFn() -> Result<T>) -> Result
             Err(error) => error,
         };
 
-        let is_forbidden = SqlError::code_of(&error) == Some(code::NOT_AUTHORIZED);
-        if is_forbidden || Instant::now() >= deadline {
+        let is_final =
+            matches!(SqlError::code_of(&error), Some(code::NOT_AUTHORIZED | code::NOT_SUPPORTED));
+        if is_final || Instant::now() >= deadline {
             return Err(error);
         }
         sleep(RETRY_PAUSE).await;

@@ -107,7 +107,10 @@ pub(super) fn describe(report: &Report) -> String {
         let fence = if log.is_fenced { ", fenced" } else { "" };
         let directory = log.directory.display();
         lines.push(format!("log      {range}, timeline {}{fence}", log.timeline));
-        lines.push(format!("files    {directory}, archived to {}", Lsn(log.archived)));
+        lines.push(match log.archived {
+            Some(archived) => format!("files    {directory}, archived to {}", Lsn(archived)),
+            None => format!("files    {directory}, no archive"),
+        });
         lines.push(format!("copies   {} before a commit is acknowledged", report.copies));
     }
 

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{Branch, History};
 use super::promise::Promise;
 use super::refusal::Refusal;
+use super::retention::Retention;
 use super::scanner::{Digest, Scanner, System};
 use crate::rules::Rule;
 
@@ -29,10 +30,11 @@ pub(crate) struct Log {
     pub(crate) scanner: Scanner,
     /// The start of the oldest segment that has not been trimmed.
     pub(crate) start: u64,
-    /// All segments before this position are in the archive.
+    /// The start of the next segment to archive.
     pub(crate) archived: u64,
     /// The history files up to this timeline are in the archive.
     pub(crate) archived_timeline: u32,
+    pub(crate) retention: Retention,
     pub(crate) fence: Fence,
     pub(crate) promise: Promise,
     /// Commits before this position may have been acknowledged under other settings.
@@ -60,6 +62,7 @@ impl Log {
             start,
             archived: start,
             archived_timeline: 0,
+            retention: Retention::new(start),
             fence: Fence::Nobody,
             promise: Promise::Unknown,
             promised_from: 0,
@@ -79,15 +82,6 @@ impl Log {
     /// Returns the timeline of the last whole record. The source may be on a later one already.
     pub(crate) fn timeline(&self) -> u32 {
         self.source.history.timeline_before(self.end())
-    }
-
-    /// Returns where the log begins once everything is trimmed that may be.
-    pub(crate) fn trimmed_start(&self, keep_bytes: u64) -> u64 {
-        let mut keep_from = self.end().saturating_sub(keep_bytes);
-        if Rule::KeepAcknowledged.holds() {
-            keep_from = keep_from.min(self.archived);
-        }
-        self.start.max(self.source.system.segment(keep_from).start)
     }
 
     /// Returns the name of the file that has most of the segment with this position.
@@ -184,12 +178,6 @@ impl Log {
             self.promise = promise.clone();
             self.promised_from = flushed;
         }
-    }
-
-    pub(super) fn record_archived(&mut self, end: u64, timeline: u32, keep_bytes: u64) {
-        self.archived = self.archived.max(end.min(self.end()));
-        self.archived_timeline = self.archived_timeline.max(timeline);
-        self.start = self.trimmed_start(keep_bytes);
     }
 }
 

@@ -6,12 +6,16 @@ mod group_log;
 mod history;
 mod promise;
 mod refusal;
+mod retention;
 mod scanner;
 mod state;
+mod trimming;
 
 pub(crate) use group_log::{Fence, Log, Server};
 pub(crate) use history::{Branch, History, parse_position};
 pub(crate) use promise::{Promise, StandbyNames};
 pub(crate) use refusal::Refusal;
+pub(crate) use retention::{Policy, Reach};
 pub(crate) use scanner::{Digest, Scanner, System, take};
 pub(crate) use state::{Command, Mode, Order, Receipt, State};
+pub(crate) use trimming::Checkpoint;

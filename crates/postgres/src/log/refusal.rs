@@ -58,6 +58,12 @@ pub(crate) enum Refusal {
     #[error("the {part} is wrong in the log before {}; check it with pg_waldump", Lsn(*at))]
     BadBytes { part: String, at: u64 },
 
+    #[error(
+        "commits wait, because log that is not archived fills the group's {} MiB; repair the \
+         archive, or raise `max_log_bytes`", budget >> 20
+    )]
+    OverBudget { budget: u64 },
+
     #[error("the group has no log yet; `outrigger-pg state` says why")]
     NoLog,
 

@@ -14,6 +14,7 @@ use super::group_log::{Fence, Log, Server};
 use super::history::Branch;
 use super::promise::Promise;
 use super::refusal::Refusal;
+use super::retention::Policy;
 use super::scanner::Digest;
 use crate::rules::Rule;
 
@@ -35,8 +36,12 @@ pub(crate) enum Command {
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
     Promise { session: u64, promise: Promise, flushed: u64 },
-    /// Records what is in the archive, and trims all of that but the latest `keep_bytes`.
-    Archived { resets: u32, end: u64, timeline: u32, keep_bytes: u64 },
+    /// Records what is in the archive.
+    Archived { resets: u32, end: u64, timeline: u32 },
+    /// Puts the settings of the group's primary in force.
+    Retain(Policy),
+    /// Records from where on a listed server needs the log.
+    Need { resets: u32, server: String, from: u64 },
     /// Obeys an administrator, and closes the session.
     Order(Order),
 }
@@ -85,9 +90,14 @@ impl State {
             Command::Promise { session, ref promise, flushed } => {
                 self.record_promise(session, promise, flushed)?;
             }
-            Command::Archived { resets, end, timeline, keep_bytes } => {
+            Command::Archived { resets, end, timeline } => {
                 Rule::KeepAcknowledged.require(resets == self.resets, Refusal::Stale)?;
-                self.log_mut()?.record_archived(end, timeline, keep_bytes);
+                self.log_mut()?.record_archived(end, timeline);
+            }
+            Command::Retain(ref policy) => self.log_mut()?.set_policy(policy),
+            Command::Need { resets, ref server, from } => {
+                Rule::KeepForStandbys.require(resets == self.resets, Refusal::Stale)?;
+                self.log_mut()?.record_need(server, from);
             }
             Command::Order(order) => {
                 self.obey(order)?;
@@ -117,10 +127,12 @@ impl State {
     fn append(&mut self, session: u64, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
         Rule::OneSession.require(session == self.session, Refusal::Stale)?;
 
-        if let Err(refusal) = self.log_mut()?.append(position, bytes) {
+        let log = self.log_mut()?;
+        if let Err(refusal) = log.check_budget().and_then(|()| log.append(position, bytes)) {
             self.close_session();
             return Err(refusal);
         }
+        log.trim();
         Ok(())
     }
 
@@ -200,6 +212,7 @@ impl State {
         if let Some(log) = &self.log {
             log.compare_history(server, log.end())?;
             log.check_fence(server)?;
+            log.check_budget()?;
         }
         Ok(())
     }

@@ -39,6 +39,7 @@ pub(crate) mod tag {
 
 /// Values of SQLSTATE.
 pub(crate) mod code {
+    pub(crate) const NOT_SUPPORTED: &str = "0A000";
     pub(crate) const NOT_AUTHORIZED: &str = "28000";
     pub(crate) const WRONG_STATE: &str = "55000";
     pub(crate) const IN_USE: &str = "55006";

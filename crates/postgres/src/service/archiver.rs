@@ -1,58 +1,59 @@
-//! Passes finished segments and history files to the user's `archive_command`, and trims them.
+//! Passes finished segments and history files to the user's `archive_command`.
+//!
+//! As in `pg_wal`, the next files have a marker in `archive_status`. Tools that push several files
+//! at once look there, and pgBackRest with `archive-async` pushes nothing else.
 
-use std::path::Path;
-use std::process::Stdio;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use outrigger::ReadLevel;
-use tokio::time::{sleep, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
-use super::{ARCHIVE, Primary, Service};
+use super::{ARCHIVE, Primary, Service, archive_command};
 use crate::log::Command;
-use crate::store::{Segments, Store};
+use crate::store::{ARCHIVE_STATUS, Segments, Store, list, write_file};
 
 const PAUSE: Duration = Duration::from_secs(1);
-const TIME_LIMIT: Duration = Duration::from_secs(600);
-/// How much of the end of a failed command's output is reported.
-const REPORTED_OUTPUT_BYTES: usize = 500;
+/// How many segments are marked as ready at a time.
+const READY_SEGMENTS: u64 = 16;
 
-/// Archives the next files and trims, or waits a moment if there is nothing to do.
+/// Archives the next files, or waits a moment if there are none or the command fails.
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
+    let Some(command) = &service.config.archive_command else {
+        return std::future::pending().await;
+    };
     let segments = service.node.read(ReadLevel::Local, Store::segments).await??;
     let Segments { resets, ref log, .. } = segments;
-    let config = &service.config;
 
-    let (end, timeline) = match archive_next(&config.archive_command, &segments).await {
+    match archive_next(service, command, &segments).await {
         Ok(end) => {
             service.clear_failure(ARCHIVE);
-            (end, log.timeline())
-        }
-        // Nothing more is archived, but what was archived earlier can still be trimmed.
-        Err(error) => {
-            service.note_failure(ARCHIVE, &error);
-            (0, 0)
-        }
-    };
 
-    // On a nearly full disk, room for new commits matters more than log for lagging standbys.
-    let has_space = service.free_bytes() / 2 >= config.min_free_bytes;
-    let keep_bytes = if has_space { config.keep_bytes } else { 0 };
-
-    let can_trim = log.trimmed_start(keep_bytes) > log.start;
-    if can_trim || end > log.archived || timeline > log.archived_timeline {
-        primary.write(Command::Archived { resets, end, timeline, keep_bytes }).await??;
-    } else {
-        sleep(PAUSE).await;
+            let timeline = log.timeline();
+            if end > log.archived || timeline > log.archived_timeline {
+                primary.write(Command::Archived { resets, end, timeline }).await??;
+                return Ok(());
+            }
+        }
+        Err(error) => service.note_failure(ARCHIVE, &error),
     }
+    sleep(PAUSE).await;
     Ok(())
 }
 
 /// Archives the new history files, or else one segment. Returns how far the log is archived then.
-async fn archive_next(command: &str, segments: &Segments) -> Result<u64> {
+async fn archive_next(service: &Service, command: &str, segments: &Segments) -> Result<u64> {
     let Segments { dir, log, .. } = segments;
+    let on_overdue = |error: &anyhow::Error| service.note_failure(ARCHIVE, error);
+
     for (name, _) in log.source.history.files(log.archived_timeline, log.timeline()) {
-        archive(command, dir, &name).await?;
+        let marker = marker(dir, &name);
+        spawn_blocking(move || write_file(&marker, &[])).await??;
+        archive_command::run(command, dir, &name, on_overdue).await?;
     }
 
     let segment = log.source.system.segment(log.archived);
@@ -61,51 +62,55 @@ async fn archive_next(command: &str, segments: &Segments) -> Result<u64> {
         return Ok(log.archived);
     }
 
-    // ORDER: the mirrors give up their copies for this one, so it is checked first.
-    let name = log.file_name(log.archived);
-    let segments = segments.clone();
-    tokio::task::spawn_blocking(move || segments.check(segment.start))
-        .await?
-        .with_context(|| format!("{name} is unusable on the group's primary; replace it"))?;
+    let waiting = segments.clone();
+    spawn_blocking(move || mark_ready(&waiting)).await??;
 
-    archive(command, dir, &name).await?;
+    archive_command::run(command, dir, &log.file_name(log.archived), on_overdue).await?;
     Ok(segment.end)
 }
 
-async fn archive(command: &str, dir: &Path, name: &str) -> Result<()> {
-    let mut shell = tokio::process::Command::new("/bin/sh");
-    shell.arg("-c").arg(expand(command, dir, name)).stdin(Stdio::null()).kill_on_drop(true);
+/// Marks the next finished segments, and nothing else. Fails if the first one is damaged.
+fn mark_ready(segments: &Segments) -> Result<()> {
+    let Segments { dir, log, .. } = segments;
+    let segment_bytes = log.source.system.segment_bytes;
+    let finished = (log.end() - log.archived) / segment_bytes;
 
-    let output = timeout(TIME_LIMIT, shell.output()).await.context("archive_command hangs")??;
-    if output.status.success() {
-        return Ok(());
+    // ORDER: the mirrors give up their copies for these, so each is checked before it is marked.
+    // The first one is checked at every attempt, because it may have waited for days.
+    segments.check(log.archived).with_context(|| {
+        format!("{} is unusable on the group's primary; replace it", log.file_name(log.archived))
+    })?;
+
+    let mut markers = vec![marker(dir, &log.file_name(log.archived))];
+    for index in 1..finished.min(READY_SEGMENTS) {
+        let start = log.archived + index * segment_bytes;
+        let marker = marker(dir, &log.file_name(start));
+        if !marker.exists() && segments.check(start).is_err() {
+            break;
+        }
+        markers.push(marker);
     }
 
-    let printed = [output.stdout, output.stderr].concat();
-    let skipped = printed.len().saturating_sub(REPORTED_OUTPUT_BYTES);
-    let printed = String::from_utf8_lossy(&printed[skipped..]);
-    bail!("archive_command fails for {name} ({}): {}", output.status, printed.trim())
+    replace_markers(dir, &markers).with_context(|| format!("cannot write {ARCHIVE_STATUS}"))
 }
 
-/// Replaces `%f`, `%p` and `%%` as PostgreSQL does.
-fn expand(command: &str, dir: &Path, name: &str) -> String {
-    let path = dir.join(name).display().to_string();
-    let parts: Vec<String> =
-        command.split("%%").map(|part| part.replace("%f", name).replace("%p", &path)).collect();
-    parts.join("%")
-}
-
-/// Takes a snapshot after each trim. Only a snapshot removes trimmed files, and none would come by
-/// itself while no log arrives.
-pub(super) async fn remove_trimmed(service: &Service) {
-    let mut removed_before = None;
-    loop {
-        sleep(PAUSE).await;
-
-        let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
-        let start = state.log.map(|log| log.start);
-        if start != removed_before && service.node.take_snapshot().await.is_ok() {
-            removed_before = start;
+fn replace_markers(dir: &Path, markers: &[PathBuf]) -> io::Result<()> {
+    for file in list(&dir.join(ARCHIVE_STATUS))? {
+        // Some tools rename the markers of the files that they have pushed.
+        if !markers.contains(&file.path())
+            && let Err(error) = fs::remove_file(file.path())
+            && error.kind() != ErrorKind::NotFound
+        {
+            return Err(error);
         }
     }
+
+    for marker in markers {
+        write_file(marker, &[])?;
+    }
+    Ok(())
+}
+
+fn marker(dir: &Path, name: &str) -> PathBuf {
+    dir.join(ARCHIVE_STATUS).join(format!("{name}.ready"))
 }

@@ -1,10 +1,12 @@
 //! A running node: the tasks around the replicated state, which move bytes and decide nothing.
 
+mod archive_command;
 mod archiver;
 mod monitoring;
 mod receiver;
 mod report;
 mod requests;
+mod retention;
 mod sender;
 mod survey;
 
@@ -80,7 +82,8 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         _ = receiver => {}
         () = service.as_primary(archiver::run) => {}
         () = service.as_primary(survey::watch) => {}
-        () = archiver::remove_trimmed(&service) => {}
+        () = service.as_primary(retention::run) => {}
+        () = retention::remove_trimmed(&service) => {}
         () = accept(clients, |socket| sender::greet(Arc::clone(&service), socket)) => {}
     }
     bail!("a task of the node has stopped")

@@ -51,7 +51,9 @@ fn set_gauges(service: &Service, report: &Report) {
         gauge!("outrigger_pg_timeline").set(log.timeline);
         gauge!("outrigger_pg_fenced").set(u8::from(log.is_fenced));
         gauge!("outrigger_pg_log_end_bytes").set(log.end as f64);
-        gauge!("outrigger_pg_unarchived_bytes").set((log.end - log.archived) as f64);
+
+        let unarchived = log.archived.map_or(0, |archived| log.end - archived);
+        gauge!("outrigger_pg_unarchived_bytes").set(unarchived as f64);
     }
 }
 

@@ -87,7 +87,6 @@ fn pause_after(error: &anyhow::Error) -> Duration {
 async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Option<Candidate<'a>>> {
     let mut state = service.state().await?;
     let mode = state.mode.context("the group waits for `outrigger-pg init`")?;
-    check_space(service)?;
 
     // A silent node holds the slot until the server gives up on it, by default after a minute.
     let timeout = service.config.node.takeover + 2 * REPORT_INTERVAL;
@@ -147,13 +146,6 @@ async fn watch_for_promotion(standby: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// Fails before the disk is full, because then the group could not even record that it may trim.
-fn check_space(service: &Service) -> Result<()> {
-    let has_space = service.free_bytes() >= service.config.min_free_bytes;
-    ensure!(has_space, "the disk of the group's primary has less space than `min_free_bytes`");
-    Ok(())
-}
-
 async fn run_session(service: &Service, primary: &Primary, candidate: Candidate<'_>) -> Result<()> {
     let Candidate { endpoint, mut stream, connect } = candidate;
 
@@ -191,7 +183,6 @@ async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Res
             }
         }
 
-        check_space(service)?;
         service.clear_failure(server);
     }
 }

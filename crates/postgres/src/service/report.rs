@@ -6,22 +6,20 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use futures_util::future::join_all;
-use outrigger::wal::Lsn;
 use outrigger::{MemberStatus, NodeRole, ReadLevel};
 use serde::{Deserialize, Serialize};
 
+use super::Service;
 use super::survey::Survey;
-use super::{ARCHIVE, Service};
 use crate::log::{Fence, Log, Mode, Promise, Server, StandbyNames, State};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
+use crate::version;
 
-/// Log that waits for the group, for the archive or in an idle slot is reported from this size on.
+/// Log that waits for the group or in an idle slot is reported from this size on.
 const BACKLOG_BYTES: u64 = 1 << 30;
 /// A standby is reported when it is further behind the group than this.
 const STANDBY_LAG_BYTES: u64 = BACKLOG_BYTES / 2;
-/// The disk is reported at this multiple of `min_free_bytes`.
-const SPACE_FACTOR: u64 = 8;
 
 /// In the order of urgency. With the first two, commits wait or are unprotected already.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -62,7 +60,8 @@ pub(crate) struct Extent {
     pub(crate) timeline: u32,
     pub(crate) start: u64,
     pub(crate) end: u64,
-    pub(crate) archived: u64,
+    /// `None` without an archive.
+    pub(crate) archived: Option<u64>,
     pub(crate) is_fenced: bool,
     pub(crate) directory: PathBuf,
 }
@@ -75,12 +74,15 @@ impl Report {
         // ORDER: the servers are asked afterwards, so that a healthy one is never behind the state.
         let (state, nodes) = tokio::join!(service.state(), service.node.members());
         report.check_nodes(nodes);
-        report.check_disk(service);
+        report.check_space(service).await;
 
         match state {
             Ok(state) if state.mode.is_some() => {
                 report.mode = state.mode;
                 report.check_servers(service, &state).await;
+                if let Some(log) = &state.log {
+                    report.check_needs(log);
+                }
                 report.check_log(service).await;
             }
             Err(error) if status.group.is_some() => report.add(Kind::NotStreaming, "group", error),
@@ -113,15 +115,6 @@ impl Report {
             self.add(Kind::Node, "group", "commits are acknowledged with only one copy");
         }
         self.nodes = nodes;
-    }
-
-    fn check_disk(&mut self, service: &Service) {
-        let free = service.free_bytes() >> 20;
-        let least = service.config.min_free_bytes >> 20;
-        if free / SPACE_FACTOR < least {
-            let message = format!("the disk has {free} MiB left, and commits stop at {least} MiB");
-            self.add(Kind::Disk, &service.config.node.address, message);
-        }
     }
 
     async fn check_servers(&mut self, service: &Service, state: &State) {
@@ -194,21 +187,15 @@ impl Report {
     /// Records the extent of this node's log, and checks that the archive keeps up with it.
     async fn check_log(&mut self, service: &Service) {
         let segments = service.node.read(ReadLevel::Local, Store::segments).await;
-        let Ok(Ok(Segments { dir, log, .. })) = segments else { return };
+        let Ok(Ok(segments)) = segments else { return };
+        self.check_archive(service, &segments).await;
 
-        let backlog = log.end() - log.archived;
-        let waiting = format!("{} MiB wait", backlog >> 20);
-        if let Some(reason) = service.failures.lock().get(ARCHIVE) {
-            self.add(Kind::Archive, ARCHIVE, format!("{waiting}; {reason}"));
-        } else if backlog > BACKLOG_BYTES {
-            self.add(Kind::Archive, ARCHIVE, format!("{waiting}; the archive is falling behind"));
-        }
-
+        let Segments { dir, log, .. } = segments;
         self.log = Some(Extent {
             timeline: log.timeline(),
             start: log.start,
             end: log.end(),
-            archived: log.archived,
+            archived: log.has_archive().then_some(log.archived),
             is_fenced: log.fence == Fence::SourceToo,
             directory: dir,
         });
@@ -229,6 +216,8 @@ fn node_problem(node: &MemberStatus) -> Option<&str> {
         Some(trouble)
     } else if node.role != Some(NodeRole::Witness) && !node.is_in_sync {
         Some("the node is not in sync; it catches up by itself")
+    } else if node.command_version.is_some_and(|theirs| theirs != version::COMMANDS) {
+        Some("the node has another version of the group's commands; run one release on all nodes")
     } else {
         None
     }
@@ -300,14 +289,6 @@ fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
     let server = &survey.server;
     if let Err(refusal) = log.compare_history(server, server.flushed.min(log.end())) {
         return Some(refusal.to_string());
-    }
-    if server.flushed < log.start {
-        return Some(format!(
-            "the standby is at {}, but the group's log starts at {}; it needs the archive to \
-             catch up",
-            Lsn(server.flushed),
-            Lsn(log.start)
-        ));
     }
     if !survey.is_following {
         return Some("the standby does not stream; its own log says why".into());

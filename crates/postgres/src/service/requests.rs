@@ -6,12 +6,15 @@ use anyhow::{Result, bail, ensure};
 use outrigger::wal::Lsn;
 
 use crate::log::{Branch, Log, Order, parse_position};
+use crate::protocol::{SqlError, code};
 use crate::rules::Rule;
+use crate::version;
 
 /// A column that clients expect, but for which the group has no value.
 const NULL: (&str, String) = ("unused", String::new());
 
-/// What a command asks for. It travels as a query of JSON, and the answer is one value of JSON.
+/// What a command asks for. It travels as the query `OUTRIGGER <version> <JSON>`, and the answer
+/// is one value of JSON.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Request {
     Report,
@@ -19,6 +22,28 @@ pub(crate) enum Request {
     State,
     Init,
     Order(Order),
+}
+
+impl Request {
+    pub(crate) fn to_query(&self) -> Result<String> {
+        Ok(format!("OUTRIGGER {} {}", version::REQUESTS, serde_json::to_string(self)?))
+    }
+
+    /// Returns `None` for any other query, such as that of a standby.
+    pub(crate) fn from_query(query: &str) -> Result<Option<Self>> {
+        let Some(rest) = query.strip_prefix("OUTRIGGER ") else { return Ok(None) };
+        let (theirs, json) = rest.split_once(' ').unwrap_or((rest, ""));
+
+        if theirs.parse() != Ok(version::REQUESTS) {
+            let message = format!(
+                "the command sends requests of version {theirs}, but this node understands \
+                 version {}; use the outrigger-pg of the node's release",
+                version::REQUESTS
+            );
+            bail!(SqlError::new(code::NOT_SUPPORTED, message));
+        }
+        Ok(Some(serde_json::from_str(json)?))
+    }
 }
 
 pub(crate) enum Answer {
@@ -67,7 +92,7 @@ pub(crate) fn answer(log: &Log, query: &str) -> Result<Answer> {
             vec![("filename", format!("{number:08X}.history")), ("content", file.into())]
         }
 
-        // Slots are accepted and ignored, because `keep_bytes` alone decides what stays.
+        // Slots are accepted and ignored, because log stays only for the listed servers.
         ["read_replication_slot", _] => vec![("slot_type", "physical".into()), NULL, NULL],
         ["create_replication_slot", name, ..] => vec![("slot_name", name.into()), NULL, NULL, NULL],
 

@@ -189,7 +189,7 @@ impl Session {
     }
 
     async fn execute(&mut self, query: &str) -> Result<()> {
-        if let Ok(request) = serde_json::from_str(query) {
+        if let Some(request) = Request::from_query(query)? {
             let json = self.administer(request).await?;
             self.wire.put_row(&[("json", json)]);
             return Ok(());

@@ -4,6 +4,7 @@
 mod inputs;
 mod login;
 mod parsing;
+mod retention;
 mod rules;
 mod store;
 

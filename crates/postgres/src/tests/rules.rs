@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use outrigger::{Node, OnDisk};
 
+use super::retention::with_archive;
 use super::{first, holding, stream};
 use crate::config::Config;
 use crate::log::{Command, Order, Promise, Refusal, Server, State};
@@ -40,7 +41,7 @@ fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
         let [primary, mirror, _witness] = peers.each_ref().map(|address| {
             let text = format!(
                 "data_dir = {:?}\naddress = '{address}'\npeers = {peers:?}\nreplicas = 2\n\
-                 plaintext = true\npostgresql = ''\narchive_command = 'true'\ninit = true\n\
+                 plaintext = true\npostgresql = ''\ninit = true\n\
                  takeover = '60s'\ndisk_probe_timeout = '60s'\nwrite_timeout = '{limit}'",
                 dir.path().join(address)
             );
@@ -166,10 +167,11 @@ fn a_flipped_bit_in_a_record_or_a_page_header_is_not_acknowledged() {
 
 #[test]
 fn acknowledged_log_is_neither_overwritten_nor_trimmed_before_it_is_archived() {
-    let state = holding(&first().switch().commit(2, 100).switch());
+    let state = holding(&first().switch().commit(2, 100).switch().commit(3, 100).switch());
     let start_after = |resets, end| {
         let mut state = state.clone();
-        state.apply(&Command::Archived { resets, end, timeline: 1, keep_bytes: 0 }).ok();
+        state.apply(&Command::Retain(with_archive(&[]))).unwrap();
+        state.apply(&Command::Archived { resets, end, timeline: 1 }).ok();
         state.log().unwrap().start
     };
     Rule::KeepAcknowledged.decides(|| start_after(0, 2 * SEGMENT) == 2 * SEGMENT);

@@ -6,6 +6,7 @@ use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
 
 use super::first;
+use super::retention::policy;
 use crate::log::{Command, Order, Receipt, Refusal};
 use crate::store::Store;
 use crate::testing::{Postgres, SEGMENT};
@@ -43,13 +44,13 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
         let mut acknowledged = first().bytes;
         let mut source = 0;
         let mut unsynced = Vec::new();
+        apply(&store, Command::Retain(policy(&[]))).unwrap();
         store.sync().unwrap();
 
         for fill in 0..150 {
             let other = (source + 1 + below(2)) % 3;
             let state = store.state();
             let latest = servers[source].clone();
-            let end = state.receipt().end / SEGMENT * SEGMENT;
 
             let mut command = None;
             match below(20) {
@@ -58,10 +59,7 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
                 4 => servers[other] = latest.commit(fill, 100),
                 5 | 6 => servers[other] = latest.promote().commit(fill, 100),
                 7..=9 => command = Some(servers[other].connect(&state)),
-                10 => {
-                    command = Some(Command::Archived { resets: 0, end, timeline: 0, keep_bytes: 0 })
-                }
-                11 => {
+                10 | 11 => {
                     store.sync().unwrap();
                     unsynced.clear();
                 }

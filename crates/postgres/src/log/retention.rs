@@ -1,0 +1,38 @@
+//! What the group records about who needs its log. `trimming.rs` decides by it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// The settings that decide what stays. Those of the group's primary are in force.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Policy {
+    pub(crate) max_log_bytes: u64,
+    pub(crate) has_archive: bool,
+    /// The addresses of the listed servers.
+    pub(crate) servers: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Retention {
+    /// Nothing is trimmed until there is one.
+    pub(crate) policy: Option<Policy>,
+    /// The start of the first segment that each listed server would ask for.
+    pub(crate) needs: BTreeMap<String, u64>,
+    /// The log from here on is in the group or in its archive.
+    pub(super) kept_from: u64,
+}
+
+impl Retention {
+    pub(super) const fn new(start: u64) -> Self {
+        Self { policy: None, needs: BTreeMap::new(), kept_from: start }
+    }
+}
+
+/// Where the log from some position on can be had.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Reach {
+    InGroup,
+    InArchive,
+    Discarded,
+}

@@ -1,0 +1,134 @@
+//! Which segments the group keeps: those that the archive or a listed server still needs, within
+//! one budget.
+//!
+//! All of it is replicated, so every node holds the same files, and a server that is away is not
+//! forgotten when the group restarts or changes its primary.
+//!
+//! At the budget, the two needs differ. Log that is not archived has no other way into the archive,
+//! so the group stops receiving. A standby can still catch up from its primary, so its log is
+//! trimmed, and [`Log::reach`] tells that it cannot take over.
+
+use super::group_log::{Log, Server};
+use super::refusal::Refusal;
+use super::retention::{Policy, Reach};
+use crate::rules::Rule;
+
+/// This fraction of the budget stays although nobody is known to need it. It serves those of whom
+/// the group knows nothing, such as `pg_receivewal` or a recent base backup.
+const MARGIN_DIVISOR: u64 = 8;
+
+/// The latest checkpoint of a primary.
+#[derive(Clone, Copy)]
+pub(crate) struct Checkpoint {
+    pub(crate) record: u64,
+    pub(crate) redo: u64,
+}
+
+impl Log {
+    /// Returns the most log that the group holds. It is at least two segments, because only a
+    /// finished one can be archived or trimmed.
+    pub(crate) fn budget(&self) -> Option<u64> {
+        let policy = self.retention.policy.as_ref()?;
+        Some(policy.max_log_bytes.max(2 * self.source.system.segment_bytes))
+    }
+
+    pub(crate) fn has_archive(&self) -> bool {
+        self.retention.policy.as_ref().is_some_and(|policy| policy.has_archive)
+    }
+
+    pub(crate) const fn reach(&self, position: u64) -> Reach {
+        if position >= self.start {
+            Reach::InGroup
+        } else if position >= self.retention.kept_from {
+            Reach::InArchive
+        } else {
+            Reach::Discarded
+        }
+    }
+
+    /// Returns what a standby needs, or `None` if its position is not one in the group's log.
+    ///
+    /// A standby syncs its log before it replays it, and after a crash it recovers from its own
+    /// files. But it always asks for the rest from the start of a segment.
+    pub(crate) fn need_of_standby(&self, standby: &Server) -> Option<u64> {
+        // What it has after the group's end may yet be replaced by another timeline.
+        let replayed = standby.flushed.min(self.end());
+        if !standby.is_standby || self.compare_history(standby, replayed).is_err() {
+            return None;
+        }
+        Some(standby.system.segment(replayed).start)
+    }
+
+    /// Returns what the source would need after a failover: `pg_rewind` takes it back to its last
+    /// checkpoint that the new primary has too. That is certain only for one in the group's log.
+    pub(crate) fn need_of_source(&self, server: &Server, checkpoint: Checkpoint) -> Option<u64> {
+        let is_shared = checkpoint.record < self.end()
+            && self.compare_history(server, checkpoint.record + 1).is_ok();
+        if server.address != self.source.address || !is_shared {
+            return None;
+        }
+        Some(server.system.segment(checkpoint.redo).start.max(self.start))
+    }
+
+    /// Fails while the budget is used up. An unfinished record does not count, because one that is
+    /// larger than the budget could otherwise never be finished.
+    pub(super) fn check_budget(&self) -> Result<(), Refusal> {
+        match self.budget() {
+            Some(budget) if self.end() - self.start >= budget => {
+                Err(Refusal::OverBudget { budget })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn set_policy(&mut self, policy: &Policy) {
+        let needs = &mut self.retention.needs;
+        needs.retain(|server, _| policy.servers.contains(server));
+
+        // A server that was never seen may need all that there is.
+        for server in &policy.servers {
+            needs.entry(server.clone()).or_insert(self.start);
+        }
+
+        self.retention.policy = Some(policy.clone());
+        self.trim();
+    }
+
+    /// A need can also go back, as when a standby is restored from a base backup.
+    pub(super) fn record_need(&mut self, server: &str, from: u64) {
+        if let Some(need) = self.retention.needs.get_mut(server) {
+            *need = from;
+        }
+        self.trim();
+    }
+
+    pub(super) fn record_archived(&mut self, end: u64, timeline: u32) {
+        self.archived = self.archived.max(end.min(self.end()));
+        self.archived_timeline = self.archived_timeline.max(timeline);
+        self.trim();
+    }
+
+    pub(super) fn trim(&mut self) {
+        let Some(budget) = self.budget() else { return };
+        let system = self.source.system;
+
+        let mut wanted = self.end().saturating_sub(budget / MARGIN_DIVISOR);
+        if Rule::KeepForStandbys.holds() {
+            wanted = self.retention.needs.values().copied().fold(wanted, u64::min);
+        }
+
+        let affordable = self.end().checked_sub(budget).map_or(0, |over| system.segment(over).end);
+        let mut keep_from = wanted.max(affordable);
+        if self.has_archive() && Rule::KeepAcknowledged.holds() {
+            keep_from = keep_from.min(self.archived);
+        }
+        self.start = self.start.max(system.segment(keep_from).start);
+        debug_assert!(self.start <= self.end(), "an unfinished segment was trimmed");
+
+        // An archive that is added later begins after this gap.
+        if self.start > self.archived {
+            self.archived = self.start;
+            self.retention.kept_from = self.start;
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Tells the group what its servers need, frees the space of trimmed log, and reports what the
+//! budget, the disk or the archive put at risk. `log/trimming.rs` decides what stays.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::join_all;
+use outrigger::wal::Lsn;
+use outrigger::{ReadLevel, WriteOptions};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::archive_command::OVERDUE;
+use super::{ARCHIVE, Kind, Primary, Report, Service};
+use crate::log::{Checkpoint, Command, Log, Mode, Policy, Reach, parse_position};
+use crate::protocol::{Client, Endpoint, Purpose};
+use crate::store::{Segments, Store};
+
+const VISIT_INTERVAL: Duration = Duration::from_secs(5);
+const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKPOINT: &str = "select checkpoint_lsn, redo_lsn from pg_control_checkpoint()";
+
+/// On the group's primary: puts this node's settings in force, and records the servers' needs.
+pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
+    let state = service.state().await?;
+    let policy = own_policy(service);
+    if state.log()?.retention.policy.as_ref() != Some(&policy) {
+        write(primary, Command::Retain(policy)).await?;
+    }
+
+    // A server that cannot be asked keeps the need that it had, and the report names it.
+    join_all(service.servers.iter().map(|server| record_need(service, primary, server))).await;
+    sleep(VISIT_INTERVAL).await;
+    Ok(())
+}
+
+fn own_policy(service: &Service) -> Policy {
+    Policy {
+        max_log_bytes: service.config.max_log_bytes,
+        has_archive: service.config.archive_command.is_some(),
+        servers: service.servers.iter().map(ToString::to_string).collect(),
+    }
+}
+
+async fn record_need(service: &Service, primary: &Primary, endpoint: &Endpoint) -> Result<()> {
+    let server = service.visit(endpoint).await?.server;
+    let state = service.state().await?;
+    let log = state.log()?;
+
+    let need = if server.is_standby {
+        log.need_of_standby(&server)
+    } else {
+        log.need_of_source(&server, latest_checkpoint(endpoint).await?)
+    };
+
+    if let Some(from) = need
+        && log.retention.needs.get(&server.address) != Some(&from)
+    {
+        let command = Command::Need { resets: state.resets, server: server.address, from };
+        write(primary, command).await?;
+    }
+    Ok(())
+}
+
+async fn latest_checkpoint(server: &Endpoint) -> Result<Checkpoint> {
+    let mut client = Client::connect(server, Purpose::Sql).await?;
+    let [record, redo] = client.row(CHECKPOINT).await?;
+    Ok(Checkpoint { record: parse_position(&record)?, redo: parse_position(&redo)? })
+}
+
+/// Writes a command that came with version 1, which a node without that version could not decode.
+async fn write(primary: &Primary, command: Command) -> Result<()> {
+    primary.write_with(command, WriteOptions::new().require_version(1)).await?.reply?;
+    Ok(())
+}
+
+/// Takes a snapshot after each trim. Only a snapshot removes trimmed files, and none would come by
+/// itself while no log arrives.
+pub(super) async fn remove_trimmed(service: &Service) {
+    let mut removed_before = None;
+    loop {
+        sleep(REMOVAL_INTERVAL).await;
+
+        let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
+        let start = state.log.map(|log| log.start);
+        if start != removed_before && service.node.take_snapshot().await.is_ok() {
+            removed_before = start;
+        }
+    }
+}
+
+impl Report {
+    /// Reports each listed server whose log is trimmed or soon will be, also if it is away. The
+    /// servers must have been surveyed after `log` was read.
+    pub(super) fn check_needs(&mut self, log: &Log) {
+        let Some(budget) = log.budget() else { return };
+
+        for (address, &recorded) in &log.retention.needs {
+            if *address == log.source.address {
+                continue;
+            }
+            let surveyed = self.servers.iter().find(|server| server.address == *address);
+            let need = surveyed.and_then(|server| log.need_of_standby(server)).unwrap_or(recorded);
+
+            let gap = format!(
+                "the server needs the log from {}, but the group's starts at {}",
+                Lsn(need),
+                Lsn(log.start)
+            );
+            let lag = log.end().saturating_sub(need);
+
+            match log.reach(need) {
+                Reach::Discarded => {
+                    let is_protecting = self.mode == Some(Mode::Protect);
+                    let kind = if is_protecting { Kind::NotProtected } else { Kind::Server };
+                    let message = format!(
+                        "{gap}, and the rest was not archived, so it cannot take over. Let it \
+                         catch up with the primary, rebuild it, or remove it from `postgresql`"
+                    );
+                    self.promise = None;
+                    self.add(kind, address, message);
+                }
+                Reach::InArchive => {
+                    let message = format!("{gap}; it needs the archive to catch up");
+                    self.add(Kind::Server, address, message);
+                }
+                Reach::InGroup if lag > budget / 2 => {
+                    let message = format!(
+                        "the group holds {} MiB for this server, and trims them at {} MiB \
+                         (`max_log_bytes`)",
+                        lag >> 20,
+                        budget >> 20
+                    );
+                    self.add(Kind::Server, address, message);
+                }
+                Reach::InGroup => {}
+            }
+        }
+    }
+
+    /// Checks that this node has the group's settings, and the space that they may take.
+    pub(super) async fn check_space(&mut self, service: &Service) {
+        let state = service.node.read(ReadLevel::Local, Store::state).await.unwrap_or_default();
+        let log = state.log.as_ref();
+        let config = &service.config;
+        let node = &config.node.address;
+
+        let budget = log.and_then(Log::budget).unwrap_or(config.max_log_bytes);
+        let held = log.map_or(0, |log| log.end() - log.start);
+        let growth = budget.saturating_sub(held).saturating_add(config.overhead_bytes());
+        let free = service.free_bytes();
+        if free < growth {
+            let message = format!(
+                "the disk has {} MiB left, but the node may take {} MiB more; make room, or \
+                 lower `max_log_bytes`",
+                free >> 20,
+                growth >> 20
+            );
+            self.add(Kind::Disk, node, message);
+        }
+
+        let in_force = log.and_then(|log| log.retention.policy.as_ref());
+        if in_force.is_some_and(|policy| *policy != own_policy(service)) {
+            let message = "this node would keep other log than the group's primary does; give all \
+                nodes the same `max_log_bytes`, `archive_command` and `postgresql`";
+            self.add(Kind::Disk, node, message);
+        }
+    }
+
+    /// Reports an archive that fails or falls behind. The age is that of a file, so every node
+    /// knows it, and it outlasts a switchover.
+    pub(super) async fn check_archive(&mut self, service: &Service, segments: &Segments) {
+        let log = &segments.log;
+        let age = unarchived_age(segments).await.unwrap_or_default();
+
+        let reason = match service.failures.lock().get(ARCHIVE) {
+            Some(reason) => reason.clone(),
+            None if age > OVERDUE => "archive_command hangs or is too slow".to_owned(),
+            None => return,
+        };
+        let message = format!(
+            "{} MiB wait, the oldest segment for {} s; {reason}",
+            (log.end() - log.archived) >> 20,
+            age.as_secs()
+        );
+        self.add(Kind::Archive, ARCHIVE, message);
+    }
+}
+
+/// Returns for how long the next segment to archive has been finished on this node.
+async fn unarchived_age(segments: &Segments) -> Option<Duration> {
+    let log = &segments.log;
+    let segment = log.source.system.segment(log.archived);
+    if !log.has_archive() || segment.end > log.end() {
+        return None;
+    }
+
+    let path = segments.path(segment.start);
+    let modified = spawn_blocking(move || path.metadata()?.modified()).await.ok()?;
+    modified.ok()?.elapsed().ok()
+}

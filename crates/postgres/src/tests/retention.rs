@@ -1,0 +1,110 @@
+//! What stays for the archive and for the listed servers, and what the budget does to that.
+
+use super::{first, holding, stream};
+use crate::log::{Checkpoint, Command, Policy, Reach, Refusal, Server, State};
+use crate::rules::Rule;
+use crate::testing::{Postgres, SEGMENT};
+
+/// Returns a budget of four segments.
+pub(super) fn policy(servers: &[&str]) -> Policy {
+    let servers = servers.iter().map(ToString::to_string).collect();
+    Policy { max_log_bytes: 4 * SEGMENT, has_archive: false, servers }
+}
+
+pub(super) fn with_archive(servers: &[&str]) -> Policy {
+    Policy { has_archive: true, ..policy(servers) }
+}
+
+/// Returns a server whose log begins in segment 1, and ends early in the segment `last`.
+fn written_to(last: u64) -> Postgres {
+    (1..last).fold(first(), |server, _| server.switch().commit(2, 100))
+}
+
+fn group(policy: Policy, source: &Postgres) -> State {
+    let mut state = holding(&first());
+    state.apply(&Command::Retain(policy)).unwrap();
+    stream(&mut state, source).unwrap();
+    state
+}
+
+fn need(server: &str, segment: u64) -> Command {
+    Command::Need { resets: 0, server: server.into(), from: segment * SEGMENT }
+}
+
+fn first_segment_after(state: &mut State, command: &Command) -> u64 {
+    state.apply(command).ok();
+    state.log().unwrap().start / SEGMENT
+}
+
+fn reach_of(state: &State, server: &str) -> Reach {
+    let log = state.log().unwrap();
+    log.reach(log.retention.needs[server])
+}
+
+#[test]
+fn only_what_every_listed_server_has_is_trimmed_even_if_one_was_never_seen() {
+    Rule::KeepForStandbys.decides(|| {
+        let mut state = group(policy(&["b", "c"]), &written_to(4));
+        let of_another_log = Command::Need { resets: 1, server: "c".into(), from: 4 * SEGMENT };
+        let steps = [need("b", 4), of_another_log, need("c", 2), Command::Retain(policy(&["b"]))];
+        steps.map(|step| first_segment_after(&mut state, &step)) == [1, 1, 2, 3]
+    });
+}
+
+#[test]
+fn a_server_whose_log_the_budget_has_taken_is_known_until_it_has_caught_up() {
+    let mut state = group(policy(&["b"]), &written_to(6));
+    assert_eq!(state.log().unwrap().start, 3 * SEGMENT);
+    assert_eq!(reach_of(&state, "b"), Reach::Discarded);
+
+    // An archive that comes too late does not have that log either.
+    state.apply(&Command::Retain(with_archive(&["b"]))).unwrap();
+    assert_eq!(reach_of(&state, "b"), Reach::Discarded);
+    assert_eq!(state.log().unwrap().archived, 3 * SEGMENT);
+
+    state.apply(&need("b", 3)).unwrap();
+    assert_eq!(reach_of(&state, "b"), Reach::InGroup);
+}
+
+#[test]
+fn a_budget_full_of_unarchived_log_takes_no_more_until_the_archive_works() {
+    let mut state = group(with_archive(&["b"]), &written_to(5));
+    let source = written_to(5).commit(3, 100);
+    let full = Refusal::OverBudget { budget: 4 * SEGMENT };
+    assert_eq!(state.apply(&source.append(&state, u64::MAX)), Err(full.clone()));
+    assert_eq!(stream(&mut state, &source), Err(full));
+
+    let archived = Command::Archived { resets: 0, end: 5 * SEGMENT, timeline: 1 };
+    assert_eq!(first_segment_after(&mut state, &archived), 2);
+    assert_eq!(stream(&mut state, &source), Ok(source.end()));
+    assert_eq!(reach_of(&state, "b"), Reach::InArchive);
+}
+
+#[test]
+fn a_record_that_is_larger_than_the_budget_is_received() {
+    let mut state = group(Policy { max_log_bytes: 0, ..with_archive(&[]) }, &first());
+    let source = first().commit(2, 4_000_000);
+    while state.receipt().end < source.end() {
+        state.apply(&source.append(&state, SEGMENT)).unwrap();
+    }
+}
+
+#[test]
+fn a_position_counts_only_as_far_as_it_is_in_the_groups_log() {
+    let state = holding(&written_to(3));
+    let log = state.log().unwrap();
+    let astray = first().promote().switch().commit(3, 100);
+
+    let of_standby =
+        |it: &Postgres| log.need_of_standby(&Server { is_standby: true, ..it.server() });
+    assert_eq!(of_standby(&written_to(2)), Some(2 * SEGMENT));
+    assert_eq!(of_standby(&written_to(5)), Some(3 * SEGMENT));
+    assert_eq!(of_standby(&astray), None);
+
+    let of_source = |it: &Postgres, record| {
+        log.need_of_source(&it.server(), Checkpoint { record, redo: 2 * SEGMENT + 40 })
+    };
+    assert_eq!(of_source(&written_to(5), 3 * SEGMENT + 40), Some(2 * SEGMENT));
+    assert_eq!(of_source(&written_to(5), log.end()), None);
+    assert_eq!(of_source(&astray, 2 * SEGMENT + 40), None);
+}
