@@ -2,7 +2,8 @@
 
     OUTRIGGER_BIN=target/release LAB_DIR=D python3 benches/compare/outrigger_pg.py [PART...]
 
-The parts are rates, pauses, take_over and memory. All processes share this host and the disk of D.
+The parts are rivals, rates, pauses, take_over and memory. All processes share this host and the
+disk of D. TURNS is the number of turns, and `rivals` needs strace.
 The peers use no TLS, so the rates are without it, except between the nodes of `three_with_tls`.
 """
 
@@ -41,24 +42,96 @@ def primary_with(name):
         security = {} if "tls" in name else dict(tls=None, admin_tls=None, plaintext=True)
         Group([a], prefix=name, name=name, metrics=None, **SHAPES[name], **security).protect(a, name)
     a.configure(synchronous_standby_names=name).sql("create table plain (n bigint)")
-    # After its first snapshot, a node reuses the files of its log.
-    a.sql("""select pg_logical_emit_message(true, 'x', pg_read_binary_file('/dev/urandom', 0, 1000000))
-        from generate_series(1, 80)""")
+    warm_up(a)
     return a
 
 
+def warm_up(a):
+    """After its first snapshot, a node reuses the files of its log."""
+    a.sql("""select pg_logical_emit_message(true, 'x', pg_read_binary_file('/dev/urandom', 0, 1000000))
+        from generate_series(1, 80)""")
+
+
+def commits_per_second(a, clients):
+    script = "<<<'insert into plain values (1)'"
+    output = run(f"pgbench -h {a.host} -n -M prepared -T 1 -c {clients} -f - {script}")
+    return float(re.search(r"tps = ([\d.]+)", output)[1])
+
+
 def rates():
-    run("echo 'insert into plain values (1)' >insert.sql")
     primaries = {name: primary_with(name) for name in ["standby", "receivewal", *SHAPES]}
     found = collections.defaultdict(list)
     os.sync()
     for _, clients, (name, a) in itertools.product(range(3 * TURNS), [1, 16], primaries.items()):
-        output = run(f"pgbench -h {a.host} -n -M prepared -T 1 -f insert.sql -c {clients}")
-        found[name, clients].append(float(re.search(r"tps = ([\d.]+)", output)[1]))
+        found[name, clients].append(commits_per_second(a, clients))
     for (name, clients), own in found.items():
         peer = {"standby": None, "one_node": "receivewal"}.get(name, "standby")
         show(f"{name}, {clients} clients, " + (f"to {peer}" if peer else "commits per second"),
              [it / other for it, other in zip(own, found[peer, clients])] if peer else own)
+
+
+def with_slow_syncs(line):
+    """Delays each sync by 6 ms. A node's log syncs in `pwritev2`, if it does not use io_uring."""
+    calls = "pwritev2,fsync,fdatasync"
+    return (f"env OUTRIGGER_WAL_BACKEND=plain strace -f --seccomp-bpf -o /dev/null "
+            f"-e trace={calls} -e inject={calls}:delay_exit=6000 {line}")
+
+
+def three_hosts(kind):
+    """Returns a primary that has a standby, the third host's process with its command, and a
+    function that waits until the set-up is complete."""
+    a = Server(f"{kind}_a").create("", max_wal_size="8GB", autovacuum="off")
+    a.sql("create table plain (n bigint)")
+    b = Server(f"{kind}_b").copy(a).follow(a)
+    group = None
+    if kind == "outrigger":
+        group = Group([a, b], metrics=None, tls=None, admin_tls=None, plaintext=True).protect(a)
+        third = group.mirror()
+        line = f"outrigger-pg serve --config {third.name}.toml"
+    elif kind == "receivewal":
+        run("mkdir wal")
+        line = f"pg_receivewal -d 'host={a.host} application_name=receiver' -D wal --synchronous"
+        third = Party("receiver").spawn(line)
+    else:
+        third = Server("third").copy(a).follow(a)
+        line = f"postgres -D third -h {third.host}"
+    if not group:
+        a.configure(synchronous_standby_names=f"ANY 1 ({b.name}, {third.name})")
+
+    def settle():
+        position = a.position()
+        flushed = f"select count(*) from pg_stat_replication where flush_lsn >= '{position}'"
+        until(lambda: a.sql(flushed) == 2, what="both receivers have caught up")
+        b.replays(position)
+        if group:
+            assert group.protect(a).primary() != third, "the third host is the group's primary"
+
+    warm_up(a)
+    return a, third, line, settle
+
+
+def rivals():
+    """Three uses of a third host beside a primary and its standby: the group's third node,
+    ANY 1 (standby, pg_receivewal), and ANY 1 of two standbys."""
+    shapes = {kind: three_hosts(kind) for kind in ["receivewal", "two_standbys", "outrigger"]}
+    for disks in "equal disks", "one slow disk":
+        for _, third, line, settle in shapes.values():
+            if disks == "one slow disk":
+                third.stop()
+                third.spawn(with_slow_syncs(line))
+            settle()
+        os.sync()
+
+        found = collections.defaultdict(list)
+        for _, clients, kind in itertools.product(range(TURNS), [1, 16], shapes):
+            a, _, _, settle = shapes[kind]
+            found[kind, clients].append(commits_per_second(a, clients))
+            settle()
+        for (kind, clients), own in found.items():
+            show(f"{disks}, {clients} clients, {kind}, per second", own)
+        for clients, rival in itertools.product([1, 16], ["receivewal", "two_standbys"]):
+            pairs = zip(found["outrigger", clients], found[rival, clients])
+            show(f"{disks}, {clients} clients, outrigger to {rival}", [a / b for a, b in pairs])
 
 
 def pauses():
@@ -109,4 +182,4 @@ def memory():
     show("its disk space, with 1 GiB kept, MiB", [int(run(f"du -sm {it.name}").split()[0]) for it in group.nodes])
 
 
-main([rates, pauses, take_over, memory])
+main([rivals, rates, pauses, take_over, memory])
