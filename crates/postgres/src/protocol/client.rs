@@ -219,9 +219,21 @@ async fn authenticate(wire: &mut Wire, endpoint: &Endpoint, database: &str) -> R
     }
 
     match method {
-        AUTHENTICATED => {}
-        CLEARTEXT => frontend::password_message(&endpoint.password(database)?, &mut wire.output)?,
-        SASL => scram(wire, &endpoint.password(database)?).await?,
+        AUTHENTICATED => endpoint.permit_login("none")?,
+        CLEARTEXT => {
+            // The nodes keep calling a stopped server, on whose port any local user can listen.
+            ensure!(
+                endpoint.is_verified(),
+                "the server asks for the password in clear without proving who it is; use \
+                 scram-sha-256 in its pg_hba.conf, or sslmode=verify-full"
+            );
+            endpoint.permit_login("password")?;
+            frontend::password_message(&endpoint.password(database)?, &mut wire.output)?;
+        }
+        SASL => {
+            endpoint.permit_login("scram-sha-256")?;
+            scram(wire, &endpoint.password(database)?).await?;
+        }
         _ => bail!("the server asks for an unsupported kind of login; use scram-sha-256 or cert"),
     }
     Ok(())

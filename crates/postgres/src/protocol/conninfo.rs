@@ -17,8 +17,31 @@ use tokio_postgres::config::{Config, Host};
 pub(crate) type Environment = BTreeMap<String, String>;
 
 /// The keys that are kept from `tokio-postgres`.
-const OWN_KEYS: [&str; 6] =
-    ["sslmode", "sslrootcert", "sslcert", "sslkey", "channel_binding", "passfile"];
+const OWN_KEYS: [&str; 8] = [
+    "sslmode",
+    "sslrootcert",
+    "sslcert",
+    "sslkey",
+    "channel_binding",
+    "passfile",
+    "require_auth",
+    "gssencmode",
+];
+/// Keys of libpq that are safe to ignore. `sslcrl` is not, because a revoked certificate would pass.
+const IGNORED_KEYS: [&str; 9] = [
+    "client_encoding",
+    "fallback_application_name",
+    "gsslib",
+    "keepalives_count",
+    "krbsrvname",
+    "ssl_min_protocol_version",
+    "sslcompression",
+    "sslsni",
+    "target_session_attrs",
+];
+/// The values of `require_auth`.
+const LOGIN_METHODS: [&str; 7] =
+    ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const SOCKET_DIR: &str = "/var/run/postgresql";
 
@@ -85,6 +108,13 @@ impl Endpoint {
             "give one port, or one for each host"
         );
 
+        let is_gss_optional = matches!(setting("gssencmode", "prefer"), "disable" | "prefer");
+        ensure!(is_gss_optional, "GSSAPI is not supported; use `sslmode` instead of `gssencmode`");
+        for entry in setting("require_auth", "").split_terminator(',') {
+            let method = entry.strip_prefix('!').unwrap_or(entry);
+            ensure!(LOGIN_METHODS.contains(&method), "`require_auth` has no method {method:?}");
+        }
+
         let ignore_case = false;
         let Ok(ssl_mode) = SslMode::from_str(setting("sslmode", "prefer"), ignore_case) else {
             bail!("`sslmode` is invalid");
@@ -113,6 +143,25 @@ impl Endpoint {
 
     pub(super) fn requires_channel_binding(&self) -> bool {
         !matches!(self.setting("channel_binding"), None | Some("disable" | "prefer"))
+    }
+
+    /// Checks a method against `require_auth`, which lists those to allow, or with `!` to forbid.
+    pub(super) fn permit_login(&self, method: &str) -> Result<()> {
+        let entries = || self.setting("require_auth").unwrap_or_default().split_terminator(',');
+        let is_forbidden = entries().any(|entry| entry.strip_prefix('!') == Some(method));
+        let is_allowed =
+            entries().any(|entry| entry == method) || entries().all(|entry| entry.starts_with('!'));
+
+        ensure!(
+            is_allowed && !is_forbidden,
+            "`require_auth` forbids the server's method `{method}`"
+        );
+        Ok(())
+    }
+
+    /// Returns whether a connection proves who the server is. A Unix socket never has TLS.
+    pub(super) fn is_verified(&self) -> bool {
+        self.ssl_mode == SslMode::VerifyFull && !self.target.starts_with('/')
     }
 
     /// Returns the file that a key names, or else libpq's default if that exists.
@@ -206,7 +255,7 @@ fn take_own_keys<'a>(
             // The parser undoes quotes and escapes for us, if the value has a key that it knows.
             let decoded: Config = format!("{prefix}options={value}").parse()?;
             settings.insert(variable(key), decoded.get_options().unwrap_or_default().to_owned());
-        } else {
+        } else if !IGNORED_KEYS.contains(&key) {
             remaining.push(pair);
         }
     }

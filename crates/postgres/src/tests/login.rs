@@ -25,3 +25,38 @@ async fn every_connection_resolves_names_in_the_system_catalog_only() {
         assert!(startup.contains("\0search_path\0pg_catalog\0"), "{startup:?}");
     }
 }
+
+#[tokio::test]
+async fn a_clear_password_goes_only_to_a_verified_server() {
+    for (conninfo, is_sent) in [
+        ("host=a", false),
+        ("host=a sslmode=verify-ca", false),
+        ("host=/tmp sslmode=verify-full", false),
+        ("host=a sslmode=verify-full", true),
+        ("host=a sslmode=verify-full require_auth=none,password", true),
+        ("host=a sslmode=verify-full require_auth=!none", true),
+        ("host=a sslmode=verify-full require_auth=!none,!password", false),
+        ("host=a sslmode=verify-full require_auth=scram-sha-256", false),
+    ] {
+        let conninfo = format!("{conninfo} password=secret");
+        let endpoints = Endpoint::parse_in(&conninfo, [].into()).unwrap();
+        let (client, mut server) = duplex(4096);
+        server.write_all(&[b"R\0\0\0\x08\0\0\0\x03", WELCOME].concat()).await.unwrap();
+        let is_in = Client::log_in(Wire::new(client), &endpoints[0], Purpose::Sql).await.is_ok();
+
+        let mut sent = Vec::new();
+        server.read_to_end(&mut sent).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&sent).contains("secret"), is_sent, "{conninfo}");
+        assert_eq!(is_in, is_sent, "{conninfo}");
+    }
+}
+
+#[test]
+fn a_key_of_libpq_is_ignored_only_if_that_weakens_no_check() {
+    let harmless = "gssencmode=disable sslsni=1 keepalives_count=3 target_session_attrs=primary";
+    assert!(Endpoint::parse_in(harmless, [].into()).is_ok());
+
+    for conninfo in ["sslcrl=revoked.pem", "gssencmode=require", "require_auth=!pasword"] {
+        assert!(Endpoint::parse_in(conninfo, [].into()).is_err(), "{conninfo}");
+    }
+}
