@@ -38,6 +38,7 @@ if [[ $name == outrigger-pg ]]; then
  A small group of these nodes holds every commit that PostgreSQL acknowledges,
  and gives a standby what it lacks before it is promoted."
   put etc/outrigger-pg/node.toml <"$root/deploy/outrigger-pg.toml"
+  put "$doc/examples/haproxy.cfg" <"$root/deploy/outrigger-pg-haproxy.cfg"
   install "$root/deploy/debian/postinst-pg" DEBIAN/postinst
 else
   unit=outrigger-agent.service

@@ -3,7 +3,8 @@
     unshare --net python3 tests/postgresql/chaos.py [FAULTS] [SEED]      (as root, with nft and ip)
 
 Up to three faults overlap. Commits have to go on while they last, if a majority of the nodes is
-left; the standby takes over if the primary is hit. Old primaries keep their clients. At the end
+left; the standby takes over if the primary is hit. A node that is `cut` loses only its links to the
+servers, so it still counts for the majority. Old primaries keep their clients. At the end
 every acknowledged row has to be there, and pg_amcheck has to pass.
 """
 
@@ -48,13 +49,18 @@ def main(faults, seed):
         primary.write_alone(chance.choice([10, 10, 300_000]))
         hit = {it: chance.choice(["kill", "pause", "partition"])
                for it in chance.sample(parties, chance.randint(1, 3))}
+        if chance.random() < 0.3:
+            hit.popitem()
+            hit[chance.choice([group.primary(), chance.choice(group.nodes)])] = "cut"
         print(counts.total(), *(f"{kind} {it.name}" for it, kind in hit.items()), sep=", ", flush=True)
         for victim, kind in hit.items():
             time.sleep(chance.random() / 10)
             others = group.nodes if victim in group.nodes and chance.random() < 0.5 else parties
+            if kind == "cut":
+                others = chance.choice([[primary], [primary, standby]])
             hurt(victim, kind, set(others) - {victim})
             counts[kind] += 1
-        has_majority = len(hit.keys() & group.nodes) < 2
+        has_majority = sum(hit.get(it) in (None, "cut") for it in group.nodes) >= 2
         is_replaced = primary in hit and standby not in hit and has_majority
         if is_replaced:
             group.take_over(standby)

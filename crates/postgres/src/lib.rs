@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 mod causes;
+mod certificates;
 mod cli;
 mod config;
 mod log;

@@ -93,3 +93,15 @@ fn the_demo_loses_rows_only_without_the_group() {
 fn the_commands_of_the_guide_work_as_printed() {
     run_case("guide.py", "the_commands_of_the_guide_work_as_printed");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_node_with_an_old_password_loses_the_role() {
+    run_case("roles.py", "a_node_with_an_old_password_loses_the_role");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn no_node_names_a_fenced_server_as_the_primary() {
+    run_case("roles.py", "no_node_names_a_fenced_server_as_the_primary");
+}

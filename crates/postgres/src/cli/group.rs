@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 
 pub(super) struct Group {
     pub(super) peers: Vec<String>,
-    tls: Option<PathBuf>,
+    pub(super) tls: Option<PathBuf>,
 }
 
 /// The latest state, from the node that has answered first.

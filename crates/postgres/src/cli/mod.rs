@@ -185,7 +185,11 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
     group.order(|_| Ok(Order::Reset { resets: state.resets })).await?;
 
     let dir = report.log.map(|log| log.directory).unwrap_or_default();
-    Ok(format!("{old_log} stays in {} until you remove it; take a new base backup", dir.display()))
+    Ok(format!(
+        "{old_log} stays in {} until you remove it, and nothing more of it is archived, not even \
+         its last segment; take a new base backup",
+        dir.display()
+    ))
 }
 
 /// Prints a line. A closed pipe must not stop a failover halfway, so errors are ignored.

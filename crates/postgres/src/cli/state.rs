@@ -46,7 +46,7 @@ impl Check {
 }
 
 /// Merges the reports of all nodes. The best informed one speaks for the group, and the others only
-/// for their own logins and disks.
+/// for their own logins, disks and certificates.
 pub(super) async fn collect(group: &Group) -> Result<Report> {
     let requests = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
     let mut answers: Vec<_> = group.peers.iter().zip(join_all(requests).await).collect();
@@ -58,7 +58,9 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
     for (node, answer) in answers {
         match answer {
             Ok(Report { mut findings, .. }) => {
-                findings.retain(|finding| matches!(finding.kind, Kind::Login | Kind::Disk));
+                findings.retain(|finding| {
+                    matches!(finding.kind, Kind::Login | Kind::Disk | Kind::Certificate)
+                });
                 merged.findings.extend(findings);
             }
             Err(error) => merged.add(Kind::Node, node, format!("{error:#}")),
@@ -70,16 +72,20 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
         merged.add(Kind::Node, address, "this node is missing in `peers`");
     }
 
+    merged.check_certificate("this command", group.tls.as_deref());
+
     merged.findings.sort_by_key(|finding| (finding.kind, finding.subject.clone()));
     merged.findings.dedup_by_key(|finding| (finding.kind, finding.subject.clone()));
     Ok(merged)
 }
 
-/// Ranks a report by how much its node knows about the group.
+/// Ranks a report by how much its node knows. One that is cut off from PostgreSQL's primary must
+/// not declare it lost, even if it is the group's primary.
 fn knowledge(report: &Report) -> impl Ord + use<> {
     let has_read_state = report.mode.is_some();
     let is_primary = report.role == NodeRole::Primary;
-    (has_read_state, is_primary, report.nodes.len())
+    let primaries_seen = report.servers.iter().filter(|server| !server.is_standby).count();
+    (has_read_state, primaries_seen, is_primary, report.nodes.len())
 }
 
 /// Formats a report whose most urgent finding comes first, as after [`collect`].

@@ -10,6 +10,7 @@ mod retention;
 mod scanner;
 mod state;
 mod trimming;
+mod vacancy;
 
 pub(crate) use group_log::{Fence, Log, Server};
 pub(crate) use history::{Branch, History, parse_position};
@@ -19,3 +20,4 @@ pub(crate) use retention::{Policy, Reach};
 pub(crate) use scanner::{Digest, Scanner, System, take};
 pub(crate) use state::{Command, Mode, Order, Receipt, State};
 pub(crate) use trimming::Checkpoint;
+pub(crate) use vacancy::{Duty, Performance, Vacancies};

@@ -16,6 +16,7 @@ use super::promise::Promise;
 use super::refusal::Refusal;
 use super::retention::Policy;
 use super::scanner::Digest;
+use super::vacancy::{Vacancies, VacancyChange};
 use crate::rules::Rule;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -44,6 +45,8 @@ pub(crate) enum Command {
     Need { resets: u32, server: String, from: u64 },
     /// Obeys an administrator, and closes the session.
     Order(Order),
+    /// Records that the group's primary fails at a duty or no longer does, or a mirror's claim.
+    Vacancy(VacancyChange),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -78,6 +81,7 @@ pub(crate) struct State {
     /// The end of the log when the session opened, if the source had no tail to compare.
     uncompared: Option<u64>,
     pub(crate) log: Option<Log>,
+    pub(crate) vacancies: Vacancies,
 }
 
 impl State {
@@ -103,6 +107,7 @@ impl State {
                 self.obey(order)?;
                 self.close_session();
             }
+            Command::Vacancy(ref change) => self.vacancies.apply(change)?,
         }
         Ok(self.receipt())
     }
@@ -234,6 +239,16 @@ impl State {
         // Commits before `promised_from` may not have waited for the group. If its log does not
         // reach that far, the standby must have the rest from elsewhere.
         Ok(log.end().max(log.promised_from))
+    }
+
+    /// Returns the address of the only server that clients may use. There is none during a
+    /// failover, and an observer cannot know it, because PostgreSQL fails over without asking it.
+    pub(crate) fn true_primary(&self) -> Option<&str> {
+        let log = self.log.as_ref()?;
+        if self.mode != Some(Mode::Protect) || log.fence == Fence::SourceToo {
+            return None;
+        }
+        Some(&log.source.address)
     }
 
     pub(crate) fn receipt(&self) -> Receipt {

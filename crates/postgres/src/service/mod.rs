@@ -8,11 +8,13 @@ mod report;
 mod requests;
 mod retention;
 mod sender;
+mod succession;
 mod survey;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -32,7 +34,7 @@ pub(crate) use self::{
 };
 use crate::causes::with_causes;
 use crate::config::{Config, client_address};
-use crate::log::{Mode, State};
+use crate::log::{Duty, Mode, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
@@ -51,6 +53,8 @@ struct Service {
     servers: Vec<Endpoint>,
     /// Why the stream from each server, and the archive, have failed last.
     failures: Mutex<BTreeMap<String, String>>,
+    /// Whether this node has a stream that has outlived its first moment.
+    is_streaming: AtomicBool,
 }
 
 /// Runs a node until it fails or `stop` completes.
@@ -66,8 +70,13 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         None => None,
     };
     let node = Node::open(config.node.clone()).await?;
-    let service =
-        Arc::new(Service { node: node.clone(), config, servers, failures: Mutex::default() });
+    let service = Arc::new(Service {
+        node: node.clone(),
+        config,
+        servers,
+        failures: Mutex::default(),
+        is_streaming: AtomicBool::new(false),
+    });
 
     // The receiver has a thread of its own, so that no client can delay a commit.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -84,6 +93,9 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         () = service.as_primary(survey::watch) => {}
         () = service.as_primary(retention::run) => {}
         () = retention::remove_trimmed(&service) => {}
+        () = service.as_primary(succession::announce) => {}
+        () = succession::stand_by(&service, Duty::Stream) => {}
+        () = succession::stand_by(&service, Duty::Archive) => {}
         () = accept(clients, |socket| sender::greet(Arc::clone(&service), socket)) => {}
     }
     bail!("a task of the node has stopped")

@@ -1,6 +1,7 @@
-//! `/metrics` for Prometheus and `/health`, over plain HTTP. They show no data and change nothing.
+//! `/metrics` for Prometheus, `/health`, and `/primary/HOST:PORT` for a proxy, over plain HTTP.
+//! They show no data and change nothing.
 
-use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,6 +14,7 @@ use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 
 use super::{Report, Service, accept, listen};
+use crate::log::State;
 use crate::protocol::Socket;
 
 /// A check logs in to every server, so it follows this clock and not the requests of strangers.
@@ -20,7 +22,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// Serves the pages if they are configured. It returns only if their port cannot be opened.
-pub(super) async fn serve(service: &Service, recorder: Option<PrometheusHandle>) -> Result<()> {
+pub(super) async fn serve(
+    service: &Arc<Service>,
+    recorder: Option<PrometheusHandle>,
+) -> Result<()> {
     let Some((address, recorder)) = service.config.metrics.as_ref().zip(recorder) else {
         return std::future::pending().await;
     };
@@ -28,8 +33,12 @@ pub(super) async fn serve(service: &Service, recorder: Option<PrometheusHandle>)
     let (publisher, health) = tokio::sync::watch::channel(false);
     let metrics = recorder.clone();
     let listener = listen(address).await?;
+    let shared = Arc::clone(service);
     tokio::spawn(accept(listener, move |socket| {
-        respond(socket, metrics.clone(), *health.borrow())
+        let service = Arc::clone(&shared);
+        let metrics = metrics.clone();
+        let is_healthy = *health.borrow();
+        async move { respond(socket, metrics, is_healthy, || service.state()).await }
     }));
 
     loop {
@@ -58,17 +67,29 @@ fn set_gauges(service: &Service, report: &Report) {
 }
 
 /// Answers one request, and closes the connection. [`accept`] limits how long that may take.
-async fn respond(socket: impl Socket, metrics: PrometheusHandle, is_healthy: bool) -> Result<()> {
-    let service = service_fn(|request: Request<_>| {
-        let (status, body) = match (request.method(), request.uri().path()) {
-            (&Method::GET | &Method::HEAD, path) => page(path, &metrics, is_healthy),
-            _ => (StatusCode::METHOD_NOT_ALLOWED, "the pages are read-only\n".into()),
+async fn respond<F: Future<Output = Result<State>>>(
+    socket: impl Socket,
+    metrics: PrometheusHandle,
+    is_healthy: bool,
+    latest_state: impl Fn() -> F,
+) -> Result<()> {
+    let metrics = &metrics;
+    let latest_state = &latest_state;
+    let service = service_fn(move |request: Request<_>| async move {
+        let path = request.uri().path();
+        let (status, body) = if !matches!(*request.method(), Method::GET | Method::HEAD) {
+            (StatusCode::METHOD_NOT_ALLOWED, "the pages are read-only\n".into())
+        } else if let Some(server) = path.strip_prefix("/primary/") {
+            primary_page(server, latest_state().await)
+        } else {
+            page(path, metrics, is_healthy)
         };
+
         let response = Response::builder()
             .status(status)
             .header(CONTENT_TYPE, "text/plain")
             .header(ALLOW, "GET, HEAD");
-        ready(response.body(body))
+        response.body(body)
     });
 
     http1::Builder::new()
@@ -80,12 +101,23 @@ async fn respond(socket: impl Socket, metrics: PrometheusHandle, is_healthy: boo
     Ok(())
 }
 
+/// The state is read anew for each request, because a node that is cut off would otherwise go on
+/// naming a fenced server. "No" differs from "ask another node", so that a proxy can do the latter.
+fn primary_page(server: &str, state: Result<State>) -> (StatusCode, String) {
+    match state.as_ref().map(State::true_primary) {
+        Ok(Some(primary)) if primary == server => (StatusCode::OK, "ok\n".into()),
+        Ok(Some(primary)) => (StatusCode::CONFLICT, format!("the primary is {primary}\n")),
+        Ok(None) => (StatusCode::CONFLICT, "the group acknowledges no server\n".into()),
+        Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "this node cannot know; ask another\n".into()),
+    }
+}
+
 fn page(path: &str, metrics: &PrometheusHandle, is_healthy: bool) -> (StatusCode, String) {
     match path {
         "/metrics" => (StatusCode::OK, metrics.render()),
         "/health" if is_healthy => (StatusCode::OK, "ok\n".into()),
         "/health" => (StatusCode::SERVICE_UNAVAILABLE, "see `outrigger-pg state`\n".into()),
-        _ => (StatusCode::NOT_FOUND, "there are /health and /metrics\n".into()),
+        _ => (StatusCode::NOT_FOUND, "there are /health, /metrics and /primary/HOST:PORT\n".into()),
     }
 }
 
@@ -105,12 +137,14 @@ mod tests {
             ("GET /health?a HTTP/1.0\r\n\r\n", true, "200"),
             ("HEAD /health HTTP/1.1\r\n\r\n", false, "503"),
             ("GET /metrics HTTP/1.1\r\n\r\n", false, "200"),
+            ("GET /primary/a:5432 HTTP/1.1\r\n\r\n", true, "503"),
             ("GET / HTTP/1.1\r\n\r\n", true, "404"),
             ("POST /health HTTP/1.1\r\n\r\n", true, "405"),
             (&endless, true, "431"),
         ] {
             let (mut client, server) = duplex(2 * MAX_REQUEST_BYTES);
-            tokio::spawn(respond(server, metrics.clone(), is_healthy));
+            let cut_off = || async { anyhow::bail!("no majority answers") };
+            tokio::spawn(respond(server, metrics.clone(), is_healthy, cut_off));
             client.write_all(request.as_bytes()).await.unwrap();
 
             let mut response = String::new();

@@ -4,6 +4,7 @@
 //! mistake does not displace a healthy primary.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -48,6 +49,8 @@ struct Appended {
 
 /// Looks at all servers at once, and streams from the first acceptable one until that fails.
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
+    service.is_streaming.store(false, Ordering::Relaxed);
+
     let searches = service.servers.iter().map(|server| search(service, server).boxed_local());
     let (candidate, _, _) = select_all(searches).await;
 
@@ -91,9 +94,10 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
     // A silent node holds the slot until the server gives up on it, by default after a minute.
     let timeout = service.config.node.takeover + 2 * REPORT_INTERVAL;
     let name = service.stream_name(&state);
-    let connecting = Client::connect(endpoint, Purpose::Standby { name: &name, timeout });
-    let (client, survey) = tokio::join!(connecting, service.visit(endpoint));
-    let mut client = client?;
+
+    // ORDER: if the server has only one free walsender, the stream gets it.
+    let mut client = Client::connect(endpoint, Purpose::Standby { name: &name, timeout }).await?;
+    let survey = service.visit(endpoint).await;
 
     let mut server = identify(&mut client).await?;
     if server.is_standby {
@@ -184,6 +188,7 @@ async fn supervise(service: &Service, server: &Endpoint, opened: Receipt) -> Res
         }
 
         service.clear_failure(server);
+        service.is_streaming.store(true, Ordering::Relaxed);
     }
 }
 

@@ -3,15 +3,17 @@
 //! `pg_hba.conf` shows before a failover needs it.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use outrigger::{MemberStatus, NodeRole, ReadLevel};
 use serde::{Deserialize, Serialize};
 
-use super::Service;
 use super::survey::Survey;
-use crate::log::{Fence, Log, Mode, Promise, Server, StandbyNames, State};
+use super::{ARCHIVE, Service};
+use crate::certificates::expiry_warning;
+use crate::log::{Duty, Fence, Log, Mode, Promise, Server, StandbyNames, State};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 use crate::version;
@@ -32,6 +34,7 @@ pub(crate) enum Kind {
     Server,
     Disk,
     Archive,
+    Certificate,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -73,6 +76,7 @@ impl Report {
 
         // ORDER: the servers are asked afterwards, so that a healthy one is never behind the state.
         let (state, nodes) = tokio::join!(service.state(), service.node.members());
+        report.check_certificate(&service.config.node.address, service.config.node.tls.as_deref());
         report.check_nodes(nodes);
         report.check_space(service).await;
 
@@ -84,6 +88,7 @@ impl Report {
                     report.check_needs(log);
                 }
                 report.check_log(service).await;
+                report.check_vacancies(&state);
             }
             Err(error) if status.group.is_some() => report.add(Kind::NotStreaming, "group", error),
             _ => report.add(Kind::NotStreaming, "group", "if it is new, run `outrigger-pg init`"),
@@ -102,6 +107,34 @@ impl Report {
             subject: subject.to_string(),
             message: message.to_string(),
         });
+    }
+
+    pub(crate) fn check_certificate(&mut self, owner: &str, dir: Option<&Path>) {
+        if let Some(warning) = dir.and_then(expiry_warning) {
+            self.add(Kind::Certificate, owner, warning);
+        }
+    }
+
+    /// A failure of the archive outlives the primary that knew its cause.
+    fn check_vacancies(&mut self, state: &State) {
+        let is_reported = self.findings.iter().any(|finding| finding.kind == Kind::Archive);
+        if state.vacancies.is_neglected(Duty::Archive) && !is_reported {
+            let message =
+                "the archive has not caught up since it failed; the nodes have logged why";
+            self.add(Kind::Archive, ARCHIVE, message);
+        }
+    }
+
+    /// A stream can outlive the means to log in again: a password, or a free walsender.
+    fn add_missing_primary(&mut self, service: &Service) {
+        if self.role == NodeRole::Primary && service.is_streaming.load(Ordering::Relaxed) {
+            let message = "the primary streams, but the group cannot log in to check its settings";
+            self.promise = None;
+            self.add(Kind::NotProtected, "PostgreSQL", message);
+        } else {
+            let advice = "no primary is found; use `take-over` only if it is really lost";
+            self.add(Kind::NotStreaming, "PostgreSQL", advice);
+        }
     }
 
     fn check_nodes(&mut self, nodes: Vec<MemberStatus>) {
@@ -168,8 +201,7 @@ impl Report {
         }
 
         if self.servers.iter().all(|server| server.is_standby) {
-            let advice = "no primary is found; use `take-over` only if it is really lost";
-            self.add(Kind::NotStreaming, "PostgreSQL", advice);
+            self.add_missing_primary(service);
         }
     }
 
