@@ -358,6 +358,8 @@ def a_failover_can_be_given_up_after_the_fence():
     until(lambda: b.sql("show primary_conninfo") == "host='/no where'",
           what="the setting is restored")
     assert b.sql("select pg_is_in_recovery()")
+    writers.commit()
+    group.ask("fence")
     assert_refused(group, a, "the server is fenced")
     pages = browser()
     for node in group.nodes:

@@ -169,7 +169,7 @@ def a_primary_that_does_not_wait_fails_state_and_take_over():
         assert words in group.take_over(b, code=1)
         a.configure(synchronous_commit="on", synchronous_standby_names=NAMES)
     a.sql("alter role postgres set synchronous_commit = off")
-    group.shows("synchronous_commit is not on for role postgres")
+    group.shows("synchronous_commit is not on for role postgres", 0)
 
 
 def an_observer_neither_delays_nor_releases_a_commit():

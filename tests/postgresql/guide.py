@@ -68,7 +68,7 @@ def follow_the_guide():
         if line.startswith("#"):
             names = re.findall(r"desk|db\d", line)
             continue
-        if "take-over" in line:
+        if "take-over --promote" in line:
             sql("db2", "alter system reset primary_conninfo")
             run("db2", start.replace("start", "restart"))
             sql("db1", "create table t as select generate_series(1, 1000)")

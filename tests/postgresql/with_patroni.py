@@ -18,6 +18,7 @@ SHARED, LOCAL = re.findall("```yaml\n(.*?)```", (REPOSITORY / "docs/operating/po
 def start_member(server, etcd, options):
     login = {"username": "postgres", "password": "secret"}
     hook = yaml.safe_load(LOCAL)["postgresql"]["pre_promote"]
+    hook = re.sub("--standby '.*'", f"--config node0.toml --standby host={server.host}", hook)
     Path(f"{server.name}.yml").write_text(json.dumps({
         "scope": "lab", "name": server.name, "etcd3": {"host": f"{etcd.host}:22379"},
         "watchdog": {"mode": "off"},
@@ -31,7 +32,7 @@ def start_member(server, etcd, options):
             "authentication": {"superuser": login, "replication": login},
             "parameters": {"unix_socket_directories": ""}, "basebackup": [{"checkpoint": "fast"}],
             "pg_hba": ["host all,replication all 127.0.0.0/8 scram-sha-256"],
-            "pre_promote": f"{hook} --config node0.toml --standby host={server.host} {options}"}}))
+            "pre_promote": f"{hook} {options}"}}))
     # PostgreSQL detaches from Patroni, and has to stay a descendant to be killed with it.
     adopt = "import ctypes, os, sys; ctypes.CDLL(None).prctl(36, 1); os.spawnvp(1, 'patroni', sys.argv)"
     server.spawn(f'/usr/bin/python3 -c "{adopt}; list(iter(os.wait, 0))" {server.name}.yml')
@@ -49,6 +50,8 @@ def protected(size, names, options):
     group = Group([a, b], size)
     Path("shared.yml").write_text(SHARED.replace("ANY 1 (outrigger)", names))
     run("patronictl -c a.yml edit-config --apply shared.yml --force -q")
+    group.shows("protected", 0)
+    group.take_over(b, f"--check {options}")
     group.shows("protected", 0)
     return group, a, b, etcd
 

@@ -15,6 +15,10 @@ pub(crate) enum Rule {
     SameTail,
     /// Let only the latest connection append, and keep a fenced server out.
     OneSession,
+    /// Record a weaker promise however late it comes, and any other only if it is the latest news.
+    WeakerPromiseWins,
+    /// After the loss of a majority, trust neither the fence nor the end of the log.
+    NewGeneration,
     /// Check each page header, and each record's checksum and link.
     CheckRecords,
     /// Append only at the next position, and trim nothing that waits for the archive.

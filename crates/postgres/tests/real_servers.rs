@@ -72,6 +72,18 @@ fn a_primary_that_does_not_wait_fails_state_and_take_over() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_check_finds_what_would_fail_and_leaves_no_trace() {
+    run_case("take_overs.py", "a_check_finds_what_would_fail_and_leaves_no_trace");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_new_generation_allows_no_take_over_until_it_has_caught_up() {
+    run_case("take_overs.py", "a_new_generation_allows_no_take_over_until_it_has_caught_up");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn an_observer_neither_delays_nor_releases_a_commit() {
     run_case("failovers.py", "an_observer_neither_delays_nor_releases_a_commit");
 }

@@ -113,13 +113,25 @@ impl Group {
         make_order: impl Fn(&State) -> Result<Order, Refusal>,
     ) -> Result<Receipt> {
         let state = self.view().await?.state;
-        let request = Request::Order(make_order(&state)?);
+        self.submit(make_order(&state)?).await
+    }
+
+    /// As [`Self::order`], for an order that is made already.
+    pub(super) async fn submit(&self, order: Order) -> Result<Receipt> {
+        let request = Request::Order(order);
 
         let reply: Result<Receipt, Refusal> = patiently(async || {
             let live_node = self.view().await?.node;
             self.ask(&live_node, &request).await
         })
         .await?;
+
+        if reply.is_err() {
+            let state = self.view().await?.state;
+            if state.reflects(order) {
+                return Ok(state.receipt());
+            }
+        }
         Ok(reply?)
     }
 }

@@ -2,14 +2,21 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use postgres_protocol::escape::escape_literal;
+use tokio::time::sleep;
 
-use crate::log::{Digest, Log, Server, parse_position};
-use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify};
+use crate::log::{Digest, Log, Promise, Refusal, Server, parse_position};
+use crate::protocol::{
+    Client, Endpoint, LogStream, Purpose, SqlError, find_obstacle, identify, within,
+};
+use crate::service::STARTED_AT;
 
 /// The settings with which a standby holds back its replay.
 const DELAYS: [&str; 2] = ["recovery_min_apply_delay", "max_standby_streaming_delay"];
+/// Marks the standby's connection to the group, to tell it from the one that it had before.
+const MARK: &str = "application_name=outrigger_take_over";
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A superuser's connection to the standby that takes over.
 pub(super) struct Standby {
@@ -20,12 +27,16 @@ pub(super) struct Standby {
 #[derive(PartialEq, Eq)]
 pub(super) struct Progress {
     pub(super) replayed: u64,
-    /// `None` until the standby has streamed for the first time.
-    received: Option<u64>,
+    /// Never before `replayed`, even if the standby has not streamed.
+    pub(super) received: u64,
 }
 
 /// The clauses of `ALTER SYSTEM` that bring back a standby's earlier settings.
-pub(super) struct SavedSettings(Vec<String>);
+pub(super) struct SavedSettings {
+    replay: Vec<String>,
+    logging: String,
+    has_password: bool,
+}
 
 impl Standby {
     pub(super) async fn connect(endpoint: &Endpoint) -> Result<Self> {
@@ -50,14 +61,61 @@ impl Standby {
     pub(super) async fn progress(&mut self) -> Result<Progress> {
         let query = "select pg_last_wal_replay_lsn(), pg_last_wal_receive_lsn()";
         let [replayed, received] = self.client.row(query).await?;
-        Ok(Progress {
-            replayed: parse_position(&replayed)?,
-            received: parse_position(&received).ok(),
-        })
+        let replayed = parse_position(&replayed)?;
+        Ok(Progress { replayed, received: parse_position(&received).unwrap_or(0).max(replayed) })
     }
 
-    /// Reads the settings that [`Self::remove_delays`] and [`Self::follow`] change.
-    pub(super) async fn save_settings(&mut self) -> Result<SavedSettings> {
+    pub(super) async fn started_at(&mut self) -> Result<String> {
+        self.client.value(STARTED_AT).await
+    }
+
+    /// Checks that the standby's own settings name the group.
+    pub(super) async fn check_names(&mut self, group: &str) -> Result<()> {
+        let names = self.client.value("SHOW synchronous_standby_names").await?;
+        ensure!(!Promise::is_denied_by(&names, group), Refusal::NotNamedOnStandby);
+        Ok(())
+    }
+
+    pub(super) async fn check_obstacles(&mut self, slot: &str) -> Result<()> {
+        match find_obstacle(&mut self.client, slot).await? {
+            // A standby that gets all log by itself needs no `ALTER SYSTEM`.
+            None | Some(Refusal::AlterSystemOff) => Ok(()),
+            Some(obstacle) => bail!(obstacle),
+        }
+    }
+
+    /// Returns whether somebody has paused or delayed the replay.
+    pub(super) async fn is_held_back(&mut self) -> Result<bool> {
+        let query = "select pg_is_wal_replay_paused()
+                            or current_setting('recovery_min_apply_delay') <> '0'";
+        Ok(self.client.value(query).await? == "t")
+    }
+
+    /// Returns whether the standby has logged in to a node after [`Self::follow`].
+    pub(super) async fn follows_group(&mut self) -> Result<bool> {
+        let query = format!("select pid from pg_stat_wal_receiver where conninfo ~ '{MARK}'");
+        Ok(!self.client.query(&query).await?.is_empty())
+    }
+
+    /// Reads the settings that [`Self::remove_delays`] and [`Self::follow`] change. The inner error
+    /// says that they cannot be changed.
+    pub(super) async fn save_settings(&mut self) -> Result<Result<SavedSettings, Refusal>> {
+        let mut replay = vec![self.restoring_clause("primary_conninfo").await?];
+        for delay in DELAYS {
+            replay.push(self.restoring_clause(delay).await?);
+        }
+        let logging = self.restoring_clause("log_min_messages").await?;
+        let conninfo = self.client.value("SHOW primary_conninfo").await?;
+        let has_password = conninfo.contains("password") || conninfo.contains('@');
+
+        // This changes no value, but rewrites the file.
+        match self.client.query(&format!("alter system {logging}")).await {
+            Ok(_) => Ok(Ok(SavedSettings { replay, logging, has_password })),
+            Err(error) => Ok(Err(Refusal::AlterSystemFails(error.downcast::<SqlError>()?.message))),
+        }
+    }
+
+    async fn restoring_clause(&mut self, setting: &str) -> Result<String> {
         // `ALTER SYSTEM` writes only postgresql.auto.conf. A value from anywhere else comes back by
         // itself once ours is reset.
         let query = format!(
@@ -65,40 +123,71 @@ impl Standby {
                          then format('set %s = %L', name, setting)
                          else 'reset ' || name end
              from pg_settings
-             where name ~ 'primary_conninfo|{}'",
-            DELAYS.join("|")
+             where name = '{setting}'"
         );
-        let rows = self.client.query(&query).await?;
-        Ok(SavedSettings(rows.concat()))
+        self.client.value(&query).await
     }
 
-    pub(super) async fn restore_settings(&mut self, saved: SavedSettings) -> Result<()> {
-        self.client.configure(&saved.0).await
+    pub(super) async fn restore_settings(&mut self, saved: &SavedSettings) -> Result<()> {
+        if !saved.has_password {
+            return self.configure(&saved.replay).await;
+        }
+
+        // The server logs each value that a reload changes, and may log our statements. Both have
+        // the level LOG, which only `fatal` and `panic` leave out.
+        self.client.query("set log_min_messages = fatal").await?;
+        self.configure(&["set log_min_messages = fatal".to_owned()]).await?;
+        let restored = self.configure(&saved.replay).await;
+        self.configure(std::slice::from_ref(&saved.logging)).await?;
+        restored
     }
 
-    pub(super) async fn remove_delays(&mut self) -> Result<()> {
-        let changes = DELAYS.map(|delay| format!("set {delay} = 0"));
-        self.client.configure(&changes).await
+    /// Changes settings, and waits until the server has read them, so that no two reloads merge.
+    async fn configure(&mut self, changes: &[String]) -> Result<()> {
+        let query = "select pg_conf_load_time()";
+        let loaded_at = self.client.value(query).await?;
+        self.client.configure(changes).await?;
+
+        within(self.client.timeout, async {
+            while self.client.value(query).await? == loaded_at {
+                sleep(RELOAD_POLL_INTERVAL).await;
+            }
+            Ok(())
+        })
+        .await
     }
 
-    /// Makes the standby stream from `conninfo` and replay, even if somebody has paused it.
-    ///
-    /// Repeating this is useful, because the reload also cuts short the standby's pause between two
-    /// attempts to stream.
-    pub(super) async fn follow(&mut self, conninfo: &str) -> Result<()> {
-        let change = format!("set primary_conninfo = {}", escape_literal(conninfo));
-        self.client.configure(&[change]).await?;
+    pub(super) async fn resume_replay(&mut self) -> Result<()> {
         self.client.query("select pg_wal_replay_resume()").await?;
         Ok(())
     }
 
-    /// Creates a slot that retains log from now on, unless one of this name exists.
-    pub(super) async fn create_slot(&mut self, name: &str) -> Result<()> {
+    pub(super) async fn remove_delays(&mut self) -> Result<()> {
+        let changes = DELAYS.map(|delay| format!("set {delay} = 0"));
+        self.configure(&changes).await
+    }
+
+    /// Makes the standby stream from `conninfo`.
+    ///
+    /// Repeating this is useful, because the reload also cuts short the standby's pause between two
+    /// attempts to stream.
+    pub(super) async fn follow(&mut self, conninfo: &str) -> Result<()> {
+        let conninfo = escape_literal(&format!("{conninfo} {MARK}"));
+        self.configure(&[format!("set primary_conninfo = {conninfo}")]).await
+    }
+
+    /// Creates a slot that retains log from now on. Returns `false` if one of this name exists.
+    pub(super) async fn create_slot(&mut self, name: &str) -> Result<bool> {
         let name = escape_literal(name);
         let query = format!(
             "select pg_create_physical_replication_slot({name}, true)
              where {name} not in (select slot_name from pg_replication_slots)"
         );
+        Ok(!self.client.query(&query).await?.is_empty())
+    }
+
+    pub(super) async fn drop_slot(&mut self, name: &str) -> Result<()> {
+        let query = format!("select pg_drop_replication_slot({})", escape_literal(name));
         self.client.query(&query).await?;
         Ok(())
     }

@@ -134,5 +134,9 @@ pub(super) fn describe(report: &Report) -> String {
         lines.push(format!("server   {address}  {role} at {}, timeline {timeline}", Lsn(*flushed)));
     }
 
+    for note in &report.notes {
+        lines.push(format!("note     {}: {}", note.subject, note.message));
+    }
+
     lines.join("\n")
 }

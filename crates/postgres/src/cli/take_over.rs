@@ -1,13 +1,12 @@
 //! `outrigger-pg take-over`: makes a standby safe to promote.
 //!
-//! 1. Check all that can be checked while the primary still commits.
+//! 1. While the primary still commits, check the standby, let it replay the group's log as it is
+//!    now, and prove that it has the same log, and not only the same position. `--check` ends here.
 //! 2. Fence the primary. The group acknowledges nothing more to it, so its log stops growing.
-//! 3. Let the standby replay that log to its end.
-//! 4. Prove that the standby has the same log, and not only the same position.
-//! 5. Confirm that the fence still holds and the target has not moved.
+//! 3. Read the final position, and repeat the replay and the proof.
+//! 4. Confirm that the fence still holds and the target has not moved.
 //!
-//! A failure after step 2 leaves the primary fenced, because only the administrator knows whether
-//! to try another standby or to give up the failover.
+//! A failure undoes what the command has changed, including a fence that nobody else relies on.
 //!
 //! The standby gets the group's tail by streaming, never as a file. It may be ahead of the group,
 //! and a shorter file would replace its own.
@@ -18,11 +17,13 @@ use anyhow::{Context, Result, ensure};
 use outrigger::wal::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::group::Group;
-use super::standby::Standby;
-use super::{say, unless_interrupted};
-use crate::log::{Fence, Log, Refusal, State};
+use super::group::{Group, View, patiently};
+use super::standby::{Progress, SavedSettings, Standby};
+use super::{Interrupted, say, unless_interrupted};
+use crate::causes::with_causes;
+use crate::log::{Fence, Log, Order, Refusal, Rehearsal, State};
 use crate::protocol::Endpoint;
+use crate::service::Request;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -31,6 +32,9 @@ pub(super) struct TakeOver {
     /// How to reach the standby as a superuser [default: the local socket]
     #[arg(long, value_name = "CONNINFO")]
     standby: Option<String>,
+    /// Try all that comes before the fence, and undo it. The primary is not disturbed
+    #[arg(long, conflicts_with_all = ["promote", "accept_data_loss"])]
+    check: bool,
     /// Promote the standby if that is safe
     #[arg(long)]
     promote: bool,
@@ -45,27 +49,44 @@ pub(super) struct TakeOver {
     accept_data_loss: bool,
 }
 
+/// One run of the command, with what it has changed so far.
+struct Attempt<'a> {
+    options: &'a TakeOver,
+    group: &'a Group,
+    endpoint: &'a Endpoint,
+    standby: Standby,
+    settings: Option<SavedSettings>,
+    created_slot: Option<String>,
+    fence: OwnFence,
+}
+
+#[derive(Clone, Copy)]
+enum OwnFence {
+    NotSet,
+    LiftedBy(Order),
+    /// The order is in doubt, or somebody else may rely on the fence.
+    Stays,
+}
+
 impl TakeOver {
     /// Returns the line that reports success. After an error the standby must not be promoted.
     pub(super) async fn run(self, group: &Group) -> Result<String> {
         let endpoint = self.endpoint()?;
-
-        let (mut standby, state) = self
+        let (standby, view) = self
             .prepare(group, &endpoint)
             .await
             .with_context(|| format!("nothing was changed, and {endpoint} cannot take over"))?;
 
-        let advice =
-            || format!("do not promote {endpoint} (`outrigger-pg unfence` gives up the failover)");
-        fence(group, &state).await.with_context(advice)?;
-        self.catch_up(group, &endpoint, &mut standby).await.with_context(advice)?;
-
-        if self.promote {
-            standby.promote().await?;
-            Ok(format!("{endpoint} has all of the group's log, and is the primary"))
-        } else {
-            Ok(format!("{endpoint} has all of the group's log, and can be promoted"))
-        }
+        let attempt = Attempt {
+            options: &self,
+            group,
+            endpoint: &endpoint,
+            standby,
+            settings: None,
+            created_slot: None,
+            fence: OwnFence::NotSet,
+        };
+        if self.check { attempt.check(&view).await } else { attempt.take_over(&view).await }
     }
 
     fn endpoint(&self) -> Result<Endpoint> {
@@ -89,128 +110,278 @@ impl TakeOver {
         state.promotion_target(self.synchronous_standby)
     }
 
-    /// Checks all that can be checked without stopping the primary's commits. Returns the standby,
+    /// Checks all that can be checked without changing anything. Returns the standby,
     /// and the state of the group against which it was checked.
-    async fn prepare(&self, group: &Group, endpoint: &Endpoint) -> Result<(Standby, State)> {
+    async fn prepare(&self, group: &Group, endpoint: &Endpoint) -> Result<(Standby, View)> {
         let mut standby = Standby::connect(endpoint)
             .await
             .context("run this as postgres on the standby's host, or use --standby")?;
         standby.check_roles().await?;
 
         // The standby may lag, so for now its history has to match only as far as it has come.
-        let state = group.view().await?.state;
-        let log = state.log()?;
+        let view = group.view().await?;
+        let log = view.state.log()?;
         let replayed = standby.progress().await?.replayed;
         let server = standby.identify().await?;
         log.compare_history(&server, replayed.min(log.end()))?;
 
         // The target moves until the fence is set. Here it only has to exist.
-        self.target(&state)?;
-        Ok((standby, state))
+        self.target(&view.state)?;
+        if !self.accept_data_loss {
+            standby.check_names(&view.name).await?;
+        }
+        standby.check_obstacles(&view.name).await?;
+        Ok((standby, view))
+    }
+}
+
+impl Attempt<'_> {
+    /// Rehearses, and tells the group the outcome, so that `state` knows it.
+    async fn check(mut self, view: &View) -> Result<String> {
+        let Self { group, endpoint, .. } = self;
+        let started_at = self.standby.started_at().await?;
+
+        let rehearsed = unless_interrupted(self.rehearse(view)).await;
+        self.undo().await;
+        let outcome = match rehearsed {
+            Ok(ref outcome) => outcome.clone(),
+            Err(error) if error.is::<Interrupted>() => return Err(error),
+            Err(ref error) => Rehearsal::Failed { reason: with_causes(error) },
+        };
+
+        let request = Request::Rehearsed { started_at, outcome };
+        let recorded =
+            patiently(async || group.ask::<()>(&group.view().await?.node, &request).await).await;
+        let outcome = rehearsed.with_context(|| format!("{endpoint} cannot take over"))?;
+        recorded?;
+
+        Ok(if outcome == Rehearsal::Partial {
+            format!("{endpoint} holds back its replay, so only its settings were checked")
+        } else {
+            format!("{endpoint} can take over")
+        })
     }
 
-    /// Brings the standby up to the log of the fenced group, and proves that it has all of it.
-    async fn catch_up(
-        &self,
-        group: &Group,
-        endpoint: &Endpoint,
-        standby: &mut Standby,
-    ) -> Result<()> {
-        let fenced = group.view().await?;
-        let log = fenced.state.log()?;
-        let target = self.target(&fenced.state)?;
+    async fn rehearse(&mut self, view: &View) -> Result<Rehearsal> {
+        let settings = self.standby.save_settings().await??;
 
-        // An interrupted query and a stream each leave a connection unusable. They get one of their
-        // own, so that `standby` can still restore the settings and promote.
-        let mut disposable = Standby::connect(endpoint).await?;
-
-        if standby.progress().await?.replayed < target {
-            let settings = standby.save_settings().await?;
-            let replay = self.replay(&mut disposable, group, &fenced.node, target);
-            let replayed = unless_interrupted(replay).await;
-
-            // The settings are restored after a failed replay too, whose error then comes first.
-            let restored = standby.restore_settings(settings).await;
-            replayed?;
-            restored?;
+        // Such a standby would connect only after it has replayed what it is meant to hold back.
+        if self.standby.is_held_back().await? {
+            return Ok(Rehearsal::Partial);
         }
 
-        // The standby may be ahead, and must keep that log for the group through its promotion.
-        standby.create_slot(&fenced.name).await?;
-
-        self.verify_log(disposable, log).await?;
-        self.verify_fence(group, &fenced.state, target).await
+        self.settings = Some(settings);
+        self.replay(view).await?;
+        self.verify_log(view.state.log()?).await?;
+        self.restore_settings().await?;
+        Ok(Rehearsal::Passed)
     }
 
-    /// Waits until the standby has replayed up to `target`, and points it at the group whenever it
-    /// stands still.
-    async fn replay(
-        &self,
-        standby: &mut Standby,
-        group: &Group,
-        live_node: &str,
-        target: u64,
-    ) -> Result<()> {
-        // A standby waits for a silent host, so the node that has just answered comes first.
-        let mut nodes = group.peers.clone();
-        nodes.sort_by_key(|node| node != live_node);
+    async fn take_over(mut self, view: &View) -> Result<String> {
+        let endpoint = self.endpoint;
+        if let Err(error) = unless_interrupted(self.make_promotable(view)).await {
+            self.undo().await;
+            let fence = match self.fence {
+                OwnFence::NotSet => "this command leaves no fence",
+                _ => "`outrigger-pg unfence` gives up the failover",
+            };
+            return Err(error.context(format!("do not promote {endpoint} ({fence})")));
+        }
 
-        standby.remove_delays().await?;
-        let mut progress = standby.progress().await?;
+        if self.options.promote {
+            // The promotion may still happen after an error, so the fence stays.
+            unless_interrupted(self.standby.promote()).await.with_context(|| {
+                format!("the old primary stays fenced, and {endpoint} can be promoted")
+            })?;
+            Ok(format!("{endpoint} has all of the group's log, and is the primary"))
+        } else {
+            Ok(format!("{endpoint} has all of the group's log, and can be promoted"))
+        }
+    }
+
+    async fn make_promotable(&mut self, checked: &View) -> Result<()> {
+        // The standby may be ahead, and must keep that log for the group through its promotion.
+        if self.standby.create_slot(&checked.name).await? {
+            self.created_slot = Some(checked.name.clone());
+        }
+        self.catch_up(checked).await?;
+
+        self.set_fence(&checked.state).await?;
+        let fenced = self.group.view().await?;
+        self.catch_up(&fenced).await?;
+
+        self.restore_settings().await?;
+        self.verify_fence(&fenced.state).await
+    }
+
+    /// Brings the standby up to the log of `view`, and proves that it has all of it.
+    async fn catch_up(&mut self, view: &View) -> Result<()> {
+        if self.standby.progress().await?.replayed < self.options.target(&view.state)? {
+            // A standby that cannot be reconfigured may still get the log from its own source.
+            let obstacle = self.hasten().await?;
+            match obstacle {
+                Some(obstacle) => self.replay(view).await.context(obstacle)?,
+                None => self.replay(view).await?,
+            }
+        }
+        self.verify_log(view.state.log()?).await
+    }
+
+    /// Lifts any pause or delay of the replay. Returns why no setting can be changed, if so.
+    async fn hasten(&mut self) -> Result<Option<Refusal>> {
+        self.standby.resume_replay().await?;
+        if self.settings.is_none() {
+            match self.standby.save_settings().await? {
+                Ok(settings) => self.settings = Some(settings),
+                Err(obstacle) => return Ok(Some(obstacle)),
+            }
+            self.standby.remove_delays().await?;
+        }
+        Ok(None)
+    }
+
+    /// Waits until the standby has replayed up to the target, and points it at the group whenever
+    /// it stands still. A check also waits until it has connected, even if it lacks nothing.
+    async fn replay(&mut self, view: &View) -> Result<()> {
+        let log = view.state.log()?;
+        let target = self.options.target(&view.state)?;
+        let timeout = self.options.timeout();
+
+        // A standby waits for a silent host, so the node that has just answered comes first.
+        let mut nodes = self.group.peers.clone();
+        nodes.sort_by_key(|node| *node != view.node);
+
+        let mut progress = self.progress_towards(target).await?;
         let mut last_advance = Instant::now();
 
-        while progress.replayed < target {
-            if last_advance.elapsed() >= self.timeout() {
-                return Err(Refusal::Stuck { at: progress.replayed, end: target }.into());
-            }
+        while progress.replayed < target || self.options.check {
+            ensure!(last_advance.elapsed() < timeout, why_stuck(progress.replayed, log, target));
+
             // The pause grows, so that a slow standby can connect before it is redirected again.
             sleep(POLL_INTERVAL.max(last_advance.elapsed() / 4)).await;
 
-            let latest = standby.progress().await?;
+            let latest = self.progress_towards(target).await?;
             if latest != progress {
                 progress = latest;
                 last_advance = Instant::now();
                 continue;
             }
 
+            if progress.replayed == target && self.standby.follows_group().await? {
+                break;
+            }
+
+            // For log that the group has trimmed, the standby's own source is its only chance.
+            if self.settings.is_none() || progress.received < log.start {
+                continue;
+            }
+
             // The first node may be unable to read its files, so give the next one a turn.
-            if last_advance.elapsed() > self.timeout() / 10 {
+            if last_advance.elapsed() > timeout / 10 {
                 nodes.rotate_left(1);
             }
-            standby.follow(&group.conninfo(&nodes)?).await?;
+            self.standby.follow(&self.group.conninfo(&nodes)?).await?;
         }
         Ok(())
     }
 
+    /// Ignores log after the target, with which a live primary would hide that the replay is stuck.
+    async fn progress_towards(&mut self, target: u64) -> Result<Progress> {
+        let Progress { replayed, received } = self.standby.progress().await?;
+        Ok(Progress { replayed: replayed.min(target), received: received.min(target) })
+    }
+
     /// Checks that the standby has the group's timelines and its latest bytes. A position alone
     /// proves nothing, because the standby may have followed another primary.
-    async fn verify_log(&self, mut standby: Standby, log: &Log) -> Result<()> {
+    async fn verify_log(&self, log: &Log) -> Result<()> {
+        // A stream leaves its connection unusable, so it gets one of its own.
+        let mut standby = Standby::connect(self.endpoint).await?;
         let server = standby.identify().await?;
         log.compare_history(&server, log.end())?;
 
         match standby.read_tail(server, log).await? {
             Some(digest) => Ok(log.compare_tail(Some(digest))?),
-            None if self.accept_data_loss => Ok(()),
+            None if self.options.accept_data_loss => Ok(()),
             None => Err(Refusal::LogRemoved { end: log.end() }.into()),
         }
     }
 
+    /// Fences the primary of `checked`. The group refuses if it has accepted another one since.
+    async fn set_fence(&mut self, checked: &State) -> Result<()> {
+        let order = checked.fence_order()?;
+        let before = self.group.view().await?.state;
+        ensure!(before.fence_order()? == order, Refusal::Stale);
+        self.options.target(&before)?;
+
+        self.fence = OwnFence::Stays;
+        let receipt = self.group.submit(order).await?;
+        if let Some(order) = before.undo_fence(receipt) {
+            self.fence = OwnFence::LiftedBy(order);
+        }
+
+        say(format!("fenced {} at {}", checked.log()?.source.address, Lsn(receipt.end)));
+        Ok(())
+    }
+
     /// Checks that nobody has lifted the fence or promoted another server since the state was
     /// `fenced`. Either would let the group acknowledge commits that this standby lacks.
-    async fn verify_fence(&self, group: &Group, fenced: &State, target: u64) -> Result<()> {
-        let latest = group.view().await?.state;
+    async fn verify_fence(&self, fenced: &State) -> Result<()> {
+        let latest = self.group.view().await?.state;
 
         let has_same_source = latest.fence_order() == fenced.fence_order();
         ensure!(has_same_source, Refusal::Stale);
-        ensure!(self.target(&latest)? == target, Refusal::Stale);
+        ensure!(self.options.target(&latest)? == self.options.target(fenced)?, Refusal::Stale);
         ensure!(latest.log()?.fence == Fence::SourceToo, Refusal::Stale);
+        Ok(())
+    }
+
+    async fn restore_settings(&mut self) -> Result<()> {
+        if let Some(settings) = &self.settings {
+            self.standby.restore_settings(settings).await?;
+            self.settings = None;
+        }
+        Ok(())
+    }
+
+    /// Takes back what can be. Its own failures are only printed, so that the cause is not hidden.
+    async fn undo(&mut self) {
+        // ORDER: commits wait for this, and the standby may no longer answer.
+        if let OwnFence::LiftedBy(order) = self.fence {
+            match self.group.submit(order).await {
+                Ok(_) => self.fence = OwnFence::NotSet,
+                Err(error) => say(format!("cannot lift the fence: {}", with_causes(&error))),
+            }
+        }
+
+        if let Err(error) = self.undo_on_standby().await {
+            say(format!(
+                "cannot restore the standby, so check its postgresql.auto.conf and its slots: {}",
+                with_causes(&error)
+            ));
+        }
+    }
+
+    async fn undo_on_standby(&mut self) -> Result<()> {
+        if self.settings.is_none() && self.created_slot.is_none() {
+            return Ok(());
+        }
+
+        // An interrupted query leaves its connection unusable.
+        self.standby = Standby::connect(self.endpoint).await?;
+        self.restore_settings().await?;
+        if let Some(slot) = self.created_slot.take() {
+            self.standby.drop_slot(&slot).await?;
+        }
         Ok(())
     }
 }
 
-/// Fences the primary of `checked`. The group refuses if it has accepted another one since then.
-async fn fence(group: &Group, checked: &State) -> Result<()> {
-    let receipt = group.order(|_latest| checked.fence_order()).await?;
-    say(format!("fenced {} at {}", checked.log()?.source.address, Lsn(receipt.end)));
-    Ok(())
+const fn why_stuck(replayed: u64, log: &Log, target: u64) -> Refusal {
+    if replayed >= target {
+        Refusal::NotConnecting
+    } else if replayed >= log.end() {
+        Refusal::PromisedLater { from: target, end: replayed }
+    } else {
+        Refusal::Stuck { at: replayed, end: target }
+    }
 }

@@ -1,9 +1,11 @@
 //! The part of PostgreSQL's log that the group holds, and how a server is compared with it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::catch_up::CatchUp;
 use super::history::{Branch, History};
 use super::promise::Promise;
 use super::refusal::Refusal;
@@ -39,6 +41,11 @@ pub(crate) struct Log {
     pub(crate) promise: Promise,
     /// Commits before this position may have been acknowledged under other settings.
     pub(crate) promised_from: u64,
+    /// How often the promise has been recorded.
+    pub(super) promises: u64,
+    /// The nodes that the source has rejected since the promise was last recorded.
+    pub(crate) locked_out: BTreeSet<String>,
+    pub(crate) catch_up: CatchUp,
 }
 
 /// Which servers are refused although they have all of the log.
@@ -66,12 +73,20 @@ impl Log {
             fence: Fence::Nobody,
             promise: Promise::Unknown,
             promised_from: 0,
+            promises: 0,
+            locked_out: BTreeSet::new(),
+            catch_up: CatchUp::NOTHING,
         }
     }
 
     /// Returns the end of the last whole record.
     pub(crate) const fn end(&self) -> u64 {
         self.scanner.whole()
+    }
+
+    /// Returns whether the log has all that earlier generations of the group have acknowledged.
+    pub(crate) const fn has_caught_up(&self) -> bool {
+        self.catch_up.is_complete(self.end())
     }
 
     /// As [`Self::end`], where `rule` is what keeps an unfinished record out.
@@ -129,6 +144,7 @@ impl Log {
     }
 
     pub(super) fn check_fence(&self, server: &Server) -> Result<(), Refusal> {
+        self.catch_up.admit(server.history.timeline())?;
         if self.fence == Fence::Nobody {
             return Ok(());
         }
@@ -156,6 +172,10 @@ impl Log {
             self.set_promise(&server.promise, server.flushed);
         }
 
+        if !self.has_caught_up() {
+            self.catch_up = CatchUp::Until(server.flushed);
+        }
+
         self.source = Arc::clone(server);
         self.fence = Fence::EarlierTimelines;
     }
@@ -170,8 +190,19 @@ impl Log {
         Ok(())
     }
 
+    /// Gives up the promise of a source that runs, but lets no majority of the `nodes` look at it.
+    pub(super) fn lock_out(&mut self, node: &str, nodes: usize) {
+        self.locked_out.insert(node.to_owned());
+        if self.locked_out.len() > nodes / 2 {
+            self.set_promise(&Promise::Unknown, 0);
+        }
+    }
+
     /// Records that the source gave `promise` when its log ended at `flushed`.
     pub(super) fn set_promise(&mut self, promise: &Promise, flushed: u64) {
+        self.promises += 1;
+        self.locked_out.clear();
+
         if self.promise == *promise {
             self.promised_from = self.promised_from.min(flushed);
         } else {

@@ -2,6 +2,7 @@
 //!
 //! A position is a plain `u64` here, which keeps it apart from the LSNs of the group's own log.
 
+mod catch_up;
 mod group_log;
 mod history;
 mod promise;
@@ -12,12 +13,13 @@ mod state;
 mod trimming;
 mod vacancy;
 
+pub(crate) use catch_up::CatchUp;
 pub(crate) use group_log::{Fence, Log, Server};
 pub(crate) use history::{Branch, History, parse_position};
 pub(crate) use promise::{Promise, StandbyNames};
 pub(crate) use refusal::Refusal;
 pub(crate) use retention::{Policy, Reach};
 pub(crate) use scanner::{Digest, Scanner, System, take};
-pub(crate) use state::{Command, Mode, Order, Receipt, State};
+pub(crate) use state::{Command, Mode, Order, Receipt, Rehearsal, Revision, State};
 pub(crate) use trimming::Checkpoint;
 pub(crate) use vacancy::{Duty, Performance, Vacancies};

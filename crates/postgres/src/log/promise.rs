@@ -57,6 +57,23 @@ impl Promise {
         }
     }
 
+    /// Returns what is left of this promise under a value of `synchronous_commit`.
+    pub(crate) fn at_level(self, level: String) -> Self {
+        // The group reports as written only what is durable. A real standby does not.
+        let is_durable = level == "on" || (level == "remote_write" && self == Self::InGroup);
+        if self.is_given() && !is_durable { Self::CommitLevel(level) } else { self }
+    }
+
+    /// Judges a standby's own `synchronous_standby_names`. Servers are usually configured alike, so
+    /// this is evidence of a change on the primary that no node has seen.
+    pub(crate) fn is_denied_by(names: &str, own: &str) -> bool {
+        matches!(Self::of(names, own, &[], 0), Self::NotNamed | Self::Wildcard)
+    }
+
+    pub(crate) fn is_weaker_than(&self, other: &Self) -> bool {
+        other.is_given() && self != other && *self != Self::InGroup
+    }
+
     pub(crate) const fn is_given(&self) -> bool {
         matches!(self, Self::InGroup | Self::InGroupOrOnStandby)
     }

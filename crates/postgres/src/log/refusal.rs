@@ -73,6 +73,50 @@ pub(crate) enum Refusal {
     #[error("the group may lack acknowledged commits, because on the primary {0}")]
     NoPromise(Promise),
 
+    #[error(
+        "the group may lack acknowledged commits, because it has lost its majority and has not \
+         caught up with PostgreSQL since; until then, take-over needs --accept-data-loss"
+    )]
+    NewGeneration,
+
+    #[error(
+        "the group may have forgotten a failover when it lost its majority, so it accepts no \
+         server until all of them answer. If one is lost, make sure that only the latest primary \
+         runs, and run `outrigger-pg unfence`"
+    )]
+    PrimaryUnknown,
+
+    #[error(
+        "the group may lack acknowledged commits: the standby's synchronous_standby_names does not \
+         wait for it, so the primary's may have been changed too. If you know that it was not, \
+         name the group on the standby; otherwise see --accept-data-loss"
+    )]
+    NotNamedOnStandby,
+
+    #[error(
+        "the group may lack acknowledged commits: the primary is known to wait for it only from {} \
+         on, and the log ends at {}; see --accept-data-loss", Lsn(*from), Lsn(*end)
+    )]
+    PromisedLater { from: u64, end: u64 },
+
+    #[error("the standby has a recovery target, at which its replay would stop; remove that")]
+    RecoveryTarget,
+
+    #[error("the standby has no free slot for the group; drop one, or raise max_replication_slots")]
+    NoFreeSlot,
+
+    #[error("allow_alter_system is off, so take-over cannot point the standby at the group")]
+    AlterSystemOff,
+
+    #[error("ALTER SYSTEM fails, so take-over cannot point the standby at the group: {0}")]
+    AlterSystemFails(String),
+
+    #[error(
+        "the standby does not connect to the group. Its own log says why: it may be unable to read \
+         the certificate, or to reach the nodes"
+    )]
+    NotConnecting,
+
     #[error("some commits may be only on the synchronous standby; see --synchronous-standby")]
     NeedsStandby,
 

@@ -5,11 +5,13 @@
 //!
 //! A command can be delayed for any time, so each one names the state for which it was meant.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::catch_up::CatchUp;
 use super::group_log::{Fence, Log, Server};
 use super::history::Branch;
 use super::promise::Promise;
@@ -36,7 +38,15 @@ pub(crate) enum Command {
     /// Adds the next bytes, which may end anywhere. A refusal closes the session.
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
-    Promise { session: u64, promise: Promise, flushed: u64 },
+    Promise { seen: Revision, promise: Promise, flushed: u64 },
+    /// Records that the source runs, but does not let this one of the `nodes` read its settings.
+    LockedOut { seen: Revision, node: String, nodes: usize },
+    /// Records the group's id. Another one than before means that commands may have been lost.
+    Generation(u128),
+    /// Records the newest timeline among all servers, which were asked in this generation.
+    NewestTimeline { generation: u128, timeline: u32 },
+    /// Records the outcome of `take-over --check` on the server with this address.
+    Rehearsed { server: String, outcome: Rehearsal },
     /// Records what is in the archive.
     Archived { resets: u32, end: u64, timeline: u32 },
     /// Puts the settings of the group's primary in force.
@@ -70,10 +80,33 @@ pub(crate) struct Receipt {
     pub(crate) acknowledged: u64,
 }
 
+/// Names a source, and what the group knew about its promise when a node set out to ask it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Revision {
+    resets: u32,
+    timeline: u32,
+    promises: u64,
+}
+
+/// The outcome of `take-over --check`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Rehearsal {
+    Passed,
+    /// The standby holds back its replay, so it was not made to stream from the group.
+    Partial,
+    Failed {
+        reason: String,
+    },
+}
+
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct State {
     /// `None` until `init` has chosen one.
     pub(crate) mode: Option<Mode>,
+    /// The id of the group, which changes when the survivors of a lost majority found a generation.
+    pub(crate) generation: u128,
+    /// The latest outcome for each address of a server.
+    pub(crate) rehearsals: Arc<BTreeMap<String, Rehearsal>>,
     /// The number of resets. Each log has a directory of its own.
     pub(crate) resets: u32,
     /// Grows when a session opens or closes, so only the open one has this number.
@@ -91,8 +124,22 @@ impl State {
             Command::Append { session, position, ref bytes } => {
                 self.append(session, position, bytes)?;
             }
-            Command::Promise { session, ref promise, flushed } => {
-                self.record_promise(session, promise, flushed)?;
+            Command::Promise { seen, ref promise, flushed } => {
+                self.record_promise(seen, promise, flushed)?;
+            }
+            Command::LockedOut { seen, ref node, nodes } => {
+                if seen != self.revision()? {
+                    return Err(Refusal::Stale);
+                }
+                self.log_mut()?.lock_out(node, nodes);
+            }
+            Command::Generation(generation) => self.enter(generation),
+            Command::NewestTimeline { generation, timeline } => {
+                Rule::NewGeneration.require(generation == self.generation, Refusal::Stale)?;
+                self.log_mut()?.catch_up.learn_timeline(timeline);
+            }
+            Command::Rehearsed { ref server, ref outcome } => {
+                Arc::make_mut(&mut self.rehearsals).insert(server.clone(), outcome.clone());
             }
             Command::Archived { resets, end, timeline } => {
                 Rule::KeepAcknowledged.require(resets == self.resets, Refusal::Stale)?;
@@ -141,15 +188,34 @@ impl State {
         Ok(())
     }
 
+    fn enter(&mut self, generation: u128) {
+        if generation == self.generation {
+            return;
+        }
+
+        self.generation = generation;
+        self.close_session();
+        if let Some(log) = &mut self.log {
+            log.catch_up = CatchUp::PrimaryUnknown;
+            log.set_promise(&Promise::Unknown, 0);
+        }
+    }
+
     fn record_promise(
         &mut self,
-        session: u64,
+        seen: Revision,
         promise: &Promise,
         flushed: u64,
     ) -> Result<(), Refusal> {
-        if session != self.session {
+        let latest = self.revision()?;
+        if seen.resets != latest.resets || seen.timeline != latest.timeline {
             return Err(Refusal::Stale);
         }
+
+        // Nodes report in any order. If a weaker promise is outdated, the next look corrects it,
+        // whereas an outdated stronger one would let a failover lose commits.
+        let is_weaker = promise.is_weaker_than(&self.log()?.promise);
+        Rule::WeakerPromiseWins.require(is_weaker || seen == latest, Refusal::Stale)?;
         self.log_mut()?.set_promise(promise, flushed);
 
         // With a wildcard the group could displace a real standby, so `admit` has to judge again.
@@ -173,12 +239,14 @@ impl State {
                     return Err(Refusal::Stale);
                 }
                 self.log_mut()?.fence = Fence::SourceToo;
+                self.log_mut()?.catch_up.overrule();
             }
             Order::Unfence { session } => {
                 if session != self.session {
                     return Err(self.refuse_outdated_order());
                 }
                 self.log_mut()?.fence = Fence::Nobody;
+                self.log_mut()?.catch_up.overrule();
             }
             Order::Reset { resets } => {
                 if resets != self.resets {
@@ -198,6 +266,34 @@ impl State {
     /// Makes all commands of the open session stale, including those that are on their way.
     const fn close_session(&mut self) {
         self.session += 1;
+    }
+
+    pub(crate) fn revision(&self) -> Result<Revision, Refusal> {
+        let log = self.log()?;
+        let timeline = log.source.history.timeline();
+        Ok(Revision { resets: self.resets, timeline, promises: log.promises })
+    }
+
+    /// Returns whether the effect of an order is there. If the answer to an order is lost, its
+    /// repetition may be refused only because the first one was obeyed.
+    pub(crate) fn reflects(&self, order: Order) -> bool {
+        match order {
+            Order::Unfence { .. } => self.log().is_ok_and(|log| {
+                log.fence != Fence::SourceToo && log.catch_up != CatchUp::PrimaryUnknown
+            }),
+            Order::Reset { resets } => self.resets > resets,
+            // These are obeyed any number of times.
+            Order::SetMode(_) | Order::Fence { .. } => false,
+        }
+    }
+
+    /// Returns the order that takes back a fence which was set on this state, unless somebody else
+    /// may rely on that fence. A later order of theirs makes the returned one stale.
+    pub(crate) fn undo_fence(&self, fenced: Receipt) -> Option<Order> {
+        let log = self.log.as_ref()?;
+        let was_open = log.fence != Fence::SourceToo && matches!(log.catch_up, CatchUp::Until(_));
+        let is_only_change = fenced.session == self.session + 1;
+        (was_open && is_only_change).then_some(Order::Unfence { session: fenced.session })
     }
 
     /// Returns the order that fences the present source, and no later one.
@@ -229,6 +325,7 @@ impl State {
         if self.mode != Some(Mode::Protect) {
             return Err(Refusal::OnlyObserving);
         }
+        Rule::NewGeneration.require(log.has_caught_up(), Refusal::NewGeneration)?;
         if !log.promise.is_given() {
             return Err(Refusal::NoPromise(log.promise.clone()));
         }

@@ -3,11 +3,13 @@
 
 mod client;
 mod conninfo;
+mod obstacle;
 mod stream;
 mod tls;
 mod wire;
 
 pub(crate) use client::{Client, Purpose, SSL_REQUEST, within};
 pub(crate) use conninfo::{Endpoint, Environment};
+pub(crate) use obstacle::find_obstacle;
 pub(crate) use stream::{LogStream, REPORT_INTERVAL, identify};
 pub(crate) use wire::{Socket, SqlError, Wire, code, tag};

@@ -43,6 +43,8 @@ pub(crate) mod code {
     pub(crate) const NOT_AUTHORIZED: &str = "28000";
     pub(crate) const WRONG_STATE: &str = "55000";
     pub(crate) const IN_USE: &str = "55006";
+    /// How the codes of a server that starts or stops begin.
+    pub(crate) const INTERVENTION_CLASS: &str = "57";
     /// After this one, libpq tries the next host.
     pub(crate) const CANNOT_CONNECT_NOW: &str = "57P03";
     pub(crate) const UNDEFINED_FILE: &str = "58P01";

@@ -4,12 +4,14 @@ mod archive_command;
 mod archiver;
 mod monitoring;
 mod receiver;
+mod rehearsal;
 mod report;
 mod requests;
 mod retention;
 mod sender;
 mod succession;
 mod survey;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -25,6 +27,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+pub(crate) use self::rehearsal::STARTED_AT;
 pub(crate) use self::report::{Kind, Report};
 pub(crate) use self::requests::Request;
 #[cfg(any(test, feature = "testing"))]
@@ -34,7 +37,7 @@ pub(crate) use self::{
 };
 use crate::causes::with_causes;
 use crate::config::{Config, client_address};
-use crate::log::{Duty, Mode, State};
+use crate::log::{Command, Duty, Mode, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
@@ -90,7 +93,7 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         failure = monitoring::serve(&service, recorder) => failure?,
         _ = receiver => {}
         () = service.as_primary(archiver::run) => {}
-        () = service.as_primary(survey::watch) => {}
+        () = watch::run(&service) => {}
         () = service.as_primary(retention::run) => {}
         () = retention::remove_trimmed(&service) => {}
         () = service.as_primary(succession::announce) => {}
@@ -119,10 +122,22 @@ impl Service {
 
     /// Returns the latest state of the group, which fails on a node that is cut off from it.
     async fn state(&self) -> Result<State> {
-        let read = self.node.read(ReadLevel::Linearizable, Store::state);
-        match timeout(self.config.node.takeover * 2, read).await {
-            Ok(state) => Ok(state?),
+        match timeout(self.config.node.takeover * 2, self.state_of_this_generation()).await {
+            Ok(state) => state,
             Err(_) => bail!("this node cannot confirm the group's state with enough other nodes"),
+        }
+    }
+
+    /// Tells the state of a new generation before anybody can act on what the old one has left.
+    async fn state_of_this_generation(&self) -> Result<State> {
+        loop {
+            // ORDER: the id is read afterwards, so it is never older than the state.
+            let state = self.node.read(ReadLevel::Linearizable, Store::state).await?;
+            let group = self.node.status().borrow().group.context("this node is in no group")?;
+            if state.generation == group.0 {
+                return Ok(state);
+            }
+            self.node.write(Command::Generation(group.0)).await??;
         }
     }
 

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::survey::Survey;
 use super::{ARCHIVE, Service};
 use crate::certificates::expiry_warning;
-use crate::log::{Duty, Fence, Log, Mode, Promise, Server, StandbyNames, State};
+use crate::log::{
+    Duty, Fence, Log, Mode, Promise, Refusal, Rehearsal, Server, StandbyNames, State,
+};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 use crate::version;
@@ -44,9 +46,17 @@ pub(crate) struct Finding {
     pub(crate) message: String,
 }
 
+/// Something worth knowing that may well be intended, so it does not change the verdict.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Note {
+    pub(crate) subject: String,
+    pub(crate) message: String,
+}
+
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) findings: Vec<Finding>,
+    pub(crate) notes: Vec<Note>,
     pub(crate) role: NodeRole,
     pub(crate) mode: Option<Mode>,
     pub(crate) promise: Option<Promise>,
@@ -107,6 +117,10 @@ impl Report {
             subject: subject.to_string(),
             message: message.to_string(),
         });
+    }
+
+    pub(super) fn note(&mut self, subject: impl ToString, message: impl ToString) {
+        self.notes.push(Note { subject: subject.to_string(), message: message.to_string() });
     }
 
     pub(crate) fn check_certificate(&mut self, owner: &str, dir: Option<&Path>) {
@@ -173,6 +187,10 @@ impl Report {
             self.promise = Some(log.promise.clone());
         }
 
+        if state.promotion_target(true) == Err(Refusal::NewGeneration) {
+            self.add(Kind::NotProtected, "generation", Refusal::NewGeneration);
+        }
+
         for (endpoint, survey) in service.servers.iter().zip(surveys) {
             let survey = match survey {
                 Ok(survey) => survey,
@@ -189,6 +207,7 @@ impl Report {
                 {
                     self.add(Kind::Server, endpoint, problem);
                 }
+                self.check_rehearsal(&survey.server.address, state);
             } else if let Some(problem) = problem_of(&survey) {
                 self.add(urgency, endpoint, problem);
             } else if let Some(problem) = protection_problem(&survey, state, &name) {
@@ -196,12 +215,37 @@ impl Report {
                 self.add(Kind::NotProtected, endpoint, problem);
             }
 
+            self.check_overrides(&survey);
             self.check_slot(&survey);
             self.servers.push(survey.server);
         }
 
         if self.servers.iter().all(|server| server.is_standby) {
             self.add_missing_primary(service);
+        }
+    }
+
+    fn check_rehearsal(&mut self, standby: &str, state: &State) {
+        match state.rehearsals.get(standby) {
+            _ if state.mode == Some(Mode::Observe) => {}
+            Some(Rehearsal::Passed) => {}
+            Some(Rehearsal::Partial) => {
+                self.note(standby, "its replay was held back, so its way to the group is untried");
+            }
+            Some(Rehearsal::Failed { reason }) => {
+                let message =
+                    format!("`take-over --check` has failed and must be repeated: {reason}");
+                self.add(Kind::Server, standby, message);
+            }
+            None => self.note(standby, "a failover is untried; run `take-over --check` there"),
+        }
+    }
+
+    /// Any role may give up the promise for its own commits, which takes nothing from the others.
+    fn check_overrides(&mut self, survey: &Survey) {
+        let Survey { server, overrides, .. } = survey;
+        if !server.is_standby && !overrides.is_empty() {
+            self.note(&server.address, format!("synchronous_commit is not on for {overrides}"));
         }
     }
 
@@ -280,7 +324,7 @@ fn stream_problem(
 
 /// Returns why the commits of the source wait or are unprotected, although it streams.
 fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<String> {
-    let Survey { server, standbys, listed, overrides, .. } = survey;
+    let Survey { server, standbys, listed, .. } = survey;
     let log = state.log.as_ref()?;
 
     if state.mode == Some(Mode::Observe) {
@@ -303,9 +347,6 @@ fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<Stri
     if standbys.iter().filter(|standby| *standby == name).count() > 1 {
         return Some(format!("another receiver is called {name}, too; rename it"));
     }
-    if !overrides.is_empty() {
-        return Some(format!("synchronous_commit is not on for {overrides}"));
-    }
 
     let has_caught_up = log.promise == server.promise
         && log.end() >= log.promised_from
@@ -321,6 +362,9 @@ fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
     let server = &survey.server;
     if let Err(refusal) = log.compare_history(server, server.flushed.min(log.end())) {
         return Some(refusal.to_string());
+    }
+    if let Some(obstacle) = &survey.obstacle {
+        return Some(obstacle.to_string());
     }
     if !survey.is_following {
         return Some("the standby does not stream; its own log says why".into());

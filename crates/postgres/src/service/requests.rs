@@ -5,7 +5,7 @@ use std::ops::Range;
 use anyhow::{Result, bail, ensure};
 use outrigger::wal::Lsn;
 
-use crate::log::{Branch, Log, Order, parse_position};
+use crate::log::{Branch, Log, Order, Rehearsal, parse_position};
 use crate::protocol::{SqlError, code};
 use crate::rules::Rule;
 use crate::version;
@@ -22,6 +22,11 @@ pub(crate) enum Request {
     State,
     Init,
     Order(Order),
+    /// Records the outcome of `take-over --check` for the server that was started at this time.
+    Rehearsed {
+        started_at: String,
+        outcome: Rehearsal,
+    },
 }
 
 impl Request {

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::interval;
 
 use super::requests::{Answer, Cursor, Next, answer};
-use super::{Report, Request, Service};
+use super::{Report, Request, Service, rehearsal};
 use crate::log::{Branch, Command};
 use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, tag, within};
 use crate::store::Store;
@@ -220,6 +220,9 @@ impl Session {
                 serde_json::to_string(&(state, &service.config.name))?
             }
             Request::Init => serde_json::to_string(&service.node.init().await?)?,
+            Request::Rehearsed { started_at, outcome } => {
+                serde_json::to_string(&rehearsal::record(service, &started_at, outcome).await?)?
+            }
             Request::Order(order) => {
                 let reply = service.node.write(Command::Order(order)).await?;
                 serde_json::to_string(&reply)?

@@ -1,16 +1,10 @@
-//! Asks a server whether it waits for the group, and keeps the source's answer in the replicated
-//! state, because `take-over` can no longer ask it.
+//! Asks a server whether it waits for the group, and what else the report needs to know.
 
-use std::time::Duration;
+use anyhow::Result;
 
-use anyhow::{Result, ensure};
-use tokio::time::sleep;
-
-use super::{Primary, Service};
-use crate::log::{Command, Promise, Refusal, Server, parse_position};
-use crate::protocol::{Client, Endpoint, Purpose, identify};
-
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+use super::Service;
+use crate::log::{Promise, Refusal, Server, parse_position};
+use crate::protocol::{Client, Endpoint, Purpose, find_obstacle, identify};
 
 /// The name of each connected standby, and whether it has logged in with the group's role.
 const STANDBYS: &str = "select lower(application_name), usename = user from pg_stat_replication";
@@ -21,11 +15,11 @@ const SETTINGS: &str = "
     select current_setting('synchronous_standby_names'),
            case when source ~ 'user|database|client'
                 then 'set for the login of the group; reset that'
-                else setting end,
-           pg_last_wal_replay_lsn(),
-           (select pid from pg_stat_wal_receiver)
+                else setting end
     from pg_settings
     where name = 'synchronous_commit'";
+
+const REPLAY: &str = "select pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver)";
 
 const OVERRIDES: &str = "
     select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
@@ -38,6 +32,13 @@ const IDLE_SLOT: &str = "
     from pg_replication_slots
     where not active and slot_name =";
 
+/// Whom a server waits for. The private fields are those of [`Survey`].
+pub(super) struct Settings {
+    pub(super) promise: Promise,
+    listed: String,
+    standbys: Vec<String>,
+}
+
 pub(super) struct Survey {
     pub(super) server: Server,
     /// Whether the server is a standby that streams.
@@ -49,6 +50,8 @@ pub(super) struct Survey {
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
     pub(super) is_slot_lost: bool,
+    /// What would keep it from taking over as a standby.
+    pub(super) obstacle: Option<Refusal>,
     /// The roles and databases with another `synchronous_commit`.
     pub(super) overrides: String,
 }
@@ -59,7 +62,7 @@ impl Service {
         self.survey(&mut client).await
     }
 
-    async fn survey(&self, client: &mut Client) -> Result<Survey> {
+    pub(super) async fn read_settings(&self, client: &mut Client) -> Result<Settings> {
         let name = &self.config.name;
 
         let mut standbys = Vec::new();
@@ -73,15 +76,20 @@ impl Service {
             standbys.push(standby.clone());
         }
 
+        let [listed, level] = client.row(SETTINGS).await?;
+        let promise = Promise::of(&listed, name, &others, self.servers.len()).at_level(level);
+        Ok(Settings { promise, listed, standbys })
+    }
+
+    async fn survey(&self, client: &mut Client) -> Result<Survey> {
+        let name = &self.config.name;
+
         // ORDER: the position is read after the settings, so that it covers all commits that were
         // made under earlier ones.
-        let [listed, commit_level, replayed, receiver_pid] = client.row(SETTINGS).await?;
+        let Settings { promise, listed, standbys } = self.read_settings(client).await?;
+        let [replayed, receiver_pid] = client.row(REPLAY).await?;
         let mut server = identify(client).await?;
-
-        server.promise = Promise::of(&listed, name, &others, self.servers.len());
-        if server.promise.is_given() && commit_level != "on" {
-            server.promise = Promise::CommitLevel(commit_level);
-        }
+        server.promise = promise;
 
         // What a standby has only received may end inside a record that was given up.
         if server.is_standby {
@@ -98,42 +106,8 @@ impl Service {
             standbys,
             idle_slot: parse_position(&retained_from).ok(),
             is_slot_lost: is_lost == "t",
+            obstacle: find_obstacle(client, name).await?,
             overrides,
         })
-    }
-}
-
-/// Records each change of the source's promise. It fails when the group has another source.
-pub(super) async fn watch(service: &Service, primary: &Primary) -> Result<()> {
-    sleep(WATCH_INTERVAL).await;
-
-    let address = service.state().await?.log()?.source.address.clone();
-    let source = service
-        .servers
-        .iter()
-        .find(|server| server.to_string() == address)
-        .ok_or(Refusal::Stale)?;
-    let mut client = Client::connect(source, Purpose::Inspection).await?;
-
-    loop {
-        // ORDER: the state is read first, so that an old answer never counts for a newer session.
-        let state = service.state().await?;
-        let server = service.survey(&mut client).await?.server;
-
-        // Another server may have taken the source's address.
-        let log = state.log()?;
-        log.compare_history(&server, log.end())?;
-        ensure!(log.source.address == address && !server.is_standby, Refusal::Stale);
-
-        if log.promise != server.promise {
-            let command = Command::Promise {
-                session: state.session,
-                promise: server.promise.clone(),
-                flushed: server.flushed,
-            };
-            primary.write(command).await??;
-            tracing::info!("{address}: {}", server.promise);
-        }
-        sleep(WATCH_INTERVAL).await;
     }
 }

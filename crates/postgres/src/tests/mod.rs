@@ -7,6 +7,7 @@ mod parsing;
 mod retention;
 mod rules;
 mod store;
+mod take_over;
 
 use crate::log::{Command, Mode, Order, Refusal, State};
 use crate::testing::Postgres;

@@ -194,7 +194,9 @@ fn a_standby_gets_no_bytes_that_another_server_may_replace() {
 fn commits_from_before_the_primary_began_to_wait_count_for_a_promotion() {
     let mut state = holding(&first());
     let mut target_after = |promise, flushed| {
-        state.apply(&Command::Promise { session: state.session, promise, flushed }).unwrap();
+        state
+            .apply(&Command::Promise { seen: state.revision().unwrap(), promise, flushed })
+            .unwrap();
         state.promotion_target(false)
     };
     assert_eq!(target_after(Promise::InGroup, 5 * SEGMENT), Ok(first().end()));

@@ -1,0 +1,57 @@
+//! How a new generation of the group regains what it knew about PostgreSQL.
+//!
+//! The survivors of a lost majority may lack any of the latest commands: acknowledged log, a
+//! withdrawn promise, or a whole failover with its fence. In the last case the state still names
+//! the old primary, which passes every comparison, and whose next record would shut out the true
+//! one. So the servers are asked for their timelines before any of them is accepted.
+
+use serde::{Deserialize, Serialize};
+
+use super::refusal::Refusal;
+use crate::rules::Rule;
+
+/// The steps, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum CatchUp {
+    /// No server is accepted until all have answered, or an administrator decides.
+    PrimaryUnknown,
+    /// The next source has to be at least on this timeline.
+    NoSource { timeline: u32 },
+    /// Earlier generations have acknowledged nothing after this position of the source.
+    Until(u64),
+}
+
+impl CatchUp {
+    /// A log that began in the present generation has nothing to catch up with.
+    pub(super) const NOTHING: Self = Self::Until(0);
+
+    /// Returns whether a log with this end has all that earlier generations have acknowledged.
+    pub(super) const fn is_complete(self, end: u64) -> bool {
+        matches!(self, Self::Until(position) if position <= end)
+    }
+
+    /// Checks that a server on the timeline `theirs` has not been replaced.
+    pub(super) fn admit(self, theirs: u32) -> Result<(), Refusal> {
+        let rule = Rule::NewGeneration;
+        match self {
+            Self::PrimaryUnknown => rule.require(false, Refusal::PrimaryUnknown),
+            Self::NoSource { timeline: ours } => {
+                rule.require(theirs >= ours, Refusal::OldTimeline { ours, theirs })
+            }
+            Self::Until(_) => Ok(()),
+        }
+    }
+
+    pub(super) fn learn_timeline(&mut self, timeline: u32) {
+        if *self == Self::PrimaryUnknown {
+            *self = Self::NoSource { timeline };
+        }
+    }
+
+    /// Leaves the choice of the next source to the fence, which an administrator has just set.
+    pub(super) const fn overrule(&mut self) {
+        if !matches!(self, Self::Until(_)) {
+            *self = Self::NoSource { timeline: 0 };
+        }
+    }
+}

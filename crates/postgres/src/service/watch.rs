@@ -1,0 +1,156 @@
+//! Keeps the source's promise in the replicated state, because `take-over` can no longer ask it.
+//!
+//! Every node watches. An administrator takes the group out of `synchronous_standby_names` when
+//! commits wait, which is just when the group's primary or its majority may be unable to look.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use outrigger::{Node, OnDisk, ReadLevel};
+use tokio::time::sleep;
+
+use super::{RETRY_PAUSE, Service};
+use crate::log::{CatchUp, Command, Log, Promise, Refusal, Revision, State, parse_position};
+use crate::protocol::{Client, Endpoint, Purpose, SqlError, code};
+use crate::store::Store;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A connection is renewed, because a smart shutdown waits for it, and an address may move.
+const LOOKS_PER_CONNECTION: u32 = 10;
+
+/// The system id, timeline and position of a primary. Plain SQL needs none of its few walsenders.
+const IDENTITY: &str = "
+    select system_identifier, left(pg_walfile_name(flushed), 8), flushed
+    from pg_control_system(), pg_current_wal_flush_lsn() flushed";
+
+struct Watch<'a> {
+    service: &'a Service,
+    client: Option<Client>,
+    looks_left: u32,
+    /// The last weaker promise that this node has set out to record.
+    withdrawal: Option<(Revision, Promise)>,
+}
+
+pub(super) async fn run(service: &Service) {
+    let mut watch = Watch { service, client: None, looks_left: 0, withdrawal: None };
+    loop {
+        sleep(INTERVAL).await;
+
+        // ORDER: the state is read first, so that an old answer never counts for a newer revision.
+        // The read is local, so that a node without a majority still looks.
+        let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
+
+        // The report says why a server or the group does not answer.
+        watch.look(&state).await.ok();
+        if state.log().is_ok_and(|log| log.catch_up == CatchUp::PrimaryUnknown) {
+            find_newest_timeline(service, &state).await.ok();
+        }
+    }
+}
+
+impl Watch<'_> {
+    async fn look(&mut self, state: &State) -> Result<()> {
+        let service = self.service;
+        let log = state.log()?;
+        let seen = state.revision()?;
+        let is_source = |server: &&Endpoint| server.to_string() == log.source.address;
+        let source = service.servers.iter().find(is_source).ok_or(Refusal::Stale)?;
+
+        let (promise, flushed) = match self.ask(source, log).await {
+            Ok(answer) => answer,
+            Err(error) if is_rejection(&error) && log.promise.is_given() => {
+                let config = &service.config.node;
+                let node = config.address.clone();
+                let command = Command::LockedOut { seen, node, nodes: config.peers.len() };
+                service.node.write(command).await??;
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+
+        let command = Command::Promise { seen, promise: promise.clone(), flushed };
+        let news = format!("{source}: {promise}");
+        if promise.is_weaker_than(&log.promise) {
+            let withdrawal = Some((seen, promise));
+            if self.withdrawal != withdrawal {
+                self.withdrawal = withdrawal;
+                tracing::warn!("{source} has changed its settings; withdrawing the promise");
+                tokio::spawn(insist(service.node.clone(), command, news));
+            }
+        } else if promise != log.promise || !log.locked_out.is_empty() {
+            // Without a majority the write would wait, and might be untrue when it takes effect.
+            service.state().await?;
+            service.node.write(command).await??;
+            if promise != log.promise {
+                tracing::info!("{news}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the source's promise, and where its log ended when it gave that.
+    async fn ask(&mut self, source: &Endpoint, log: &Log) -> Result<(Promise, u64)> {
+        let mut client = self.take_connection(source).await?;
+        ensure!(client.value("SHOW in_hot_standby").await? == "off", Refusal::InRecovery);
+
+        // ORDER: the position is read after the settings, so that it covers all commits that were
+        // made under earlier ones.
+        let promise = self.service.read_settings(&mut client).await?.promise;
+        let [system, timeline, flushed] = client.row(IDENTITY).await?;
+        let flushed = parse_position(&flushed)?;
+        self.client = Some(client);
+
+        // Another server may have taken the source's address.
+        let is_source = system.parse::<i64>()?.cast_unsigned() == log.source.system.id
+            && u32::from_str_radix(&timeline, 16)? == log.source.history.timeline()
+            && flushed >= log.end();
+        ensure!(is_source, Refusal::Stale);
+        Ok((promise, flushed))
+    }
+
+    async fn take_connection(&mut self, source: &Endpoint) -> Result<Client> {
+        let mut open = self.client.take().filter(|client| client.address == source.to_string());
+        if let Some(client) = open.take_if(|_| self.looks_left > 0) {
+            self.looks_left -= 1;
+            return Ok(client);
+        }
+
+        self.looks_left = LOOKS_PER_CONNECTION;
+        match Client::connect(source, Purpose::Sql).await {
+            // Waiting commits soon use up `max_connections`, so the old connection is worth keeping.
+            Err(error) if is_rejection(&error) => open.ok_or(error),
+            renewed => renewed,
+        }
+    }
+}
+
+/// Returns whether the error comes from a server that runs, and may commit for other clients.
+fn is_rejection(error: &anyhow::Error) -> bool {
+    SqlError::code_of(error).is_some_and(|found| !found.starts_with(code::INTERVENTION_CLASS))
+}
+
+/// Repeats a write until the group has a majority for it. The source may be gone by then.
+async fn insist(node: Node<OnDisk<Store>>, command: Command, news: String) {
+    while node.write(command.clone()).await.is_err() {
+        sleep(RETRY_PAUSE).await;
+    }
+    tracing::info!("{news}");
+}
+
+/// Tells a new generation the newest timeline of its database, if every server answers.
+async fn find_newest_timeline(service: &Service, state: &State) -> Result<()> {
+    let source = &state.log()?.source;
+    let surveys = try_join_all(service.servers.iter().map(|server| service.visit(server))).await?;
+    let timeline = surveys
+        .iter()
+        .filter(|survey| survey.server.system == source.system)
+        .map(|survey| survey.server.history.timeline())
+        .fold(0, u32::max);
+
+    service
+        .node
+        .write(Command::NewestTimeline { generation: state.generation, timeline })
+        .await??;
+    Ok(())
+}

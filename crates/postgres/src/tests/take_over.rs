@@ -1,0 +1,127 @@
+//! When the state allows a promotion, and what a failed one may take back.
+
+use super::{first, holding, stream};
+use crate::log::{Command, Order, Promise, Receipt, Refusal, State};
+use crate::rules::Rule;
+
+fn sighting(state: &State, promise: Promise) -> Command {
+    Command::Promise { seen: state.revision().unwrap(), promise, flushed: first().end() }
+}
+
+fn fence(state: &mut State) -> Receipt {
+    state.apply(&Command::Order(state.fence_order().unwrap())).unwrap()
+}
+
+/// Returns the state of a survivor that has missed everything after the first commit.
+fn survivor() -> State {
+    let mut state = holding(&first());
+    state.apply(&Command::Generation(2)).unwrap();
+    state
+}
+
+#[test]
+fn a_slow_node_does_not_bring_back_a_promise_that_was_withdrawn() {
+    Rule::WeakerPromiseWins.decides(|| {
+        let mut state = holding(&first());
+        let delayed = sighting(&state, Promise::InGroup);
+        state.apply(&sighting(&state, Promise::NotNamed)).unwrap();
+        state.apply(&delayed).ok();
+        state.promotion_target(false).is_err()
+    });
+}
+
+#[test]
+fn a_late_withdrawal_counts_for_its_source_and_not_for_the_next() {
+    for (source, counts) in [(first(), true), (first().promote(), false)] {
+        let mut state = holding(&first());
+        let delayed = sighting(&state, Promise::NotNamed);
+        stream(&mut state, &source).unwrap();
+        state.apply(&delayed).ok();
+        assert_eq!(state.promotion_target(false).is_err(), counts);
+    }
+}
+
+#[test]
+fn a_primary_that_rejects_most_nodes_promises_nothing() {
+    let is_promised_after = |state: &mut State, node: &str| {
+        let seen = state.revision().unwrap();
+        state.apply(&Command::LockedOut { seen, node: node.into(), nodes: 3 }).unwrap();
+        state.promotion_target(false).is_ok()
+    };
+
+    let mut state = holding(&first());
+    assert!(is_promised_after(&mut state, "one"));
+    assert!(is_promised_after(&mut state, "one"));
+    state.apply(&sighting(&state, Promise::InGroup)).unwrap();
+    assert!(is_promised_after(&mut state, "two"));
+    assert!(!is_promised_after(&mut state, "three"));
+}
+
+#[test]
+fn remote_write_is_enough_only_if_every_commit_waits_for_the_group() {
+    assert!(Promise::InGroup.at_level("remote_write".into()).is_given());
+    assert!(!Promise::InGroupOrOnStandby.at_level("remote_write".into()).is_given());
+    assert!(!Promise::InGroup.at_level("local".into()).is_given());
+}
+
+#[test]
+fn a_new_generation_allows_a_promotion_only_after_it_has_caught_up() {
+    // The server that the state names still waits for the group, but may have been replaced.
+    let mut state = survivor();
+    state.apply(&sighting(&state, Promise::InGroup)).unwrap();
+    Rule::NewGeneration.decides(|| state.promotion_target(false).is_err());
+
+    let source = first().commit(2, 100);
+    state.apply(&Command::NewestTimeline { generation: 2, timeline: 1 }).unwrap();
+    state.apply(&source.connect(&state)).unwrap();
+    assert_eq!(state.promotion_target(false), Err(Refusal::NewGeneration));
+
+    state.apply(&source.append(&state, u64::MAX)).unwrap();
+    state.apply(&Command::Generation(2)).unwrap();
+    assert_eq!(state.promotion_target(false), Ok(source.end()));
+}
+
+#[test]
+fn a_primary_whose_fence_was_lost_with_the_majority_stays_out() {
+    let old = first().commit(2, 100);
+    let mut state = survivor();
+    state.apply(&Command::NewestTimeline { generation: 1, timeline: 1 }).unwrap_err();
+    Rule::NewGeneration.decides(|| stream(&mut state.clone(), &old).is_err());
+
+    state.apply(&Command::NewestTimeline { generation: 2, timeline: 2 }).unwrap();
+    Rule::NewGeneration.decides(|| stream(&mut state.clone(), &old).is_err());
+
+    let new = first().promote().commit(3, 100);
+    assert_eq!(stream(&mut state, &new), Ok(new.end()));
+}
+
+#[test]
+fn a_failed_take_over_lifts_only_a_fence_that_nobody_else_relies_on() {
+    let is_lifted = |before: State, earlier_fences, later_fences| {
+        let mut state = before.clone();
+        let receipts: Vec<_> =
+            (0..=earlier_fences + later_fences).map(|_| fence(&mut state)).collect();
+        let undo = before.undo_fence(receipts[earlier_fences]);
+        undo.is_some_and(|order| state.apply(&Command::Order(order)).is_ok())
+    };
+
+    let mut state = holding(&first());
+    assert!(is_lifted(state.clone(), 0_usize, 0_usize));
+    assert!(!is_lifted(state.clone(), 1, 0));
+    assert!(!is_lifted(state.clone(), 0, 1));
+    assert!(!is_lifted(survivor(), 0, 0));
+
+    fence(&mut state);
+    assert!(!is_lifted(state, 0, 0));
+}
+
+#[test]
+fn the_state_shows_whether_an_order_in_doubt_was_obeyed() {
+    let mut state = holding(&first());
+    let session = fence(&mut state).session;
+    for order in [Order::Unfence { session }, Order::Reset { resets: 0 }] {
+        assert!(!state.reflects(order));
+        state.apply(&Command::Order(order)).unwrap();
+        assert!(state.reflects(order));
+    }
+}
