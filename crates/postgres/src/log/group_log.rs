@@ -89,6 +89,11 @@ impl Log {
         self.catch_up.is_complete(self.end())
     }
 
+    /// Returns whether this generation of the group has accepted the source, and not fenced it.
+    pub(super) fn trusts_source(&self) -> bool {
+        self.fence != Fence::SourceToo && matches!(self.catch_up, CatchUp::Until(_))
+    }
+
     /// As [`Self::end`], where `rule` is what keeps an unfinished record out.
     pub(crate) fn end_by(&self, rule: Rule) -> u64 {
         if rule.holds() { self.end() } else { self.scanner.received() }

@@ -291,9 +291,9 @@ impl State {
     /// may rely on that fence. A later order of theirs makes the returned one stale.
     pub(crate) fn undo_fence(&self, fenced: Receipt) -> Option<Order> {
         let log = self.log.as_ref()?;
-        let was_open = log.fence != Fence::SourceToo && matches!(log.catch_up, CatchUp::Until(_));
         let is_only_change = fenced.session == self.session + 1;
-        (was_open && is_only_change).then_some(Order::Unfence { session: fenced.session })
+        (log.trusts_source() && is_only_change)
+            .then_some(Order::Unfence { session: fenced.session })
     }
 
     /// Returns the order that fences the present source, and no later one.
@@ -342,7 +342,7 @@ impl State {
     /// failover, and an observer cannot know it, because PostgreSQL fails over without asking it.
     pub(crate) fn true_primary(&self) -> Option<&str> {
         let log = self.log.as_ref()?;
-        if self.mode != Some(Mode::Protect) || log.fence == Fence::SourceToo {
+        if self.mode != Some(Mode::Protect) || !log.trusts_source() {
             return None;
         }
         Some(&log.source.address)

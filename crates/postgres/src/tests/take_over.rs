@@ -90,9 +90,11 @@ fn a_primary_whose_fence_was_lost_with_the_majority_stays_out() {
 
     state.apply(&Command::NewestTimeline { generation: 2, timeline: 2 }).unwrap();
     Rule::NewGeneration.decides(|| stream(&mut state.clone(), &old).is_err());
+    assert_eq!(state.true_primary(), None);
 
     let new = first().promote().commit(3, 100);
     assert_eq!(stream(&mut state, &new), Ok(new.end()));
+    assert!(state.true_primary().is_some());
 }
 
 #[test]
