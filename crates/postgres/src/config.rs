@@ -54,9 +54,9 @@ impl Config {
         node.command_version = version::COMMANDS;
 
         // A mirror that has been away for longer fetches the segments instead of the library's log.
+        // One that only lags is spared that, however small the budget is.
         if !has_slot_limit {
-            let settings = &mut node.settings;
-            settings.slot_max_bytes = (config.max_log_bytes / 4).max(settings.checkpoint_bytes);
+            node.settings.slot_max_bytes = (config.max_log_bytes / 4).max(node.max_apply_lag_bytes);
         }
 
         // With a witness the library would go on with one copy, which may share a host with
