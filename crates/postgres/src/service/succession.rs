@@ -136,6 +136,9 @@ async fn probe(service: &Service, endpoint: &Endpoint, duty: Duty) -> Result<()>
         // The group may refuse further log until the archive works, so reaching the source has to
         // be enough.
         Duty::Archive => {
+            // A primary without a command would discard the log that waits for the archive.
+            ensure!(service.config.archive_command.is_some(), "this node has no archive_command");
+
             let log = state.log()?;
             ensure!(log.source.address == server.address, Refusal::Stale);
             ensure!(log.fence != Fence::SourceToo, Refusal::Fenced);
