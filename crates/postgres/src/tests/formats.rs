@@ -1,0 +1,154 @@
+//! Each format equals the fixture of its version, and another version is refused by name.
+
+use std::fs;
+use std::path::Path;
+
+use outrigger::OnDiskStateMachine;
+use outrigger::store::StoreError;
+
+use super::first;
+use super::retention::with_archive;
+use crate::log::{
+    Command, Duty, Mode, Order, Performance, Promise, Receipt, Refusal, Rehearsal, State,
+};
+use crate::service::{Kind, Report, Request};
+use crate::store::Store;
+use crate::testing::SEGMENT;
+use crate::version;
+
+fn assert_fixture(name: &str, encoded: &[u8]) {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name);
+    if fs::read(&fixture).is_ok_and(|bytes| bytes == encoded) {
+        return;
+    }
+
+    let actual = std::env::temp_dir().join(format!("outrigger-pg-{name}"));
+    fs::write(&actual, encoded).unwrap();
+    panic!("{actual:?} differs from {fixture:?}; a released format needs a new version to change");
+}
+
+/// Returns commands of every kind, and the state that they lead to.
+fn history() -> (Vec<Command>, State) {
+    let source = first().promote().commit(2, 100);
+    let steps: [&dyn Fn(&State) -> Command; 16] = [
+        &|_| Command::Generation(7),
+        &|_| Command::Order(Order::Reset { resets: 0 }),
+        &|_| Command::Order(Order::SetMode(Mode::Protect)),
+        &|state| source.connect(state),
+        &|state| source.append(state, source.end() - SEGMENT - 20),
+        &|state| Command::Promise {
+            seen: state.revision().unwrap(),
+            promise: Promise::CommitLevel("off".into()),
+            flushed: source.end(),
+        },
+        &|state| Command::LockedOut { seen: state.revision().unwrap(), node: "n".into(), nodes: 3 },
+        &|_| Command::Rehearsed { server: "b".into(), outcome: Rehearsal::Partial },
+        &|_| Command::Retain(with_archive(&["b", "db"])),
+        &|_| Command::Need { resets: 1, server: "b".into(), from: 0 },
+        &|_| Command::Archived { resets: 1, end: SEGMENT, timeline: 2 },
+        &|state| {
+            let change = state.vacancies.announce(Duty::Archive, "n", 5, Performance::Failing);
+            Command::Vacancy(change.unwrap())
+        },
+        &|state| Command::Order(state.fence_order().unwrap()),
+        &|state| Command::Order(Order::Unfence { session: state.session }),
+        &|_| Command::Generation(u128::MAX),
+        &|_| Command::NewestTimeline { generation: u128::MAX, timeline: 2 },
+    ];
+
+    let mut state = State::default();
+    let mut commands = Vec::new();
+    for step in steps {
+        let command = step(&state);
+        state.apply(&command).unwrap_or_else(|refusal| panic!("{command:?}: {refusal}"));
+        commands.push(command);
+    }
+    (commands, state)
+}
+
+fn state_file() -> Vec<u8> {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), &()).unwrap();
+
+    let mut transaction = store.begin().unwrap();
+    for command in history().0 {
+        Store::apply(&mut transaction, command).unwrap().unwrap();
+    }
+    Store::set_node_entry(&mut transaction, b"key", Some(b"value")).unwrap();
+    store.commit(transaction).unwrap();
+
+    store.sync().unwrap();
+    fs::read(dir.path().join("state")).unwrap()
+}
+
+fn open(state_file: &[u8]) -> Result<State, StoreError> {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("state"), state_file).unwrap();
+    Ok(Store::open(dir.path(), &())?.state())
+}
+
+#[test]
+fn the_state_file_equals_its_fixture() {
+    let bytes = state_file();
+    assert_eq!(format!("{:?}", open(&bytes).unwrap()), format!("{:?}", history().1));
+    assert_fixture(&format!("state-{}", version::STATE), &bytes);
+}
+
+#[test]
+fn a_state_file_of_another_version_is_refused_and_not_taken_for_corrupt() {
+    let mut bytes = state_file();
+    bytes["outrigger-pg".len()] = 99;
+    assert!(matches!(open(&bytes), Err(StoreError::Corrupt { .. })));
+
+    let (content, checksum) = bytes.split_last_chunk_mut().unwrap();
+    *checksum = crc32c::crc32c(content).to_le_bytes();
+    let error = open(&bytes).unwrap_err();
+    assert!(!matches!(error, StoreError::Corrupt { .. }));
+    assert!(error.to_string().contains("has version 99"), "{error}");
+}
+
+#[test]
+fn the_commands_and_their_replies_equal_their_fixture() {
+    type Exchange = (Vec<Command>, Vec<Result<Receipt, Refusal>>);
+    let (commands, state) = history();
+    let exchange: Exchange = (commands, vec![Ok(state.receipt()), Err(Refusal::Stale)]);
+
+    let bytes = postcard::to_stdvec(&exchange).unwrap();
+    let decoded: Exchange = postcard::from_bytes(&bytes).unwrap();
+    assert_eq!(format!("{decoded:?}"), format!("{exchange:?}"));
+    assert_fixture(&format!("commands-{}", version::COMMANDS), &bytes);
+}
+
+#[test]
+fn the_requests_and_their_answers_equal_their_fixture() {
+    let (_, state) = history();
+    let mut lines = Vec::new();
+    for request in [
+        Request::Report,
+        Request::State,
+        Request::Init,
+        Request::Order(state.fence_order().unwrap()),
+        Request::Rehearsed { started_at: "1".into(), outcome: Rehearsal::Passed },
+    ] {
+        let query = request.to_query().unwrap();
+        assert_eq!(Request::from_query(&query).unwrap().unwrap().to_query().unwrap(), query);
+        lines.push(query);
+    }
+
+    let mut report = Report { servers: vec![first().server()], ..Report::default() };
+    report.add(Kind::NotProtected, "subject", "message");
+    lines.push(serde_json::to_string(&report).unwrap());
+    lines.push(serde_json::to_string(&(&state, "outrigger")).unwrap());
+    for reply in [Ok(state.receipt()), Err(Refusal::Stale)] {
+        lines.push(serde_json::to_string(&reply).unwrap());
+    }
+
+    let text = lines.join("\n") + "\n";
+    assert_fixture(&format!("requests-{}", version::REQUESTS), text.as_bytes());
+}
+
+#[test]
+fn a_request_of_another_version_is_refused_even_if_it_could_be_read() {
+    let error = Request::from_query("OUTRIGGER 99 \"Init\"").unwrap_err();
+    assert!(error.to_string().contains("version 99"), "{error}");
+}
