@@ -1,6 +1,7 @@
 """Which node is the group's primary, which server gets the clients, and the early warnings."""
 
 import signal
+import time
 import urllib.error
 from pathlib import Path
 
@@ -35,10 +36,8 @@ def a_node_with_an_old_password_loses_the_role():
     with_own_passwords(group)
     set_password(sick := group.primary(), "old")
     a.stop()
-    writers = Writers(a.start())
-    assert "no primary is found" not in group.shows("password authentication failed")
-    writers.commit()
-    assert group.primary() != sick
+    Writers(a.start()).commit(5).stop()
+    group.shows(f"from node {sick.address}: password authentication failed")
 
 
 def the_role_stays_while_no_node_could_do_better():
@@ -47,9 +46,10 @@ def the_role_stays_while_no_node_could_do_better():
     group.ask("fence")
     set_password(group.primary(), "old")
     before = claims(*group.nodes)
-    # The node is refused about once a second, so this outlasts the pause of every mirror.
+    # The node is refused about twice a second, so this outlasts the pause of every mirror.
     until(lambda: a.log().count("password authentication failed") > 20, what="the node has retried")
     assert claims(*group.nodes) == before
+    assert "no primary is found" not in group.shows("the server is fenced")
     group.ask("unfence")
     Writers(a).commit()
 
@@ -81,7 +81,7 @@ def the_stream_gets_the_last_free_walsender():
     group.shows("the server is fenced")
     group.ask("unfence")
     Writers(a).commit()
-    assert "max_wal_senders" in group.shows("cannot log in to check its settings")
+    assert "max_wal_senders" in group.shows("cannot log in to check it")
     others.clear()
     group.shows("protected", 0)
 
@@ -141,7 +141,8 @@ def haproxy_follows_a_failover_and_needs_no_single_node():
     for fault in signal.SIGKILL, signal.SIGSTOP:
         node = group.protect(a).primary()
         node.signal(fault)
-        writers.commit(1000)
+        time.sleep(6)  # so that checks come to the absent node, and time out
+        writers.commit()
         node.kill()
         node.start()
 

@@ -142,7 +142,7 @@ impl Report {
     /// A stream can outlive the means to log in again: a password, or a free walsender.
     fn add_missing_primary(&mut self, service: &Service) {
         if self.role == NodeRole::Primary && service.is_streaming.load(Ordering::Relaxed) {
-            let message = "the primary streams, but the group cannot log in to check its settings";
+            let message = "the primary streams, but the group cannot log in to check it";
             self.promise = None;
             self.add(Kind::NotProtected, "PostgreSQL", message);
         } else {
@@ -257,6 +257,14 @@ impl Report {
         if is_unused && is_old {
             let message = "the group's unused slot fills the server's disk; drop the slot";
             self.add(Kind::Disk, &server.address, message);
+        }
+
+        if let Some(limit) = &survey.slot_limit {
+            let message = format!(
+                "max_slot_wal_keep_size is {limit}; if the group falls further behind, commits \
+                 stop until you restore the log or reset"
+            );
+            self.note(&server.address, message);
         }
     }
 

@@ -50,6 +50,8 @@ pub(super) struct Survey {
     /// Where the group's slot retains log from, if it is not in use.
     pub(super) idle_slot: Option<u64>,
     pub(super) is_slot_lost: bool,
+    /// The value of `max_slot_wal_keep_size`, if that sets a limit.
+    pub(super) slot_limit: Option<String>,
     /// What would keep it from taking over as a standby.
     pub(super) obstacle: Option<Refusal>,
     /// The roles and databases with another `synchronous_commit`.
@@ -97,6 +99,7 @@ impl Service {
         }
 
         let [retained_from, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
+        let slot_limit = client.value("SHOW max_slot_wal_keep_size").await?;
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
 
         Ok(Survey {
@@ -106,6 +109,7 @@ impl Service {
             standbys,
             idle_slot: parse_position(&retained_from).ok(),
             is_slot_lost: is_lost == "t",
+            slot_limit: (slot_limit != "-1").then_some(slot_limit),
             obstacle: find_obstacle(client, name).await?,
             overrides,
         })
