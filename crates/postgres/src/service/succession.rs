@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::FutureExt;
-use futures_util::future::select_ok;
+use futures_util::future::select_all;
 use outrigger::{NodeRole, ReadLevel};
 use tokio::time::sleep;
 
 use super::{ARCHIVE, Primary, Service};
 use crate::log::{Command, Duty, Fence, Log, Performance, Refusal, State, Vacancies};
-use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify, within};
+use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify};
 use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -80,9 +80,8 @@ async fn relieve(service: &Service, duty: Duty) -> Result<()> {
     };
     let ready = async {
         sleep(claim.pause).await;
-        while prove_ability(service, duty).await.is_err() {
-            sleep(PROBE_INTERVAL).await;
-        }
+        let servers = service.servers.iter();
+        select_all(servers.map(|server| prove_ability(service, server, duty).boxed_local())).await;
     };
     tokio::select! {
         () = outdated => return Ok(()),
@@ -105,17 +104,18 @@ async fn look_as_mirror(service: &Service) -> Option<(u64, Vacancies)> {
     Some((status.epoch, state.vacancies))
 }
 
-/// Probes twice. A server that has just started or been promoted is new to the primary, too, which
-/// gets the time in between to connect.
-async fn prove_ability(service: &Service, duty: Duty) -> Result<()> {
-    let patience = service.config.node.takeover * 3;
-    let probes = service.servers.iter().map(|server| {
-        probe(service, server, duty).map(move |it| it.map(|()| server)).boxed_local()
-    });
-    let server = within(patience, async { Ok(select_ok(probes).await?.0) }).await?;
-
-    sleep(patience).await;
-    within(patience, probe(service, server, duty)).await
+/// Returns once two probes in a row have succeeded. A server that has just started or been promoted
+/// is new to the primary, too, which gets the time in between to connect.
+async fn prove_ability(service: &Service, server: &Endpoint, duty: Duty) {
+    loop {
+        if probe(service, server, duty).await.is_ok() {
+            sleep(service.config.node.takeover * 3).await;
+            if probe(service, server, duty).await.is_ok() {
+                return;
+            }
+        }
+        sleep(PROBE_INTERVAL).await;
+    }
 }
 
 /// Checks that this node could stream from a server. It uses neither the group's name nor its slot,
