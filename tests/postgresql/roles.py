@@ -32,7 +32,7 @@ def claims(*nodes):
 
 
 def a_node_with_an_old_password_loses_the_role():
-    group, a = protected(1, takeover="1s")
+    group, a = protected(1, takeover="2s")
     with_own_passwords(group)
     set_password(sick := group.primary(), "old")
     a.stop()
@@ -41,13 +41,13 @@ def a_node_with_an_old_password_loses_the_role():
 
 
 def the_role_stays_while_no_node_could_do_better():
-    group, a = protected(1, takeover=None)
+    group, a = protected(1, takeover="2s")
     with_own_passwords(group)
     group.ask("fence")
     set_password(group.primary(), "old")
     before = claims(*group.nodes)
     # The node is refused about twice a second, so this outlasts the pause of every mirror.
-    until(lambda: a.log().count("password authentication failed") > 20, what="the node has retried")
+    until(lambda: a.log().count("password authentication failed") > 40, what="the node has retried")
     assert claims(*group.nodes) == before
     assert "no primary is found" not in group.shows("the server is fenced")
     group.ask("unfence")
@@ -56,7 +56,7 @@ def the_role_stays_while_no_node_could_do_better():
 
 def the_role_goes_round_until_a_node_can_archive():
     run("mkdir archive")
-    group, a = protected(1, takeover=None, archive_command=f"test -e $NODE.works && ({ARCHIVE})")
+    group, a = protected(1, takeover="2s", archive_command=f"test -e $NODE.works && ({ARCHIVE})")
     with_own_passwords(group)
     writers = Writers(a).commit()
     first = group.primary()
@@ -71,7 +71,7 @@ def the_role_goes_round_until_a_node_can_archive():
 
 
 def the_stream_gets_the_last_free_walsender():
-    group, a = protected(1, takeover=None)
+    group, a = protected(1, takeover="2s")
     group.kill()
     until(lambda: not a.sql("select count(*) from pg_stat_replication"), what="all are free")
     others = [psycopg2.connect(host=a.host, connection_factory=PhysicalReplicationConnection)
