@@ -18,7 +18,7 @@ use super::promise::Promise;
 use super::refusal::Refusal;
 use super::retention::Policy;
 use super::scanner::Digest;
-use super::vacancy::{Vacancies, VacancyChange};
+use super::vacancy::{Duty, Vacancies, VacancyChange};
 use crate::rules::Rule;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -316,6 +316,15 @@ impl State {
             log.check_budget()?;
         }
         Ok(())
+    }
+
+    /// As [`Self::admit`], for a mirror that would take the role because of `duty`. A full budget,
+    /// which is checked last, is just what a working archive cures.
+    pub(crate) fn admit_for(&self, duty: Duty, server: &Server) -> Result<(), Refusal> {
+        match self.admit(server) {
+            Err(Refusal::OverBudget { .. }) if duty == Duty::Archive => Ok(()),
+            verdict => verdict,
+        }
     }
 
     /// Returns how far a standby has to replay to have every acknowledged commit. `is_synchronous`

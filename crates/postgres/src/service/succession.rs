@@ -11,7 +11,7 @@ use outrigger::{NodeRole, ReadLevel};
 use tokio::time::sleep;
 
 use super::{ARCHIVE, Primary, Service};
-use crate::log::{Command, Duty, Fence, Log, Performance, Refusal, State, Vacancies};
+use crate::log::{Command, Duty, Log, Performance, Refusal, State, Vacancies};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify};
 use crate::store::Store;
 
@@ -125,23 +125,17 @@ async fn probe(service: &Service, endpoint: &Endpoint, duty: Duty) -> Result<()>
     let purpose = Purpose::Standby { name: "outrigger-pg", timeout: endpoint.timeout };
     let mut client = Client::connect(endpoint, purpose).await?;
     let server = Arc::new(identify(&mut client).await?);
+    state.admit_for(duty, &server)?;
 
     match duty {
         Duty::Stream => {
-            state.admit(&server)?;
             let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
             let (_, tail) = LogStream::open(client, Arc::clone(&server), &log, None).await?;
             state.apply(&Command::Connect { seen: state.receipt(), server, tail })?;
         }
-        // The group may refuse further log until the archive works, so reaching the source has to
-        // be enough.
         Duty::Archive => {
             // A primary without a command would discard the log that waits for the archive.
             ensure!(service.config.archive_command.is_some(), "this node has no archive_command");
-
-            let log = state.log()?;
-            ensure!(log.source.address == server.address, Refusal::Stale);
-            ensure!(log.fence != Fence::SourceToo, Refusal::Fenced);
         }
     }
     Ok(())

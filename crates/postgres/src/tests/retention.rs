@@ -1,7 +1,7 @@
 //! What stays for the archive and for the listed servers, and what the budget does to that.
 
 use super::{first, holding, stream};
-use crate::log::{Checkpoint, Command, Policy, Reach, Refusal, Server, State};
+use crate::log::{Checkpoint, Command, Duty, Policy, Reach, Refusal, Server, State};
 use crate::rules::Rule;
 use crate::testing::{Postgres, SEGMENT};
 
@@ -78,6 +78,17 @@ fn a_budget_full_of_unarchived_log_takes_no_more_until_the_archive_works() {
     assert_eq!(first_segment_after(&mut state, &archived), 2);
     assert_eq!(stream(&mut state, &source), Ok(source.end()));
     assert_eq!(reach_of(&state, "b"), Reach::InArchive);
+}
+
+#[test]
+fn a_failover_with_a_full_budget_still_lets_another_node_try_the_archive() {
+    let mut state = group(with_archive(&["b"]), &written_to(5));
+    state.apply(&Command::Order(state.fence_order().unwrap())).unwrap();
+    assert_eq!(state.admit_for(Duty::Archive, &written_to(5).server()), Err(Refusal::Fenced));
+
+    let promoted = written_to(5).promote().server();
+    assert_eq!(state.admit_for(Duty::Archive, &promoted), Ok(()));
+    assert!(matches!(state.admit_for(Duty::Stream, &promoted), Err(Refusal::OverBudget { .. })));
 }
 
 #[test]
