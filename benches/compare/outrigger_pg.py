@@ -52,9 +52,10 @@ def warm_up(a):
         from generate_series(1, 80)""")
 
 
-def commits_per_second(a, clients):
+def commits_per_second(a, clients, seconds=1):
     script = "<<<'insert into plain values (1)'"
-    output = run(f"pgbench -h {a.host} -n -M prepared -T 1 -c {clients} -f - {script}")
+    output = run(f"pgbench -h {a.host} -n -M prepared -T {seconds} -c {clients} -f - {script}")
+    assert "tps = " in output, output
     return float(re.search(r"tps = ([\d.]+)", output)[1])
 
 
@@ -125,7 +126,7 @@ def rivals():
         found = collections.defaultdict(list)
         for _, clients, kind in itertools.product(range(TURNS), [1, 16], shapes):
             a, _, _, settle = shapes[kind]
-            found[kind, clients].append(commits_per_second(a, clients))
+            found[kind, clients].append(commits_per_second(a, clients, seconds=2))
             settle()
         for (kind, clients), own in found.items():
             show(f"{disks}, {clients} clients, {kind}, per second", own)
