@@ -108,6 +108,10 @@ pub(super) fn describe(report: &Report) -> String {
         None => lines.push("promise  none".to_owned()),
     }
 
+    for note in &report.notes {
+        lines.push(format!("note     {}: {}", note.subject, note.message));
+    }
+
     if let Some(log) = &report.log {
         let range = format!("{} to {}", Lsn(log.start), Lsn(log.end));
         let fence = if log.is_fenced { ", fenced" } else { "" };
@@ -132,10 +136,6 @@ pub(super) fn describe(report: &Report) -> String {
         let role = if *is_standby { "standby" } else { "primary" };
         let timeline = history.timeline();
         lines.push(format!("server   {address}  {role} at {}, timeline {timeline}", Lsn(*flushed)));
-    }
-
-    for note in &report.notes {
-        lines.push(format!("note     {}: {}", note.subject, note.message));
     }
 
     lines.join("\n")
