@@ -164,7 +164,8 @@ def a_new_generation_that_has_missed_a_failover_refuses_the_old_primary():
     b.kill()
     go_on_alone(group, survivor)
     waiting = assert_refused(group, a, "may have forgotten a failover")
-    assert_complete(b.start(), writers)
+    a.rewind(b.start())
+    assert_complete(b, writers)
     assert not waiting.rows
 
 

@@ -76,6 +76,16 @@ impl Standby {
         Ok(())
     }
 
+    /// Checks that the settings which would be saved are the standby's own.
+    pub(super) async fn check_not_redirected(&mut self) -> Result<()> {
+        ensure!(
+            !self.client.value("SHOW primary_conninfo").await?.contains(MARK),
+            "another take-over has pointed the standby at the group; if that one was killed, set \
+             primary_conninfo back"
+        );
+        Ok(())
+    }
+
     pub(super) async fn check_obstacles(&mut self, slot: &str) -> Result<()> {
         match find_obstacle(&mut self.client, slot).await? {
             // A standby that gets all log by itself needs no `ALTER SYSTEM`.

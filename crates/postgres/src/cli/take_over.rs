@@ -32,7 +32,7 @@ pub(super) struct TakeOver {
     /// How to reach the standby as a superuser [default: the local socket]
     #[arg(long, value_name = "CONNINFO")]
     standby: Option<String>,
-    /// Try all that comes before the fence, and undo it. The primary is not disturbed
+    /// Try all that comes before the fence, and undo it. The standby leaves its primary meanwhile
     #[arg(long, conflicts_with_all = ["promote", "accept_data_loss"])]
     check: bool,
     /// Promote the standby if that is safe
@@ -163,6 +163,7 @@ impl Attempt<'_> {
     }
 
     async fn rehearse(&mut self, view: &View) -> Result<Rehearsal> {
+        self.standby.check_not_redirected().await?;
         let settings = self.standby.save_settings().await??;
 
         // Such a standby would connect only after it has replayed what it is meant to hold back.

@@ -25,6 +25,15 @@ impl CatchUp {
     /// A log that began in the present generation has nothing to catch up with.
     pub(super) const NOTHING: Self = Self::Until(0);
 
+    /// Returns the timeline to go on with, from the timeline of each primary and each standby.
+    ///
+    /// Of two primaries either may have the acknowledged commits, because the newer one may have
+    /// been promoted by mistake. Only an administrator can tell.
+    pub(crate) fn choose_timeline(primaries: &[u32], standbys: &[u32]) -> Option<u32> {
+        let &[timeline] = primaries else { return None };
+        standbys.iter().all(|standby| *standby <= timeline).then_some(timeline)
+    }
+
     /// Returns whether a log with this end has all that earlier generations have acknowledged.
     pub(super) const fn is_complete(self, end: u64) -> bool {
         matches!(self, Self::Until(position) if position <= end)

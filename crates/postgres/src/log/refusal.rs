@@ -81,8 +81,8 @@ pub(crate) enum Refusal {
 
     #[error(
         "the group may have forgotten a failover when it lost its majority, so it accepts no \
-         server until all of them answer. If one is lost, make sure that only the latest primary \
-         runs, and run `outrigger-pg unfence`"
+         server until all of them answer and only one is a primary. Otherwise make sure that only \
+         the true primary runs, and run `outrigger-pg unfence`"
     )]
     PrimaryUnknown,
 

@@ -219,7 +219,8 @@ impl State {
         self.log_mut()?.set_promise(promise, flushed);
 
         // With a wildcard the group could displace a real standby, so `admit` has to judge again.
-        if *promise == Promise::Wildcard {
+        // And a `Connect` that is on its way carries the settings from before a withdrawal.
+        if *promise == Promise::Wildcard || (is_weaker && Rule::WeakerPromiseWins.holds()) {
             self.close_session();
         }
         Ok(())

@@ -142,11 +142,18 @@ async fn insist(node: Node<OnDisk<Store>>, command: Command, news: String) {
 async fn find_newest_timeline(service: &Service, state: &State) -> Result<()> {
     let source = &state.log()?.source;
     let surveys = try_join_all(service.servers.iter().map(|server| service.visit(server))).await?;
-    let timeline = surveys
-        .iter()
-        .filter(|survey| survey.server.system == source.system)
-        .map(|survey| survey.server.history.timeline())
-        .fold(0, u32::max);
+    let timelines = |is_standby: bool| -> Vec<u32> {
+        surveys
+            .iter()
+            .map(|survey| &survey.server)
+            .filter(|server| server.system == source.system && server.is_standby == is_standby)
+            .map(|server| server.history.timeline())
+            .collect()
+    };
+    let primaries = timelines(false);
+    let standbys = timelines(true);
+    let timeline =
+        CatchUp::choose_timeline(&primaries, &standbys).ok_or(Refusal::PrimaryUnknown)?;
 
     service
         .node

@@ -1,7 +1,7 @@
 //! When the state allows a promotion, and what a failed one may take back.
 
 use super::{first, holding, stream};
-use crate::log::{Command, Order, Promise, Receipt, Refusal, State};
+use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, State};
 use crate::rules::Rule;
 
 fn sighting(state: &State, promise: Promise) -> Command {
@@ -28,6 +28,25 @@ fn a_slow_node_does_not_bring_back_a_promise_that_was_withdrawn() {
         state.apply(&delayed).ok();
         state.promotion_target(false).is_err()
     });
+}
+
+#[test]
+fn a_slow_connection_does_not_bring_back_a_promise_that_was_withdrawn() {
+    Rule::WeakerPromiseWins.decides(|| {
+        let mut state = holding(&first());
+        let delayed = first().connect(&state);
+        state.apply(&sighting(&state, Promise::NotNamed)).unwrap();
+        state.apply(&delayed).ok();
+        state.promotion_target(false).is_err()
+    });
+}
+
+#[test]
+fn a_new_generation_goes_on_by_itself_only_with_an_undisputed_primary() {
+    assert_eq!(CatchUp::choose_timeline(&[2], &[1, 2]), Some(2));
+    assert_eq!(CatchUp::choose_timeline(&[1, 2], &[]), None);
+    assert_eq!(CatchUp::choose_timeline(&[1], &[2]), None);
+    assert_eq!(CatchUp::choose_timeline(&[], &[1]), None);
 }
 
 #[test]
