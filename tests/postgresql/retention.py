@@ -64,6 +64,8 @@ def the_log_stays_for_a_crashed_standby_and_for_the_old_primary():
     b.sql("checkpoint")
     until(lambda: run(f"pg_rewind -N -D a --source-server host={b.host}"), what="a is rewound")
     later = assert_complete(b, writers)
+    # Without the new file of the segment with the fork, PostgreSQL would replay its own old one.
+    run("rm -f a/pg_wal/00000001*")
     a.follow(group.ask("conninfo")).replays(b.position())
     assert not writers.lost(a) and not later.lost(a)
     until(lambda: start_of(group) > before, what="the old primary's log is trimmed")
@@ -127,7 +129,7 @@ def a_node_with_other_settings_for_its_log_is_reported():
     node.kill()
     group.configure(archive_command=ARCHIVE)
     node.start()
-    group.shows("would keep other log")
+    group.shows("would keep less log")
 
 
 def an_archive_command_that_hangs_is_reported_and_leaves_no_process():

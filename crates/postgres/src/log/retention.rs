@@ -1,10 +1,11 @@
 //! What the group records about who needs its log. `trimming.rs` decides by it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The settings that decide what stays. Those of the group's primary are in force.
+/// The settings that decide what stays.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Policy {
     pub(crate) max_log_bytes: u64,
@@ -15,7 +16,9 @@ pub(crate) struct Policy {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Retention {
-    /// Nothing is trimmed until there is one.
+    /// The settings of each node.
+    pub(crate) declared: Arc<BTreeMap<String, Policy>>,
+    /// What keeps all that any node would keep. Nothing is trimmed until there is one.
     pub(crate) policy: Option<Policy>,
     /// The start of the first segment that each listed server would ask for.
     pub(crate) needs: BTreeMap<String, u64>,
@@ -24,8 +27,8 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    pub(super) const fn new(start: u64) -> Self {
-        Self { policy: None, needs: BTreeMap::new(), kept_from: start }
+    pub(super) fn new(start: u64) -> Self {
+        Self { declared: Arc::default(), policy: None, needs: BTreeMap::new(), kept_from: start }
     }
 }
 

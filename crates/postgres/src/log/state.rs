@@ -49,8 +49,8 @@ pub(crate) enum Command {
     Rehearsed { server: String, outcome: Rehearsal },
     /// Records what is in the archive.
     Archived { resets: u32, end: u64, timeline: u32 },
-    /// Puts the settings of the group's primary in force.
-    Retain(Policy),
+    /// Records the settings of one node, and forgets those of nodes that are no `members`.
+    Retain { node: String, policy: Policy, members: Vec<String> },
     /// Records from where on a listed server needs the log.
     Need { resets: u32, server: String, from: u64 },
     /// Obeys an administrator, and closes the session.
@@ -145,7 +145,9 @@ impl State {
                 Rule::KeepAcknowledged.require(resets == self.resets, Refusal::Stale)?;
                 self.log_mut()?.record_archived(end, timeline);
             }
-            Command::Retain(ref policy) => self.log_mut()?.set_policy(policy),
+            Command::Retain { ref node, ref policy, ref members } => {
+                self.log_mut()?.declare(node, policy, members);
+            }
             Command::Need { resets, ref server, from } => {
                 Rule::KeepForStandbys.require(resets == self.resets, Refusal::Stale)?;
                 self.log_mut()?.record_need(server, from);

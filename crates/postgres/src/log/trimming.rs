@@ -8,6 +8,8 @@
 //! so the group stops receiving. A standby can still catch up from its primary, so its log is
 //! trimmed, and [`Log::reach`] tells that it cannot take over.
 
+use std::sync::Arc;
+
 use super::group_log::{Log, Server};
 use super::refusal::Refusal;
 use super::retention::{Policy, Reach};
@@ -81,7 +83,20 @@ impl Log {
         }
     }
 
-    pub(super) fn set_policy(&mut self, policy: &Policy) {
+    /// Records a node's settings. The group keeps less only once all `members` agree, so that one
+    /// node with an outdated file neither leaves a gap in the archive nor forgets a standby.
+    pub(super) fn declare(&mut self, node: &str, own: &Policy, members: &[String]) {
+        let declared = Arc::make_mut(&mut self.retention.declared);
+        declared.retain(|member, _| members.contains(member));
+        declared.insert(node.to_owned(), own.clone());
+
+        let mut policy = own.clone();
+        for other in declared.values() {
+            policy.max_log_bytes = policy.max_log_bytes.max(other.max_log_bytes);
+            policy.has_archive |= other.has_archive;
+            policy.servers.extend(other.servers.iter().cloned());
+        }
+
         let needs = &mut self.retention.needs;
         needs.retain(|server, _| policy.servers.contains(server));
 
@@ -90,7 +105,7 @@ impl Log {
             needs.entry(server.clone()).or_insert(self.start);
         }
 
-        self.retention.policy = Some(policy.clone());
+        self.retention.policy = Some(policy);
         self.trim();
     }
 

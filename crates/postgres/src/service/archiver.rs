@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
 use outrigger::ReadLevel;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -23,11 +23,20 @@ const READY_SEGMENTS: u64 = 16;
 
 /// Archives the next files, or waits a moment if there are none or the command fails.
 pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
-    let Some(command) = &service.config.archive_command else {
-        return std::future::pending().await;
-    };
     let segments = service.node.read(ReadLevel::Local, Store::segments).await??;
     let Segments { resets, ref log, .. } = segments;
+
+    let Some(command) = &service.config.archive_command else {
+        // This failure moves the role to a node that has a command.
+        if log.has_archive() {
+            let error = anyhow!("the group's primary has no archive_command, but another node has");
+            service.note_failure(ARCHIVE, &error);
+        } else {
+            service.clear_failure(ARCHIVE);
+        }
+        sleep(PAUSE).await;
+        return Ok(());
+    };
 
     match archive_next(service, command, &segments).await {
         Ok(end) => {

@@ -95,6 +95,7 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         () = service.as_primary(archiver::run) => {}
         () = watch::run(&service) => {}
         () = service.as_primary(retention::run) => {}
+        () = retention::declare_policy(&service) => {}
         () = retention::remove_trimmed(&service) => {}
         () = service.as_primary(succession::announce) => {}
         () = succession::stand_by(&service, Duty::Stream) => {}

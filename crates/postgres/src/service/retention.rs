@@ -17,19 +17,44 @@ use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 
 const VISIT_INTERVAL: Duration = Duration::from_secs(5);
-const REMOVAL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT: &str = "select checkpoint_lsn, redo_lsn from pg_control_checkpoint()";
 
-/// On the group's primary: puts this node's settings in force, and records the servers' needs.
-pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
-    let state = service.state().await?;
+/// On every node: keeps the group's record of this node's settings true.
+pub(super) async fn declare_policy(service: &Service) {
+    loop {
+        // This fails while the group has no log or no primary, which the report says already.
+        declare_if_changed(service).await.ok();
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn declare_if_changed(service: &Service) -> Result<()> {
+    let state = service.node.read(ReadLevel::Local, Store::state).await?;
+    let retention = &state.log()?.retention;
+    let node = service.config.node.address.clone();
     let policy = own_policy(service);
-    if state.log()?.retention.policy.as_ref() != Some(&policy) {
-        write(primary, Command::Retain(policy)).await?;
+
+    let is_declared = retention.declared.get(&node) == Some(&policy);
+    if is_declared && retention.policy.as_ref() == Some(&policy) {
+        return Ok(());
     }
 
+    let members: Vec<String> =
+        service.node.members().await.into_iter().map(|member| member.address).collect();
+    let has_removed_node = retention.declared.keys().any(|other| !members.contains(other));
+    if members.contains(&node) && (!is_declared || has_removed_node) {
+        write(service, Command::Retain { node, policy, members }).await?;
+    }
+    Ok(())
+}
+
+/// On the group's primary: records the servers' needs.
+pub(super) async fn run(service: &Service, _: &Primary) -> Result<()> {
+    service.state().await?.log()?;
+
     // A server that cannot be asked keeps the need that it had, and the report names it.
-    join_all(service.servers.iter().map(|server| record_need(service, primary, server))).await;
+    join_all(service.servers.iter().map(|server| record_need(service, server))).await;
     sleep(VISIT_INTERVAL).await;
     Ok(())
 }
@@ -42,7 +67,7 @@ fn own_policy(service: &Service) -> Policy {
     }
 }
 
-async fn record_need(service: &Service, primary: &Primary, endpoint: &Endpoint) -> Result<()> {
+async fn record_need(service: &Service, endpoint: &Endpoint) -> Result<()> {
     let server = service.visit(endpoint).await?.server;
     let state = service.state().await?;
     let log = state.log()?;
@@ -57,7 +82,7 @@ async fn record_need(service: &Service, primary: &Primary, endpoint: &Endpoint) 
         && log.retention.needs.get(&server.address) != Some(&from)
     {
         let command = Command::Need { resets: state.resets, server: server.address, from };
-        write(primary, command).await?;
+        write(service, command).await?;
     }
     Ok(())
 }
@@ -69,8 +94,8 @@ async fn latest_checkpoint(server: &Endpoint) -> Result<Checkpoint> {
 }
 
 /// Writes a command that came with version 1, which a node without that version could not decode.
-async fn write(primary: &Primary, command: Command) -> Result<()> {
-    primary.write_with(command, WriteOptions::new().require_version(1)).await?.reply?;
+async fn write(service: &Service, command: Command) -> Result<()> {
+    service.node.write_with(command, WriteOptions::new().require_version(1)).await?.reply?;
     Ok(())
 }
 
@@ -79,7 +104,7 @@ async fn write(primary: &Primary, command: Command) -> Result<()> {
 pub(super) async fn remove_trimmed(service: &Service) {
     let mut removed_before = None;
     loop {
-        sleep(REMOVAL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
 
         let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
         let start = state.log.map(|log| log.start);
@@ -161,7 +186,7 @@ impl Report {
 
         let in_force = log.and_then(|log| log.retention.policy.as_ref());
         if in_force.is_some_and(|policy| *policy != own_policy(service)) {
-            let message = "this node would keep other log than the group's primary does; give all \
+            let message = "this node would keep less log than another one; give all \
                 nodes the same `max_log_bytes`, `archive_command` and `postgresql`";
             self.add(Kind::Disk, node, message);
         }

@@ -134,7 +134,6 @@ async fn probe(service: &Service, endpoint: &Endpoint, duty: Duty) -> Result<()>
             state.apply(&Command::Connect { seen: state.receipt(), server, tail })?;
         }
         Duty::Archive => {
-            // A primary without a command would discard the log that waits for the archive.
             ensure!(service.config.archive_command.is_some(), "this node has no archive_command");
         }
     }

@@ -7,7 +7,7 @@ use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
 
 use super::first;
-use super::retention::with_archive;
+use super::retention::{retain, with_archive};
 use crate::log::{
     Command, Duty, Mode, Order, Performance, Promise, Receipt, Refusal, Rehearsal, State,
 };
@@ -43,7 +43,7 @@ fn history() -> (Vec<Command>, State) {
         },
         &|state| Command::LockedOut { seen: state.revision().unwrap(), node: "n".into(), nodes: 3 },
         &|_| Command::Rehearsed { server: "b".into(), outcome: Rehearsal::Partial },
-        &|_| Command::Retain(with_archive(&["b", "db"])),
+        &|_| retain(with_archive(&["b", "db"])),
         &|_| Command::Need { resets: 1, server: "b".into(), from: 0 },
         &|_| Command::Archived { resets: 1, end: SEGMENT, timeline: 2 },
         &|state| {

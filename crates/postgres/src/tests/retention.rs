@@ -15,6 +15,15 @@ pub(super) fn with_archive(servers: &[&str]) -> Policy {
     Policy { has_archive: true, ..policy(servers) }
 }
 
+pub(super) fn retain(policy: Policy) -> Command {
+    declare("m", policy, &["m"])
+}
+
+fn declare(node: &str, policy: Policy, members: &[&str]) -> Command {
+    let members = members.iter().map(ToString::to_string).collect();
+    Command::Retain { node: node.into(), policy, members }
+}
+
 /// Returns a server whose log begins in segment 1, and ends early in the segment `last`.
 fn written_to(last: u64) -> Postgres {
     (1..last).fold(first(), |server, _| server.switch().commit(2, 100))
@@ -22,7 +31,7 @@ fn written_to(last: u64) -> Postgres {
 
 fn group(policy: Policy, source: &Postgres) -> State {
     let mut state = holding(&first());
-    state.apply(&Command::Retain(policy)).unwrap();
+    state.apply(&retain(policy)).unwrap();
     stream(&mut state, source).unwrap();
     state
 }
@@ -46,7 +55,7 @@ fn only_what_every_listed_server_has_is_trimmed_even_if_one_was_never_seen() {
     Rule::KeepForStandbys.decides(|| {
         let mut state = group(policy(&["b", "c"]), &written_to(4));
         let of_another_log = Command::Need { resets: 1, server: "c".into(), from: 4 * SEGMENT };
-        let steps = [need("b", 4), of_another_log, need("c", 2), Command::Retain(policy(&["b"]))];
+        let steps = [need("b", 4), of_another_log, need("c", 2), retain(policy(&["b"]))];
         steps.map(|step| first_segment_after(&mut state, &step)) == [1, 1, 2, 3]
     });
 }
@@ -58,7 +67,7 @@ fn a_server_whose_log_the_budget_has_taken_is_known_until_it_has_caught_up() {
     assert_eq!(reach_of(&state, "b"), Reach::Discarded);
 
     // An archive that comes too late does not have that log either.
-    state.apply(&Command::Retain(with_archive(&["b"]))).unwrap();
+    state.apply(&retain(with_archive(&["b"]))).unwrap();
     assert_eq!(reach_of(&state, "b"), Reach::Discarded);
     assert_eq!(state.log().unwrap().archived, 3 * SEGMENT);
 
@@ -118,4 +127,17 @@ fn a_position_counts_only_as_far_as_it_is_in_the_groups_log() {
     assert_eq!(of_source(&written_to(5), 3 * SEGMENT + 40), Some(2 * SEGMENT));
     assert_eq!(of_source(&written_to(5), log.end()), None);
     assert_eq!(of_source(&astray, 2 * SEGMENT + 40), None);
+}
+
+#[test]
+fn the_group_keeps_less_only_when_all_of_its_members_agree() {
+    let lax = || Policy { max_log_bytes: 0, ..policy(&[]) };
+    for strict in [with_archive(&[]), policy(&["b"])] {
+        let mut state = group(strict, &written_to(4));
+        assert_eq!(first_segment_after(&mut state, &declare("n", lax(), &["m", "n"])), 1);
+
+        for consent in [declare("m", lax(), &["m", "n"]), declare("n", lax(), &["n"])] {
+            assert_eq!(first_segment_after(&mut state.clone(), &consent), 3);
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use outrigger::{Node, OnDisk};
 
-use super::retention::with_archive;
+use super::retention::{retain, with_archive};
 use super::{first, holding, stream};
 use crate::config::Config;
 use crate::log::{Command, Order, Promise, Refusal, Server, State};
@@ -170,7 +170,7 @@ fn acknowledged_log_is_neither_overwritten_nor_trimmed_before_it_is_archived() {
     let state = holding(&first().switch().commit(2, 100).switch().commit(3, 100).switch());
     let start_after = |resets, end| {
         let mut state = state.clone();
-        state.apply(&Command::Retain(with_archive(&[]))).unwrap();
+        state.apply(&retain(with_archive(&[]))).unwrap();
         state.apply(&Command::Archived { resets, end, timeline: 1 }).ok();
         state.log().unwrap().start
     };

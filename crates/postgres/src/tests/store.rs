@@ -6,7 +6,7 @@ use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
 
 use super::first;
-use super::retention::policy;
+use super::retention::{policy, retain};
 use crate::log::{Command, Order, Receipt, Refusal};
 use crate::store::Store;
 use crate::testing::{Postgres, SEGMENT};
@@ -44,7 +44,7 @@ fn only_servers_with_every_acknowledged_byte_are_accepted_and_the_files_have_tho
         let mut acknowledged = first().bytes;
         let mut source = 0;
         let mut unsynced = Vec::new();
-        apply(&store, Command::Retain(policy(&[]))).unwrap();
+        apply(&store, retain(policy(&[]))).unwrap();
         store.sync().unwrap();
 
         for fill in 0..150 {
