@@ -25,6 +25,10 @@ impl SpareSpace {
     /// they are gone before the disk counts as short of space.
     pub(super) fn bytes(self, free_bytes: u64, reserve_bytes: u64) -> u64 {
         let wanted = self.distance_bytes.saturating_add(self.distance_bytes / 4);
+
+        // Checkpoints come early once two of them no longer fit, and spare files must not cause
+        // that. A state has up to one and a half times the size of the distance.
+        let reserve_bytes = reserve_bytes.saturating_add(self.distance_bytes.saturating_mul(3));
         wanted.min(free_bytes.saturating_sub(reserve_bytes))
     }
 }
@@ -48,6 +52,6 @@ mod tests {
     #[test]
     fn spare_space_is_given_up_before_the_disk_is_short() {
         let space = SpareSpace { distance_bytes: 8_000 };
-        assert_eq!([3_000, 1_000, 0].map(|free| space.bytes(free, 1_000)), [2_000, 0, 0]);
+        assert_eq!([27_000, 25_000, 0].map(|free| space.bytes(free, 1_000)), [2_000, 0, 0]);
     }
 }
