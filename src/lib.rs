@@ -1,6 +1,4 @@
-//! Write-ahead-log replication for Rust servers.
-//!
-#![doc = include_str!("../README.md")]
+#![doc = include_str!("README.md")]
 #![forbid(unsafe_code)]
 
 pub use outrigger_net::TcpOptions;
@@ -72,3 +70,7 @@ struct OwnRedo;
 #[cfg(all(doctest, feature = "archive"))]
 #[doc = include_str!("../docs/embedding/groups.md")]
 struct Groups;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
