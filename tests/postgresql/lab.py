@@ -29,9 +29,6 @@ PGBIN = Path(os.environ.get("PGBIN") or max(Path("/usr/lib/postgresql").glob("*/
 USER = pwd.getpwnam("nobody").pw_uid if os.geteuid() == 0 else None
 PORT, NODE_PORT = 25432, 27400
 NAMES = "ANY 1 (outrigger)"
-# The password "secret" with one iteration. The usual 4,096 keep a debug build busy with its logins.
-VERIFIER = ("SCRAM-SHA-256$1:c3Nzc3Nzc3Nzc3Nzc3Nzcw==$a/Oj3e1ls7AaT5lQAq/Sjsk+HbF6p7l2qGuJSgurZaY=:"
-            "L30j3BZYzbHEXvtIjArWTaHqQhpjZ+dDii5aCLqQf6E=")
 parties, row_numbers = [], itertools.count()
 
 
@@ -121,7 +118,7 @@ class Server(Party):
                         dynamic_shared_memory_type="mmap")
         self.configure(**defaults | settings).start()
         self.sql("create table t (n bigint primary key)")
-        self.sql(f"create role outrigger login replication password '{VERIFIER}'")
+        self.sql("create role outrigger login replication password 'secret'")
         return self
 
     def copy(self, source):
