@@ -4,6 +4,8 @@ use std::sync::Barrier;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde::Serialize;
+
 use crate::engine::{AnyError, Engine, Purpose};
 
 /// The duration of a turn with several threads.
@@ -27,6 +29,32 @@ pub(crate) enum Work {
     Scan,
 }
 
+/// The result of one turn.
+#[derive(Clone, Copy, Serialize)]
+pub(crate) struct Figures {
+    /// In the unit of the case.
+    pub(crate) rate: f64,
+    /// Only threads that wait for each record have a latency.
+    #[serde(flatten)]
+    latency: Option<Latency>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+struct Latency {
+    p50_us: f64,
+    p99_us: f64,
+    longest_us: f64,
+}
+
+impl Latency {
+    fn of(mut appends: Vec<Duration>) -> Option<Self> {
+        appends.sort_unstable();
+        let last = appends.len().checked_sub(1)?;
+        let percentile = |percent: usize| appends[last * percent / 100].as_secs_f64() * 1e6;
+        Some(Self { p50_us: percentile(50), p99_us: percentile(99), longest_us: percentile(100) })
+    }
+}
+
 pub(crate) struct Case {
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
@@ -34,7 +62,9 @@ pub(crate) struct Case {
     record_bytes: usize,
 }
 
-pub(crate) static CASES: [Case; 6] = [
+pub(crate) static CASES: [Case; 8] = [
+    Case { name: "1 thread, 128 B", unit: "appends/s", work: Work::Threads(1), record_bytes: 128 },
+    Case { name: "8 threads, 128 B", unit: "appends/s", work: Work::Threads(8), record_bytes: 128 },
     Case {
         name: "64 threads, 128 B",
         unit: "appends/s",
@@ -87,14 +117,17 @@ impl Case {
         engine.bulk(&record, BULK_BYTES / record.len() as u64)
     }
 
-    /// Runs one turn and returns the result in the unit of the case.
-    pub(crate) fn run(&self, engine: &mut dyn Engine) -> Result<f64, AnyError> {
+    /// Runs one turn.
+    pub(crate) fn run(&self, engine: &mut dyn Engine) -> Result<Figures, AnyError> {
         let began = Instant::now();
         let bytes = match self.work {
             Work::Threads(threads) => return self.run_threads(engine, threads),
             Work::InFlight(count) => {
                 let answered = engine.in_flight(&record(self.record_bytes), count, TURN);
-                return answered.unwrap_or_else(|| self.run_threads(engine, count));
+                return match answered {
+                    Some(rate) => Ok(Figures { rate: rate?, latency: None }),
+                    None => self.run_threads(engine, count),
+                };
             }
             Work::Bulk => {
                 let record = record(self.record_bytes);
@@ -106,36 +139,41 @@ impl Case {
         if bytes < BULK_BYTES {
             return Err(format!("read {bytes} of {BULK_BYTES} bytes").into());
         }
-        Ok(bytes as f64 / 1e6 / began.elapsed().as_secs_f64())
+        Ok(Figures { rate: bytes as f64 / 1e6 / began.elapsed().as_secs_f64(), latency: None })
     }
 
-    fn run_threads(&self, engine: &dyn Engine, threads: usize) -> Result<f64, AnyError> {
+    fn run_threads(&self, engine: &dyn Engine, threads: usize) -> Result<Figures, AnyError> {
         let start = Barrier::new(threads);
         let record = record(self.record_bytes);
         let call = |caller| {
             start.wait();
             let began = Instant::now();
-            let mut appended = 0_u64;
-            while began.elapsed() < TURN {
+            let mut appends = Vec::new();
+            let mut elapsed = Duration::ZERO;
+            while elapsed < TURN {
                 engine.append_durable(caller, &record)?;
-                appended += 1;
+                let now = began.elapsed();
+                appends.push(now - elapsed);
+                elapsed = now;
             }
-            Ok::<_, AnyError>((appended, began.elapsed()))
+            Ok::<_, AnyError>((appends, elapsed))
         };
 
         thread::scope(|scope| {
             let call = &call;
             let callers: Vec<_> =
                 (0..threads).map(|caller| scope.spawn(move || call(caller))).collect();
-            let mut appended = 0;
+            let mut appends = Vec::new();
             let mut longest = Duration::ZERO;
 
             for caller in callers {
-                let (records, elapsed) = caller.join().map_err(|_| "a caller panicked")??;
-                appended += records;
+                let (latencies, elapsed) = caller.join().map_err(|_| "a caller panicked")??;
+                appends.extend(latencies);
                 longest = longest.max(elapsed);
             }
-            Ok(appended as f64 / longest.as_secs_f64())
+
+            let rate = appends.len() as f64 / longest.as_secs_f64();
+            Ok(Figures { rate, latency: Latency::of(appends) })
         })
     }
 }

@@ -5,7 +5,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::{commitlog, okay, ours, raft, trees};
+#[cfg(feature = "all-engines")]
+use crate::{commitlog, okay, trees};
+use crate::{ours, raft};
 
 /// Any error; it ends the run.
 pub(crate) type AnyError = Box<dyn Error + Send + Sync>;
@@ -59,11 +61,15 @@ pub(crate) struct Kind {
 pub(crate) static OURS: Kind = Kind { name: "outrigger-wal", open: ours::open };
 
 /// The other engines.
-pub(crate) static ENGINES: [Kind; 5] = [
+pub(crate) static ENGINES: &[Kind] = &[
     Kind { name: "raft-engine", open: raft::open },
+    #[cfg(feature = "all-engines")]
     Kind { name: "okaywal", open: okay::open },
+    #[cfg(feature = "all-engines")]
     Kind { name: "commitlog", open: commitlog::open },
+    #[cfg(feature = "all-engines")]
     Kind { name: "fjall", open: trees::open_fjall },
+    #[cfg(feature = "all-engines")]
     Kind { name: "redb", open: trees::open_redb },
 ];
 

@@ -5,11 +5,14 @@
 //! before. `outrigger-bench append --suite` compares with the bare device.
 
 mod cases;
+#[cfg(feature = "all-engines")]
 mod commitlog;
 mod engine;
+#[cfg(feature = "all-engines")]
 mod okay;
 mod ours;
 mod raft;
+#[cfg(feature = "all-engines")]
 mod trees;
 mod turns;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use crate::cases::Case;
+use crate::cases::{Case, Figures};
 use crate::engine::{AnyError, Engine, Kind, OURS, empty};
 
 /// The results of one case.
@@ -23,7 +23,7 @@ struct EngineResult {
     median: f64,
     /// The median of the ratios of each turn: Outrigger's result divided by this engine's.
     ours_over_it: f64,
-    ratios: Vec<f64>,
+    turns: Vec<Figures>,
 }
 
 /// An engine with its own directory.
@@ -32,7 +32,7 @@ struct Candidate {
     directory: PathBuf,
     /// `None` while the engine is reopened.
     engine: Option<Box<dyn Engine>>,
-    figures: Vec<f64>,
+    figures: Vec<Figures>,
 }
 
 /// Measures a case. In each round every engine has one turn, and another engine begins.
@@ -96,13 +96,13 @@ impl Candidate {
         Ok(())
     }
 
-    fn result(&self, ours: &[f64]) -> EngineResult {
-        let ratios: Vec<_> = ours.iter().zip(&self.figures).map(|(ours, its)| ours / its).collect();
+    fn result(&self, ours: &[Figures]) -> EngineResult {
+        let ratios = ours.iter().zip(&self.figures).map(|(ours, its)| ours.rate / its.rate);
         EngineResult {
             engine: self.kind.name,
-            median: median(self.figures.clone()),
-            ours_over_it: median(ratios.clone()),
-            ratios,
+            median: median(self.figures.iter().map(|turn| turn.rate).collect()),
+            ours_over_it: median(ratios.collect()),
+            turns: self.figures.clone(),
         }
     }
 }

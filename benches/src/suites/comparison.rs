@@ -107,13 +107,11 @@ impl RoundResults {
             Better::Lower => medians.min_by(|(_, left), (_, right)| left.total_cmp(right)),
             Better::Higher => medians.max_by(|(_, left), (_, right)| left.total_cmp(right)),
         };
-        let mut row = Row { ours: median(self.ours.clone()), ..Row::default() };
-        let Some((key @ (method, pattern), baseline)) = best else { return row };
+        let Some((key @ (method, pattern), _)) = best else {
+            return Row { ours: median(self.ours), ..Row::default() };
+        };
 
-        let figures = self.baseline.get(key).into_iter().flatten();
-        row.ratios =
-            self.ours.iter().zip(figures).map(|(ours, baseline)| ours / baseline).collect();
-        row.raw = Some(baseline);
+        let mut row = Row::paired(self.ours, self.baseline[key].clone());
         row.raw_method = patterns.get(*pattern).map(|pattern| {
             let WritePattern { write_bytes, in_flight } = pattern;
             format!("{}, {} KiB, {in_flight} in flight", method.label(), write_bytes / 1024)
@@ -141,9 +139,7 @@ pub(super) fn compare(
         }
     }
 
-    let ratios =
-        figures.iter().zip(&other_results).map(|(ours, baseline)| ours / baseline).collect();
-    Ok(Row { ours: median(figures), raw: Some(median(other_results)), ratios, ..Row::default() })
+    Ok(Row::paired(figures, other_results))
 }
 
 /// Returns the median; for an even number of figures, the mean of the middle two.

@@ -43,6 +43,10 @@ impl Measurement {
         self.latencies.len()
     }
 
+    pub(super) fn longest(&self) -> Duration {
+        Duration::from_nanos(self.latencies.max())
+    }
+
     pub(super) fn stats(&self) -> LatencyStats {
         let micros = |quantile| as_f64(self.latencies.value_at_quantile(quantile)) / 1_000.0;
         let seconds = self.elapsed.as_secs_f64().max(1e-9);

@@ -10,7 +10,7 @@ use crate::output::{Verdict, print_json, print_line};
 /// Target of a case.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(super) enum Aim {
-    /// No target: other engines are the reference, and they are not measured here.
+    /// The case has no target.
     #[default]
     Informational,
     /// The case cannot be measured here.
@@ -36,6 +36,8 @@ pub(super) struct Row {
     pub(super) raw_method: Option<String>,
     /// Our value divided by the baseline, round by round.
     pub(super) ratios: Vec<f64>,
+    /// Our value and the baseline's in each round, if the case keeps them.
+    pub(super) rounds: Vec<(f64, f64)>,
     pub(super) aim: Aim,
     pub(super) note: Option<String>,
 }
@@ -50,6 +52,8 @@ struct JsonRow {
     /// Median of `ratios`.
     ratio: Option<f64>,
     ratios: Vec<f64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rounds: Vec<(f64, f64)>,
     aim: String,
     reached: Option<bool>,
     raw_method: Option<String>,
@@ -72,6 +76,13 @@ pub(super) struct ResultTable {
 }
 
 impl Row {
+    /// Returns the row for our values and those of the baseline in the same rounds.
+    pub(super) fn paired(ours: Vec<f64>, baseline: Vec<f64>) -> Self {
+        let rounds: Vec<_> = ours.iter().copied().zip(baseline.iter().copied()).collect();
+        let ratios = rounds.iter().map(|(ours, baseline)| ours / baseline).collect();
+        Self { ours: median(ours), raw: Some(median(baseline)), ratios, rounds, ..Self::default() }
+    }
+
     pub(super) fn with_aim(self, unit: &'static str, aim: Aim) -> Self {
         Self { unit, aim, ..self }
     }
@@ -85,7 +96,7 @@ impl Row {
     fn into_json_row(self, case: &'static str) -> JsonRow {
         let ratio = (!self.ratios.is_empty()).then(|| median(self.ratios.clone()));
         let (aim, reached) = match self.aim {
-            Aim::Informational => ("see other engines".to_owned(), None),
+            Aim::Informational => ("no aim".to_owned(), None),
             Aim::Skipped => ("not measured".to_owned(), None),
             Aim::AtLeast(least) => (format!("at least {least}"), Some(self.ours >= least)),
             Aim::AtMost(most) => (format!("at most {most}"), Some(self.ours <= most)),
@@ -104,6 +115,7 @@ impl Row {
             raw: self.raw,
             ratio,
             ratios: self.ratios,
+            rounds: self.rounds,
             aim,
             reached,
             raw_method: self.raw_method,

@@ -19,13 +19,15 @@ pub(crate) struct Figures {
     pub(crate) writes_per_s: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
+    pub(crate) longest_us: f64,
 }
 
 /// The acknowledged writes of one writer.
 struct Written {
     writer: u64,
     count: u64,
-    /// Of the writes that ended in the measured time.
+    /// Of the writes that ended in the measured time, and of the one that outlasted it. Without
+    /// that one, a stall at the end would go unseen.
     latencies: Vec<Duration>,
 }
 
@@ -56,13 +58,15 @@ pub(crate) async fn turn(
     check(&group.accounts().await?, &expected)?;
     latencies.sort_unstable();
     let percentile = |percent: usize| {
-        let latency = latencies.get(latencies.len() * percent / 100);
+        let latency = latencies.get(latencies.len().saturating_sub(1) * percent / 100);
         latency.map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
     };
+    let in_time = latencies.len() as u64 - writers;
     Ok(Figures {
-        writes_per_s: latencies.len() as f64 / time.as_secs_f64(),
+        writes_per_s: in_time as f64 / time.as_secs_f64(),
         p50_us: percentile(50),
         p99_us: percentile(99),
+        longest_us: percentile(100),
     })
 }
 
@@ -81,12 +85,12 @@ async fn write(
         written.count += 1;
 
         let now = Instant::now();
-        if now >= end {
-            return Ok(written);
-        }
-
         if now >= measured {
             written.latencies.push(now - began);
+        }
+
+        if now >= end {
+            return Ok(written);
         }
     }
 }

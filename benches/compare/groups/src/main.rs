@@ -8,20 +8,18 @@ mod engine;
 mod load;
 mod ours;
 mod raft;
+mod server;
 #[cfg(feature = "hiqlite")]
 mod sqlite;
 mod turns;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
 use engine::{AnyError, ENGINES, Kind};
 use serde_json::json;
-
-/// The number of concurrent writers in each case.
-const CASES: [u64; 3] = [1, 64, 256];
 
 /// Measures replicated transfers between accounts of several engines in turns.
 #[derive(Parser)]
@@ -30,9 +28,10 @@ struct Args {
     /// temporary directory
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Run only the cases with these numbers of writers
-    #[arg(long, value_name = "WRITERS", value_delimiter = ',')]
-    only: Vec<u64>,
+    /// The number of concurrent writers in each case
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,64,256")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    writers: Vec<u64>,
     /// Compare only these engines
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     engines: Vec<String>,
@@ -48,16 +47,20 @@ struct Args {
     /// Run one turn of this engine in this process. The program starts itself with this.
     #[arg(long, hide = true, requires = "dir")]
     turn: Option<String>,
-    /// The number of writers of that turn
-    #[arg(long, hide = true, default_value_t = 1)]
-    writers: u64,
+    /// Be the node on this host of a group of processes, for `benches/figures`
+    #[arg(long, hide = true, requires = "dir")]
+    serve: Option<String>,
+    /// The hosts of that group
+    #[arg(long, hide = true, value_delimiter = ',')]
+    hosts: Vec<String>,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let done = match &args.turn {
-        Some(engine) => turn(&args, engine),
-        None => run(&args),
+    let done = match (&args.turn, &args.serve, &args.dir) {
+        (Some(engine), _, Some(dir)) => turn(&args, engine, dir),
+        (_, Some(host), Some(dir)) => server::run(dir, host, &args.hosts),
+        _ => run(&args),
     };
 
     match done {
@@ -82,8 +85,7 @@ fn run(args: &Args) -> Result<(), AnyError> {
     let load_before = load_average();
 
     let mut cases = Vec::new();
-    for writers in CASES.into_iter().filter(|case| args.only.is_empty() || args.only.contains(case))
-    {
+    for &writers in &args.writers {
         let results = turns::measure(writers, &engines, args.rounds, args.seconds, dir.path())?;
         if !args.json {
             results.print();
@@ -106,9 +108,9 @@ fn run(args: &Args) -> Result<(), AnyError> {
 }
 
 /// Runs one turn, and prints its figures for the process that takes the turns.
-fn turn(args: &Args, engine: &str) -> Result<(), AnyError> {
+fn turn(args: &Args, engine: &str, dir: &Path) -> Result<(), AnyError> {
     let kind = find(engine)?;
-    let dir = args.dir.clone().unwrap_or_default();
+    let writers = *args.writers.first().ok_or("a turn needs --writers")?;
     let time = Duration::from_secs(args.seconds.into());
     let mut runtime = if kind.is_single_threaded {
         tokio::runtime::Builder::new_current_thread()
@@ -117,7 +119,7 @@ fn turn(args: &Args, engine: &str) -> Result<(), AnyError> {
     };
 
     let runtime = runtime.enable_all().build()?;
-    let figures = runtime.block_on(load::turn(kind, dir, args.writers, time))?;
+    let figures = runtime.block_on(load::turn(kind, dir.to_owned(), writers, time))?;
     println!("{}", serde_json::to_string(&figures)?);
 
     // The nodes still run, and their files are removed. A shutdown would only take time.

@@ -24,7 +24,7 @@ struct Nodes {
     primary: usize,
 }
 
-/// Starts three nodes, of which `replicas` hold the data. Each write is durable on all of these.
+/// Starts three nodes, of which `replicas` hold the data. Each write is durable on two.
 pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group>, AnyError> {
     let peers: Vec<_> = (7401..=7403).map(|port| format!("{}:{port}", host())).collect();
     let mut nodes = Vec::new();

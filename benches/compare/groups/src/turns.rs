@@ -22,10 +22,12 @@ struct EngineResult {
     writes_per_s: f64,
     p50_us: f64,
     p99_us: f64,
+    /// The longest write of any turn.
+    longest_us: f64,
     /// The median of the ratios of each round: the first engine's rate divided by this engine's.
     #[serde(rename = "first_over_it")]
     median_ratio: f64,
-    ratios: Vec<f64>,
+    turns: Vec<Figures>,
 }
 
 /// Measures a case. In each round every engine has one turn, and another engine begins.
@@ -77,8 +79,9 @@ fn result(engine: &Kind, turns: &[Figures], first: &[Figures]) -> EngineResult {
         writes_per_s: median_of(|turn| turn.writes_per_s),
         p50_us: median_of(|turn| turn.p50_us),
         p99_us: median_of(|turn| turn.p99_us),
-        median_ratio: median(ratios.clone()),
-        ratios,
+        longest_us: turns.iter().map(|turn| turn.longest_us).fold(0.0, f64::max),
+        median_ratio: median(ratios),
+        turns: turns.to_vec(),
     }
 }
 
@@ -88,11 +91,13 @@ impl Results {
         println!("{} writers", self.writers);
         for result in &self.engines {
             println!(
-                "    {:<12} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   {first}: {:.2} times",
+                "    {:<12} {:>8.0} writes/s   p50 {:>7.0} us   p99 {:>7.0} us   \
+                 longest {:>7.0} us   {first}: {:.2} times",
                 result.engine,
                 result.writes_per_s,
                 result.p50_us,
                 result.p99_us,
+                result.longest_us,
                 result.median_ratio
             );
         }

@@ -46,6 +46,10 @@ impl CommitLoad {
         Self { record_bytes, in_flight, spin: Duration::ZERO }
     }
 
+    const fn bulk(record_bytes: usize) -> Self {
+        Self::new(BULK_IN_FLIGHT_BYTES / record_bytes, record_bytes)
+    }
+
     const fn from_options(options: &Options) -> Self {
         Self::new(options.in_flight, options.record_bytes)
     }
@@ -168,13 +172,9 @@ pub(super) fn run_closed_loop(
 
 /// Commits this many bytes in large records.
 pub(super) fn commit_bytes(pair: &ReplicaPair, bytes: u64) -> Result<(), Error> {
-    commit_bytes_in(pair, bytes, BULK_RECORD_BYTES)
-}
-
-fn commit_bytes_in(pair: &ReplicaPair, bytes: u64, record_bytes: usize) -> Result<(), Error> {
-    let limit = LoadLimit::Records(bytes / record_bytes as u64);
-    let load = CommitLoad::new(BULK_IN_FLIGHT_BYTES / record_bytes, record_bytes);
-    let record = vec![b'a'; record_bytes];
+    let limit = LoadLimit::Records(bytes / BULK_RECORD_BYTES as u64);
+    let load = CommitLoad::bulk(BULK_RECORD_BYTES);
+    let record = vec![b'a'; BULK_RECORD_BYTES];
     // Continue whether the mirror keeps up or not.
     let may_continue = || pair.interrupts.check().map(|()| true);
     run_closed_loop(&pair.primary, load, limit, Records::Same(&record), &may_continue)?;
@@ -205,29 +205,30 @@ pub(super) fn one_caller_spinning(pair: &ReplicaPair) -> Result<Vec<Row>, Error>
     Ok(vec![row])
 }
 
-/// Returns the median latency with its baseline, and the 99th percentile compared with that median.
+/// Returns the median latency with its baseline, the 99th percentile compared with that median,
+/// and the longest commit of all rounds.
 fn latency(pair: &ReplicaPair, load: CommitLoad, round_time: Duration) -> Result<Vec<Row>, Error> {
     let mut tails = Vec::new();
     let mut medians = Vec::new();
+    let mut longest = Duration::ZERO;
     let raw = flush_baseline(load, &|measured, _| measured.stats().p50_us);
     let middle = compare_with_baseline(pair, Better::Lower, &raw, || {
-        let figures = closed_loop(pair, load, LoadLimit::Time(round_time))?.stats();
+        let measured = closed_loop(pair, load, LoadLimit::Time(round_time))?;
+        longest = longest.max(measured.longest());
+
+        let figures = measured.stats();
         tails.push(figures.p99_us);
         medians.push(figures.p50_us);
         Ok(figures.p50_us)
     })?;
 
-    let tail = Row {
-        ratios: tails.iter().zip(&medians).map(|(tail, median)| tail / median).collect(),
-        ours: median(tails),
-        raw: Some(median(medians)),
-        raw_method: Some("our own median".to_owned()),
-        ..Row::default()
-    };
+    let tail = Row { raw_method: Some("our own median".to_owned()), ..Row::paired(tails, medians) };
+    let longest = Row { ours: longest.as_secs_f64() * 1e6, ..Row::default() };
 
     Ok(vec![
         middle.with_aim("us", Aim::RatioAtMost(1.4)),
         tail.with_aim("us", Aim::RatioAtMost(2.0)),
+        longest.with_aim("us", Aim::Informational),
     ])
 }
 
@@ -253,7 +254,7 @@ fn rate(pair: &ReplicaPair, load: CommitLoad, round_time: Duration) -> Result<Ro
 }
 
 /// Measures bulk throughput. The baseline is the slower of two: the connection alone, or both disks
-/// together.
+/// together. A row for each of them follows.
 pub(super) fn bulk(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     bulk_rate(pair, BULK_RECORD_BYTES)
 }
@@ -266,30 +267,37 @@ pub(super) fn bulk_small(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 }
 
 fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error> {
-    let network_rate =
-        (0..pair.rounds).map(|_| pair.network_rate(BULK_BYTES)).collect::<Result<Vec<_>, _>>()?;
-    let network_rate = median(network_rate);
     let raw = Baseline {
         methods: &WriteMethod::ALL,
         patterns: vec![LARGE_WRITES],
         bytes: Some(RAW_BYTES),
-        metric: &|measured, pattern| {
-            megabytes_per_second(measured, pattern.write_bytes).min(network_rate)
-        },
+        metric: &|measured, pattern| megabytes_per_second(measured, pattern.write_bytes),
     };
 
     let mut costs = Costs::new();
-    let mut row = compare_with_baseline(&BothDisks(pair), Better::Higher, &raw, || {
-        let before = pair.usage()?;
-        let began = Instant::now();
-        commit_bytes_in(pair, BULK_BYTES, record_bytes)?;
-        let elapsed = began.elapsed();
-        costs.add(before, pair.usage()?, BULK_BYTES);
-        Ok(as_f64(BULK_BYTES) / 1e6 / elapsed.as_secs_f64())
-    })?;
-    row.note = Some(format!("the connection alone: {network_rate:.0} MB/s"));
+    let mut rates = Vec::new();
+    let mut link_rates = Vec::new();
+    let disks = compare_with_baseline(&BothDisks(pair), Better::Higher, &raw, || {
+        link_rates.push(pair.network_rate(BULK_BYTES)?);
 
-    let mut rows = vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.7))];
+        let before = pair.usage()?;
+        let limit = LoadLimit::Records(BULK_BYTES / record_bytes as u64);
+        let measured = closed_loop(pair, CommitLoad::bulk(record_bytes), limit)?;
+        costs.add(before, pair.usage()?, BULK_BYTES);
+
+        let rate = megabytes_per_second(&measured, record_bytes);
+        rates.push(rate);
+        Ok(rate)
+    })?;
+
+    let raw_method = Some("the connection alone".to_owned());
+    let link = Row { raw_method, ..Row::paired(rates, link_rates) };
+    let slower = if link.raw < disks.raw { &link } else { &disks };
+    let mut rows = vec![
+        slower.clone().with_aim("MB/s", Aim::RatioAtLeast(0.7)),
+        link.with_aim("MB/s", Aim::Informational),
+        disks.with_aim("MB/s", Aim::Informational),
+    ];
     rows.extend(costs.rows(record_bytes));
     Ok(rows)
 }

@@ -44,9 +44,9 @@ pub(crate) struct Options {
     /// Run all cases next to the raw disks and network; the load options below are ignored
     #[arg(long)]
     suite: bool,
-    /// Run only the cases whose names contain this text
+    /// Run only the cases whose names contain this text; may be repeated
     #[arg(long, value_name = "TEXT", requires = "suite")]
-    only: Option<String>,
+    only: Vec<String>,
     /// Use TLS, with temporary certificates
     #[arg(long)]
     under_tls: bool,
@@ -134,7 +134,11 @@ macro_rules! with_cluster {
 
 const CASES: [Case; 13] = [
     Case {
-        names: &["commit, 1 caller, 128 B, p50", "commit, 1 caller, 128 B, p99 over p50"],
+        names: &[
+            "commit, 1 caller, 128 B, p50",
+            "commit, 1 caller, 128 B, p99 over p50",
+            "commit, 1 caller, 128 B, longest",
+        ],
         measure: loads::one_caller,
     },
     Case {
@@ -146,6 +150,8 @@ const CASES: [Case; 13] = [
     Case {
         names: &[
             "bulk, 16 KiB",
+            "bulk, 16 KiB, beside the link",
+            "bulk, 16 KiB, beside the disks",
             "bulk, 16 KiB, processor of the primary",
             "bulk, 16 KiB, processor of the mirror",
             "memory of the larger side",
@@ -185,7 +191,7 @@ struct CustomCase {
 
 const CUSTOM_CASES: [CustomCase; 3] = [
     CustomCase { names: &["commits"], measure: loads::custom_rate },
-    CustomCase { names: &["p50", "p99 over p50"], measure: loads::custom_latency },
+    CustomCase { names: &["p50", "p99 over p50", "longest"], measure: loads::custom_latency },
     CustomCase {
         names: &[
             "processor of the primary",
@@ -211,8 +217,8 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     }
 
     let wanted = |case: &&Case| {
-        let only = options.only.as_ref();
-        only.is_none_or(|only| case.names.iter().any(|name| name.contains(only.as_str())))
+        let is_named = |text: &String| case.names.iter().any(|name| name.contains(text));
+        options.only.is_empty() || options.only.iter().any(is_named)
     };
     let cases: Vec<_> = CASES.iter().filter(wanted).collect();
     if cases.is_empty() {
