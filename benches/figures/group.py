@@ -2,7 +2,7 @@
 
 from statistics import median
 
-from machine import build, locked_version, report
+from machine import build, pinned_version, report
 from presentation import (
     OURS, THEIRS, column, latencies, number, rate_and_tail, ratios, spread, table)
 
@@ -21,7 +21,7 @@ def measure(program, directory, rounds):
                        "--seconds=1", "--rounds", rounds, "--dir", directory):
         turns = dict(zip(ENGINES, column(case["engines"], "turns")))
         cases.append({"writers": case["writers"]} | turns)
-    return {"beside": locked_version(PACKAGE, "openraft"), "cases": cases}
+    return {"beside": pinned_version(PACKAGE, "openraft"), "cases": cases}
 
 
 def draw(figure, cases):
@@ -55,8 +55,7 @@ def details(cases):
 
 
 def summary(cases):
-    labels = {1: "1 writer", 128: "128 writers", 1024: "1,024 writers"}
     for case in cases:
-        if case["writers"] in labels:
-            ours, theirs = (rate_and_tail(case[engine], RATE) for engine in ENGINES)
-            yield [f"three nodes, {labels[case['writers']]}", ours, f"openraft: {theirs}"]
+        writers = "1 writer" if case["writers"] == 1 else f"{case['writers']:,} writers"
+        ours, theirs = (rate_and_tail(case[engine], RATE) for engine in ENGINES)
+        yield [f"three nodes, {writers}", ours, f"openraft: {theirs}"]

@@ -2,7 +2,7 @@
 
 from statistics import median
 
-from machine import build, locked_version, report
+from machine import build, pinned_version, report
 from presentation import (
     OURS, THEIRS, bar, column, latencies, number, rate_and_tail, ratios, spread, table)
 
@@ -19,7 +19,7 @@ def measure(program, directory, rounds):
     for case in report(program, "--engines=raft-engine", "--rounds", rounds, "--dir", directory):
         turns = dict(zip(ENGINES, column(case["engines"], "turns")))
         cases.append({"case": case["case"], "unit": case["unit"]} | turns)
-    return {"beside": locked_version(PACKAGE, "raft-engine"), "cases": cases}
+    return {"beside": pinned_version(PACKAGE, "raft-engine"), "cases": cases}
 
 
 def draw(figure, cases):
@@ -62,6 +62,6 @@ def details(cases):
 
 def summary(cases):
     for case in cases:
-        if case["case"].startswith(("1 thread", "64 threads")):
+        if case["case"] in ("8 threads, 128 B", "64 threads, 128 B"):
             ours, theirs = (rate_and_tail(case[engine], "rate") for engine in ENGINES)
             yield [f"log, {case['case']}", ours, f"raft-engine: {theirs}"]

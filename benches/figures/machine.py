@@ -36,9 +36,10 @@ def build(package):
     return next(program for program in programs if program)
 
 
-def locked_version(package, dependency):
-    lock = (ROOT / package / "Cargo.lock").read_text()
-    version = re.search(f'name = "{dependency}"\nversion = "(.*)"', lock)[1]
+def pinned_version(package, dependency):
+    # Not from the lock file, which also has the older openraft that hiqlite uses.
+    manifest = (ROOT / package / "Cargo.toml").read_text()
+    version = re.search(f'\n{dependency} = .*?"=(.*?)"', manifest)[1]
     return f"{dependency} {version}"
 
 

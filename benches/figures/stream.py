@@ -51,19 +51,17 @@ def measure(program, directory, rounds):
 def draw(figure, cases):
     figure.suptitle("Records of 16 KiB, committed on a primary and its mirror")
     axes = figure.subplots()
-    widest = 1.35 * max(max(case["link alone"]) for case in cases)
 
     legend = {}
     for row, case in enumerate(cases):
         for place, (name, colour) in zip([row - 0.27, row, row + 0.27], SERIES.items()):
             label = number(median(case[name]))
             legend[name] = bar(axes, place, case[name], label, color=colour, height=0.24)
-            if max(case[name]) > widest:
-                axes.text(widest, place, f"{label} → ", ha="right", va="center", fontsize=9)
 
     axes.set_yticks(range(len(cases)), [case["case"].replace(", ", ",\n") for case in cases])
     axes.invert_yaxis()
-    axes.set(xlim=(0, widest), xlabel="MB/s (a dot is a round)")
+    axes.margins(x=0.1)
+    axes.set_xlabel("MB/s (a dot is a round)")
     axes.legend(legend.values(), legend.keys(), loc="upper right")
 
 
