@@ -2,9 +2,8 @@
 //!
 //! Processes crash; messages are lost, duplicated and delayed. `world.rs` says what is abstracted.
 //!
-//! `cargo test --profile simulator -p outrigger-replica --features seeded-bugs --test all
-//! voters_model -- --nocapture` explores several million states and prints their number. A debug
-//! build explores fewer.
+//! `bash .ci/soak model/voters` explores several million states and prints their number. Other runs
+//! explore at most 20,000.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 #![expect(clippy::indexing_slicing, reason = "tests")]
 
@@ -254,6 +253,12 @@ const BOUNDS: Bounds = Bounds {
     voter_change: None,
 };
 
+/// Returns whether to explore millions of states. The build cannot tell, because the optimised
+/// profile `simulator` has debug assertions too.
+fn is_full() -> bool {
+    std::env::var_os("OUTRIGGER_FULL_MODEL").is_some()
+}
+
 /// Explores this many states, breadth first. Returns the properties found, with the number of
 /// steps.
 fn explore(rules: Rules, bounds: Bounds, states: usize) -> Vec<(&'static str, usize)> {
@@ -283,7 +288,7 @@ const ALWAYS: [&str; 3] = [
 #[test]
 #[ignore = "slow"]
 fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
+    let states = if is_full() { 1_000_000 } else { 10_000 };
     for change in [Change::Remove, Change::Add, Change::Replace] {
         let bounds = Bounds { proposals: 1, voter_change: Some(change), ..BOUNDS };
         let found = explore(Rules::all(), bounds, states);
@@ -295,21 +300,21 @@ fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
 #[test]
 #[ignore = "slow"]
 fn no_interleaving_with_takeovers_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 10_000 } else { 1_000_000 };
+    let states = if is_full() { 1_000_000 } else { 10_000 };
     let bounds = Bounds { proposals: 1, activations: 0, takeovers: 2, ..BOUNDS };
     let found = explore(Rules::all(), bounds, states);
     assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{found:?}");
     let has_taken_over = found.iter().any(|(name, _)| *name == "the standby acts");
-    assert!(has_taken_over || cfg!(debug_assertions), "{found:?}");
+    assert!(has_taken_over || !is_full(), "{found:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn no_interleaving_loses_an_acknowledged_write() {
-    let states = if cfg!(debug_assertions) { 20_000 } else { 9_000_000 };
+    let states = if is_full() { 9_000_000 } else { 20_000 };
     let found = explore(Rules::all(), BOUNDS, states);
     assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{found:?}");
-    if !cfg!(debug_assertions) {
+    if is_full() {
         assert_eq!(found.len(), 5, "a property was never reached: {found:?}");
     }
 }
@@ -319,7 +324,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 /// rule.
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
-#[cfg_attr(debug_assertions, ignore = "soak: needs a release build")]
+#[ignore = "soak: needs an optimised build"]
 fn every_rule_is_necessary() {
     use outrigger_replica::Rule;
 
