@@ -8,7 +8,8 @@ use crate::{Error, ErrorKind};
 
 impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     /// Returns the store, to execute a transaction in it. It has replayed the whole log of the
-    /// earlier epochs.
+    /// earlier epochs. Unless it [runs ahead](StateStore::runs_ahead), it gets a record of this
+    /// epoch only some time after its commit, which [`PendingCommit::applied`] waits for.
     ///
     /// # Errors
     /// [`WriteError::EpochEnded`].
@@ -41,13 +42,13 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     /// that was appended so far is committed, and a majority has confirmed that this node is still
     /// the primary. A transaction that appends a record needs only the commit of that record.
     ///
-    /// A store that does not run ahead may lack the latest commits, so use
-    /// [`Node::read`](super::Node::read) for that.
-    ///
     /// # Errors
-    /// [`ErrorKind::NotPrimary`] if the epoch has ended, or [`ErrorKind::Timeout`] after
-    /// [`NodeConfig::write_timeout`](super::NodeConfig::write_timeout). What was read must not be
-    /// revealed then.
+    /// What was read must not be revealed after any of these:
+    /// - [`ErrorKind::NotPrimary`] if the epoch has ended
+    /// - [`ErrorKind::Timeout`] after [`NodeConfig::write_timeout`](super::NodeConfig::write_timeout)
+    /// - [`ErrorKind::Refused`] if the store does not [run ahead](StateStore::runs_ahead). It may
+    ///   have lacked acknowledged commits when it was read, which no later wait can make up for.
+    ///   Read such a store with [`Node::read`](super::Node::read).
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
@@ -55,6 +56,12 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
         let ended = || Error::new(ErrorKind::NotPrimary, "the epoch of this guard has ended");
         let shared = &self.node.shared;
         let (store, replica) = self.store_and_replica().map_err(|_| ended())?;
+        if !store.runs_ahead() {
+            let message = "cannot confirm a read of a store that does not run ahead, because it \
+                           may have lacked acknowledged commits";
+            return Err(Error::new(ErrorKind::Refused, message).with_advice("use `Node::read`"));
+        }
+
         let seen = StoreRef::seen(&store, &replica);
         drop(store);
 

@@ -40,6 +40,17 @@ async fn a_store_that_does_not_run_ahead_gets_its_own_records_when_they_are_comm
     assert_eq!(guard.store().unwrap().get(b"colour"), Some("blue".into()));
 }
 
+#[tokio::test]
+async fn a_read_of_a_store_that_may_lack_commits_is_not_confirmed() {
+    let group = Group::new(1);
+    let config = NodeConfig::new(group.dir.path(), &group.peers[0], &group.peers).with_init(true);
+    let engine = Engine::new(PairStore::open);
+    let node = Node::<Engine<PairStore>>::open_with(config, engine).await.unwrap();
+
+    let guard = node.primary().await.unwrap();
+    assert_eq!(guard.confirm_read().await.unwrap_err().kind(), ErrorKind::Refused);
+}
+
 /// The writer never waits for a commit, and one record is larger than the log's buffer.
 #[tokio::test]
 async fn appends_of_any_size_keep_their_order_through_back_pressure_and_switchovers() {
