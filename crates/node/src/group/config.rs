@@ -15,8 +15,8 @@ use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::entry::MAX_HEAD_BYTES;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
-/// Configuration of a node. All nodes of a new group need the same `peers`, `replicas` and
-/// `min_in_sync`.
+/// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
+/// `min_in_sync`, `segment_bytes`, `import` and `restore`.
 ///
 /// ```
 /// use outrigger_node::NodeConfig;
@@ -104,7 +104,7 @@ pub struct NodeConfig {
     #[serde(default)]
     pub client_address: Option<String>,
     /// The directory with the certificate of this host, as `outrigger cert` makes it. Then the
-    /// nodes use TLS 1.3, and accept only each other.  Default: none.
+    /// nodes use TLS 1.3, and accept only each other. Needs the feature `tls`. Default: none.
     #[serde(default)]
     pub tls: Option<PathBuf>,
     /// Whether to listen on other addresses than loopback without TLS. Then every host that reaches

@@ -97,8 +97,9 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.change(MemberChange::Remove { address: address.into() }).await
     }
 
-    /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails. Any node
-    /// accepts this; with TLS only the primary and that mirror do.
+    /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails, except
+    /// those of a [`PrimaryGuard`](super::PrimaryGuard), whose epoch ends. Any node accepts this;
+    /// with TLS only the primary and that mirror do.
     ///
     /// # Errors
     /// The node is no mirror that is in sync, does not answer, or does not catch up.

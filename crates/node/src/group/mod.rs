@@ -246,9 +246,10 @@ impl<S: ReplicatedState> Node<S> {
 
     /// Founds a new group of this node and its peers, and returns when this node is a member.
     ///
-    /// Every peer has to answer, be empty, and have the same `peers`, `replicas` and `restore`. To
-    /// begin with fewer nodes, name fewer and add the rest with [`Node::add_node`]. Any one node
-    /// can be asked, or several at once. On a member of a group this does nothing.
+    /// Every peer has to answer, be empty, and have the same `peers`, `replicas`, `min_in_sync`,
+    /// `segment_bytes`, `import` and `restore`. To begin with fewer nodes, name fewer and add the
+    /// rest with [`Node::add_node`]. Any one node can be asked, or several at once. On a member of
+    /// a group this does nothing.
     ///
     /// Do not call it at every start all the same. Nodes that have lost their disks look like new
     /// ones, so they would found a second, empty group beside the survivors of the first.
