@@ -3,7 +3,7 @@
     OUTRIGGER_BIN=target/release LAB_DIR=D python3 benches/compare/outrigger_pg.py [PART...]
 
 The parts are rivals, rates, pauses, take_over and memory. All processes share this host and the
-disk of D. TURNS is the number of turns, and `rivals` needs strace.
+disk of D. TURNS is the number of turns.
 The peers use no TLS, so the rates are without it, except between the nodes of `three_with_tls`.
 """
 
@@ -11,6 +11,7 @@ import collections
 import itertools
 import os
 import re
+import shutil
 import signal
 import sys
 import time
@@ -72,10 +73,9 @@ def rates():
 
 
 def with_slow_syncs(line):
-    """Delays each sync by 6 ms. A node's log syncs in `pwritev2`, if it does not use io_uring."""
-    calls = "pwritev2,fsync,fdatasync"
-    return (f"env OUTRIGGER_WAL_BACKEND=plain strace -f --seccomp-bpf -o /dev/null "
-            f"-e trace={calls} -e inject={calls}:delay_exit=6000 {line}")
+    """Delays each sync by 6 ms. The repository may be closed to the servers' user."""
+    script = shutil.copy(Path(__file__).with_name("slow_syncs.py"), ".")
+    return f"/usr/bin/python3 {script} 0.006 {line}"
 
 
 def three_hosts(kind):
