@@ -344,7 +344,9 @@ def a_mirror_that_lags_is_not_taken_for_the_end_of_the_log():
     late.start()
     assert "nothing was changed" in group.take_over(b.follow(), code=2)
     group.restart()
-    group.take_over(b, f"--promote --peers {late.address} --tls tls/operator-ann")
+    only_late = f"--peers {late.address} --tls tls/operator-ann"
+    assert "was restarted" in group.take_over(b, only_late, 1)
+    group.take_over(b, f"--promote --accept-data-loss {only_late}")
     assert_complete(b, writers)
 
 

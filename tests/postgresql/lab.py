@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import pwd
+import re
 import shutil
 import signal
 import subprocess
@@ -247,9 +248,15 @@ class Group:
         return json.loads(output)
 
     def shows(self, words, code=1):
+        """Waits for a verdict. For a good one, it ends the set-up of standbys that are untried."""
         def attempt():
-            output = self.ask("state", code)
-            assert words in output, output
+            done = harness.execute(f"outrigger-pg --config {self.nodes[0].name}.toml state", None,
+                                   user=USER, stderr=subprocess.STDOUT)
+            output = done.stdout.strip()
+            if code == 0 and output.startswith("needs attention"):
+                for host in re.findall(r"([\d.]+):\d+: a failover is untried", output):
+                    self.ask(f"take-over --check --synchronous-standby --standby host={host}")
+            assert code in (None, done.returncode) and words in output, output
             return output
         return until(attempt, what=f"`state` says {words!r}")
 

@@ -55,6 +55,8 @@ def the_log_stays_for_a_crashed_standby_and_for_the_old_primary():
     group.protect(a).primary().kill()
     write(a, 6)
     writers.commit()
+    group.ask("fence")
+    a.write_alone(10)
     a.kill()
     group.take_over(b.follow())
 
@@ -65,7 +67,8 @@ def the_log_stays_for_a_crashed_standby_and_for_the_old_primary():
     until(lambda: run(f"pg_rewind -N -D a --source-server host={b.host}"), what="a is rewound")
     later = assert_complete(b, writers)
     # Without the new file of the segment with the fork, PostgreSQL would replay its own old one.
-    run("rm -f a/pg_wal/00000001*")
+    fork = number(run("cut -f 2 a/pg_wal/00000002.history")) // MIB
+    run(f"rm -f a/pg_wal/00000001{fork:016X}")
     a.follow(group.ask("conninfo")).replays(b.position())
     assert not writers.lost(a) and not later.lost(a)
     until(lambda: start_of(group) > before, what="the old primary's log is trimmed")

@@ -40,6 +40,19 @@ def a_node_with_an_old_password_loses_the_role():
     group.shows(f"from node {sick.address}: password authentication failed")
 
 
+def one_node_that_can_log_in_keeps_the_promise_in_force():
+    group, a, b = protected(takeover="2s")
+    with_own_passwords(group)
+    for node in set(group.nodes) - {group.primary()}:
+        set_password(node, "old")
+    a.stop()
+    writers = Writers(a.start()).commit()
+    until(lambda: a.log().count("password authentication failed") > 20, what="the two have retried")
+    a.kill()
+    group.take_over(b.follow())
+    assert_complete(b, writers)
+
+
 def the_role_stays_while_no_node_could_do_better():
     group, a = protected(1, takeover="2s")
     with_own_passwords(group)

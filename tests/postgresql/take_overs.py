@@ -1,10 +1,10 @@
-"""What `take-over` refuses, checks beforehand and undoes. .ci/soak runs these, and .ci/run two."""
+"""What `take-over` refuses, checks beforehand and undoes. .ci/soak runs these, and .ci/run some."""
 
 import signal
 from pathlib import Path
 
 from failovers import assert_complete, assert_refused, protected
-from lab import Party, Writers, main, run, until
+from lab import NAMES, Party, Writers, main, run, until
 
 
 def go_on_alone(group, survivor):
@@ -23,12 +23,14 @@ def a_check_finds_what_would_fail_and_leaves_no_trace():
     b.configure(log_statement="ddl").start()
     settings = run("sort b/postgresql.auto.conf")
     writers = Writers(a, 1, pause=0.05)
-    group.shows("a failover is untried", 0)
+    group.shows("a failover is untried")
 
     b.sql("select pg_create_physical_replication_slot('s' || n) from generate_series(1, 10) n")
     group.shows("no free slot")
     assert "no free slot" in group.take_over(b, code=1)
+    group.take_over(b, "--check", 1)
     b.sql("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
+    group.shows("must be repeated: the standby has no free slot")
 
     run("chmod 400 b/postgresql.auto.conf")
     assert "ALTER SYSTEM fails" in group.take_over(b, "--check", 1)
@@ -36,12 +38,13 @@ def a_check_finds_what_would_fail_and_leaves_no_trace():
     run("chmod 600 b/postgresql.auto.conf")
 
     b.sql("select pg_wal_replay_pause()")
-    assert "only its settings" in group.take_over(b, "--check")
+    assert "paused or delayed" in group.take_over(b, "--check", 1)
+    group.shows("must be repeated")
     assert b.sql("select pg_is_wal_replay_paused()")
     b.sql("select pg_wal_replay_resume()")
 
     assert "can take over" in group.take_over(b, "--check")
-    assert "untried" not in group.shows("protected", 0)
+    group.ask("state --wait 120")
     assert run("sort b/postgresql.auto.conf") == settings
     assert not b.sql("select count(*) from pg_replication_slots")
     assert "password=secret" not in b.log()
@@ -130,11 +133,55 @@ def a_change_that_only_the_standby_shows_stops_a_take_over():
     assert writers.lost(b)
 
 
+def a_change_while_no_node_ran_stops_a_take_over():
+    group, a, b = protected(size=1)
+    group.kill()
+    writers = Writers(a.configure(synchronous_standby_names="")).commit(5)
+    a.kill()
+    group.restart()
+    assert "was restarted" in group.take_over(b.follow(), code=1)
+    group.shows("was restarted")
+
+    # The change is taken back, but the group cannot fetch what it has missed.
+    group.ask("fence")
+    a.configure(synchronous_standby_names=NAMES).start()
+    group.shows("the server is fenced")
+    a.kill()
+    until(lambda: "known to wait for it only from" in group.take_over(b, "--promote --timeout 2", 1),
+          what="the standby has all of the group's log, and is refused")
+
+    group.ask("unfence")
+    later = assert_complete(a.start(), writers)
+    group.take_over(b)
+    assert_complete(b, writers, later)
+
+
+def a_change_just_before_a_take_over_stops_it():
+    group, a, b = protected(size=1, takeover="20s")
+    b.follow(a).replays(a.position())
+    a.configure(synchronous_standby_names="")
+    assert "nothing was changed" in group.take_over(b, code=1)
+
+
+def a_primary_that_restarts_as_a_standby_after_a_power_cut_takes_over():
+    group, a = protected(1)
+    writers = Writers(a).commit()
+    group.kill()
+    a.write_alone(100_000)
+    a.kill()
+    a.follow()
+    group.restart()
+    group.shows("every acknowledged commit is in the group")
+    group.take_over(a)
+    assert_complete(a, writers)
+
+
 def a_primary_that_has_locked_the_group_out_stops_a_take_over():
     group, a, b = protected(size=1)
     a.sql("alter role outrigger password 'another'")
-    group.restart()
-    until(lambda: (it := group.state())["mode"] and not it["promise"], what="the promise is gone")
+    a.stop()
+    a.start()
+    group.shows("locked out")
     a.kill()
     assert "could not be read" in group.take_over(b.follow(), code=1)
 

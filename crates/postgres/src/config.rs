@@ -46,6 +46,10 @@ impl Config {
         let mut table: toml::Table = DEFAULTS.parse()?;
         table.extend(text.parse::<toml::Table>()?);
         let has_slot_limit = table.contains_key("slot_max_bytes");
+        for (key, value) in table.iter().filter(|(key, _)| key.ends_with("_bytes")) {
+            ensure!(value.is_integer(), "`{key}` must be a number of bytes, without a unit");
+        }
+
         let mut config: Self = table.try_into()?;
         config.validate()?;
 
@@ -60,8 +64,8 @@ impl Config {
         }
 
         // With a witness the library would go on with one copy, which may share a host with
-        // PostgreSQL's primary.
-        if node.replicas == Some(2) && Rule::TwoCopies.holds() {
+        // PostgreSQL's primary. Any group can be given a witness later.
+        if Rule::TwoCopies.holds() {
             node.min_in_sync.get_or_insert(2);
         }
         Ok(config)
@@ -95,6 +99,11 @@ impl Config {
                  could be lost unnoticed; remove the key if you have no archive"
             );
         }
+
+        ensure!(
+            !self.node.address.starts_with("HOST:"),
+            "replace HOST in `address` by this host's name in `peers`"
+        );
 
         // The library allows plaintext on loopback. We do not, because the log has every row.
         ensure!(

@@ -17,6 +17,8 @@ pub(crate) enum Rule {
     OneSession,
     /// Record a weaker promise however late it comes, and any other only if it is the latest news.
     WeakerPromiseWins,
+    /// Rely on the promise only from where on a node that still runs has been watching the source.
+    Watched,
     /// After the loss of a majority, trust neither the fence nor the end of the log.
     NewGeneration,
     /// Check each page header, and each record's checksum and link.

@@ -84,6 +84,12 @@ fn a_new_generation_allows_no_take_over_until_it_has_caught_up() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_change_while_no_node_ran_stops_a_take_over() {
+    run_case("take_overs.py", "a_change_while_no_node_ran_stops_a_take_over");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn an_observer_neither_delays_nor_releases_a_commit() {
     run_case("failovers.py", "an_observer_neither_delays_nor_releases_a_commit");
 }

@@ -89,6 +89,7 @@ impl Trial {
             Protection::None => "",
             Protection::Group => "ANY 1 (outrigger)",
         };
+        say("  starting PostgreSQL");
         finish(self.script(START_SERVERS).env("NAMES", standby_names))?;
         let mut primary = self.connect(PRIMARY_PORT).await?;
         let mut standby = self.connect(STANDBY_PORT).await?;
@@ -159,6 +160,8 @@ impl Trial {
         }
 
         finish(self.outrigger_pg(0)?.arg("init"))?;
+        let standby = self.conninfo(STANDBY_PORT);
+        finish(self.outrigger_pg(0)?.args(["take-over", "--check", "--standby", &standby]))?;
         finish(self.outrigger_pg(0)?.args(["state", "--wait", "60"]))
     }
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use futures_util::FutureExt;
 use futures_util::future::select_ok;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
@@ -16,7 +17,7 @@ use crate::protocol::{Client, Endpoint, Environment, Purpose, SqlError, code};
 use crate::service::{RETRY_PAUSE, Request};
 
 /// How long a command waits for the group's own failover.
-const PATIENCE: Duration = Duration::from_secs(15);
+pub(super) const PATIENCE: Duration = Duration::from_secs(15);
 
 pub(super) struct Group {
     pub(super) peers: Vec<String>,
@@ -63,6 +64,11 @@ impl Group {
     fn tls_keywords(&self) -> Result<String> {
         let Some(dir) = &self.tls else { return Ok("sslmode=disable".to_owned()) };
 
+        ensure!(
+            !matches!(dir.join("identity.pem").try_exists(), Ok(false)),
+            "{dir:?} has no operator's or reader's certificate; install one there, or use --tls"
+        );
+
         let advice =
             || format!("run this as the owner of the certificate in {dir:?}, or use --tls");
         File::open(dir.join("identity.pem")).with_context(advice)?;
@@ -87,7 +93,7 @@ impl Group {
         let endpoint = Endpoint::parse_in(&conninfo, Environment::new())?.remove(0);
         let mut client = Client::connect(&endpoint, Purpose::Sql)
             .await
-            .with_context(|| format!("cannot connect to {endpoint}"))?;
+            .with_context(|| format!("cannot connect to {endpoint}, the port after {node}"))?;
 
         client.timeout = PATIENCE;
         let answer = client.value(&request.to_query()?).await?;
@@ -106,17 +112,29 @@ impl Group {
         Ok(View { node: node.to_owned(), name, state })
     }
 
-    /// Makes an order from the latest state, and repeats it until the group obeys or refuses it.
-    /// An order names the state that it is meant for, so it is safe to repeat after any failure.
-    pub(super) async fn order(
-        &self,
-        make_order: impl Fn(&State) -> Result<Order, Refusal>,
-    ) -> Result<Receipt> {
-        let state = self.view().await?.state;
-        self.submit(make_order(&state)?).await
+    /// Returns the earliest position since which a node has seen the source wait for the group. No
+    /// further node is awaited once that is within the group's log, which ends at `end`.
+    pub(super) async fn watched_from(&self, end: u64) -> Result<u64, Refusal> {
+        let mut answers = FuturesUnordered::new();
+        for node in &self.peers {
+            answers.push(patiently(async move || self.ask(node, &Request::WatchedFrom).await));
+        }
+
+        let mut positions = Vec::new();
+        let mut refusal = Refusal::Unwatched;
+        while let Some(answer) = answers.next().await {
+            match answer {
+                Ok(Ok(position)) if position <= end => return Ok(position),
+                Ok(Ok(position)) => positions.push(position),
+                Ok(Err(Refusal::Unwatched)) | Err(_) => {}
+                Ok(Err(reason)) => refusal = reason,
+            }
+        }
+        positions.into_iter().min().ok_or(refusal)
     }
 
-    /// As [`Self::order`], for an order that is made already.
+    /// Repeats an order until the group obeys or refuses it. An order names the state that it is
+    /// meant for, so it is safe to repeat after any failure.
     pub(super) async fn submit(&self, order: Order) -> Result<Receipt> {
         let request = Request::Order(order);
 

@@ -11,7 +11,7 @@ use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use clap::{Parser, Subcommand};
 use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::group::{Group, View, patiently};
 use crate::causes::with_causes;
 use crate::config::Config;
-use crate::log::{Mode, Order, Refusal, State};
+use crate::log::{Fence, Mode, Order, Refusal};
 use crate::service::{self, Kind, Report, Request};
 
 /// A synchronous standby for PostgreSQL that keeps only the log, so that a failover loses no commit
@@ -117,15 +117,8 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
         Verb::State(check) => return check.run(&group()?).await,
         Verb::Demo => return unless_interrupted(demo::run()).await,
         Verb::TakeOver(take_over) => say(take_over.run(&group()?).await?),
-        Verb::Fence => {
-            let receipt = group()?.order(State::fence_order).await?;
-            say(format!("fenced at {}", Lsn(receipt.end)));
-        }
-        Verb::Unfence => {
-            let unfence = |state: &State| Ok(Order::Unfence { session: state.session });
-            let receipt = group()?.order(unfence).await?;
-            say(format!("unfenced at {}", Lsn(receipt.end)));
-        }
+        Verb::Fence => say(fence(&group()?).await?),
+        Verb::Unfence => say(unfence(&group()?).await?),
         Verb::Conninfo => {
             let group = group()?;
             say(group.conninfo(&group.peers)?);
@@ -143,6 +136,28 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
     Ok(Verdict::Good)
 }
 
+async fn fence(group: &Group) -> Result<String> {
+    let state = group.view().await?.state;
+    let receipt = group.submit(state.fence_order()?).await?;
+    Ok(format!("fenced {} at {}", state.log()?.source.address, Lsn(receipt.end)))
+}
+
+async fn unfence(group: &Group) -> Result<String> {
+    let state = group.view().await?.state;
+    let log = state.log()?;
+    let end = Lsn(group.submit(Order::Unfence { session: state.session }).await?.end);
+
+    let source = &log.source.address;
+    Ok(if log.fence == Fence::SourceToo {
+        format!("unfenced {source} at {end}")
+    } else {
+        format!(
+            "{source} was not fenced. The group accepts a primary that has its log up to {end}, \
+             and still refuses any other; see `outrigger-pg state`"
+        )
+    })
+}
+
 async fn init(group: &Group, first_mode: Mode) -> Result<String> {
     patiently(async || group.ask::<()>(&group.peers[0], &Request::Init).await).await?;
 
@@ -154,17 +169,22 @@ async fn init(group: &Group, first_mode: Mode) -> Result<String> {
 /// Sets the mode and waits for the stream, because a server that names a group without one stops
 /// all its commits.
 async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
-    group.order(|_| Ok(Order::SetMode(mode))).await?;
+    group.submit(Order::SetMode(mode)).await?;
 
-    let View { name, .. } = patiently(async || {
+    let report = patiently(async || {
         let report = state::collect(group).await?;
         if report.findings.iter().any(|finding| finding.kind == Kind::NotStreaming) {
             bail!("the group is {}", state::describe(&report));
         }
-        group.view().await
+        Ok(report)
     })
     .await?;
 
+    for finding in report.findings.iter().filter(|finding| finding.kind == Kind::Login) {
+        say(format!("warning: cannot log in to {} {}", finding.subject, finding.message));
+    }
+
+    let name = group.view().await?.name;
     Ok(match mode {
         Mode::Observe => format!("the group observes; drop the slot {name} if the primary has one"),
         Mode::Protect => format!("ready for synchronous_standby_names = 'ANY 1 ({name})'"),
@@ -177,12 +197,22 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
 
     // Without a log the group accepts the first primary that it finds, so there must be no choice.
     let report: Report = group.ask(&node, &Request::Report).await?;
-    let primaries = report.servers.iter().filter(|server| !server.is_standby).count();
-    ensure!(primaries == 1, "{primaries} primaries answer; only the one to go on with must run");
+    let primaries: Vec<_> = report.servers.iter().filter(|server| !server.is_standby).collect();
+    let [primary] = primaries[..] else {
+        bail!("{} primaries answer; only the one to go on with must run", primaries.len());
+    };
 
     let old_log = format!("the log from {} to {}", Lsn(log.start), Lsn(log.end()));
-    ensure!(is_confirmed, "this gives up {old_log}; repeat it with --accept-data-loss");
-    group.order(|_| Ok(Order::Reset { resets: state.resets })).await?;
+    if !is_confirmed {
+        // Only the group's primary knows every reason for a refusal.
+        let findings = state::collect(group).await?.findings;
+        let finding = findings.iter().find(|finding| finding.subject == primary.address);
+        let verdict = finding.map_or("the group accepts this server", |finding| &finding.message);
+        say(format!("{}: {verdict}", primary.address));
+        bail!("this gives up {old_log}; repeat it with --accept-data-loss");
+    }
+
+    group.submit(Order::Reset { resets: state.resets }).await?;
 
     let dir = report.log.map(|log| log.directory).unwrap_or_default();
     Ok(format!(

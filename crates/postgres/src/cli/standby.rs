@@ -44,11 +44,14 @@ impl Standby {
         Ok(Self { client })
     }
 
-    /// Checks that the server is a standby, and that this login may reconfigure and promote it.
-    pub(super) async fn check_roles(&mut self) -> Result<()> {
+    /// Checks that this login may reconfigure and promote the server.
+    pub(super) async fn check_superuser(&mut self) -> Result<()> {
         let is_superuser = self.client.value("SHOW is_superuser").await? == "on";
         ensure!(is_superuser, "take-over has to log in as a superuser");
+        Ok(())
+    }
 
+    pub(super) async fn check_in_recovery(&mut self) -> Result<()> {
         let is_standby = self.client.value("SHOW in_hot_standby").await? == "on";
         ensure!(is_standby, "the server is a primary already");
         Ok(())

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::group::Group;
 use super::{Verdict, say};
-use crate::log::{Mode, Server};
+use crate::log::{Mode, Refusal, Server};
 use crate::service::{Kind, Report, Request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,8 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
 
     for (node, answer) in answers {
         match answer {
-            Ok(Report { mut findings, .. }) => {
+            Ok(Report { mut findings, is_watching, .. }) => {
+                merged.is_watching |= is_watching;
                 findings.retain(|finding| {
                     matches!(finding.kind, Kind::Login | Kind::Disk | Kind::Certificate)
                 });
@@ -67,9 +68,14 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
         }
     }
 
+    if merged.promise.is_some() && !merged.is_watching {
+        merged.promise = None;
+        merged.add(Kind::NotProtected, "take-over", Refusal::Unwatched);
+    }
+
     if let Some(unlisted) = merged.nodes.iter().find(|node| !group.peers.contains(&node.address)) {
         let address = unlisted.address.clone();
-        merged.add(Kind::Node, address, "this node is missing in `peers`");
+        merged.add(Kind::Node, address, "add this node to `peers` on the host of this command");
     }
 
     merged.check_certificate("this command", group.tls.as_deref());

@@ -17,13 +17,13 @@ use anyhow::{Context, Result, ensure};
 use outrigger::wal::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::group::{Group, View, patiently};
+use super::group::{Group, PATIENCE, View, patiently};
 use super::standby::{Progress, SavedSettings, Standby};
 use super::{Interrupted, say, unless_interrupted};
 use crate::causes::with_causes;
 use crate::log::{Fence, Log, Order, Refusal, Rehearsal, State};
 use crate::protocol::Endpoint;
-use crate::service::Request;
+use crate::service::{RETRY_PAUSE, Request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -55,6 +55,8 @@ struct Attempt<'a> {
     group: &'a Group,
     endpoint: &'a Endpoint,
     standby: Standby,
+    /// Commits before this position were made while none of the running nodes was watching.
+    watched_from: u64,
     settings: Option<SavedSettings>,
     created_slot: Option<String>,
     fence: OwnFence,
@@ -72,16 +74,15 @@ impl TakeOver {
     /// Returns the line that reports success. After an error the standby must not be promoted.
     pub(super) async fn run(self, group: &Group) -> Result<String> {
         let endpoint = self.endpoint()?;
-        let (standby, view) = self
-            .prepare(group, &endpoint)
-            .await
-            .with_context(|| format!("nothing was changed, and {endpoint} cannot take over"))?;
+        let (standby, view) =
+            self.connect(group, &endpoint).await.with_context(|| unchanged(&endpoint))?;
 
         let attempt = Attempt {
             options: &self,
             group,
             endpoint: &endpoint,
             standby,
+            watched_from: 0,
             settings: None,
             created_slot: None,
             fence: OwnFence::NotSet,
@@ -90,7 +91,8 @@ impl TakeOver {
     }
 
     fn endpoint(&self) -> Result<Endpoint> {
-        let mut endpoints = Endpoint::parse(self.standby.as_deref().unwrap_or_default())?;
+        let mut endpoints = Endpoint::parse(self.standby.as_deref().unwrap_or_default())
+            .context("--standby takes a connection string, such as 'host=db2 port=5432'")?;
         ensure!(endpoints.len() == 1, "name one standby, not {}", endpoints.len());
 
         let mut endpoint = endpoints.remove(0);
@@ -102,40 +104,54 @@ impl TakeOver {
         Duration::from_secs(self.timeout.into())
     }
 
-    /// Returns the position up to which the standby has to replay, or why none is safe.
-    fn target(&self, state: &State) -> Result<u64, Refusal> {
-        if self.accept_data_loss {
-            return Ok(state.log()?.end());
-        }
-        state.promotion_target(self.synchronous_standby)
-    }
-
-    /// Checks all that can be checked without changing anything. Returns the standby,
-    /// and the state of the group against which it was checked.
-    async fn prepare(&self, group: &Group, endpoint: &Endpoint) -> Result<(Standby, View)> {
+    /// Returns the standby, and the state of the group against which it is checked.
+    async fn connect(&self, group: &Group, endpoint: &Endpoint) -> Result<(Standby, View)> {
         let mut standby = Standby::connect(endpoint)
             .await
             .context("run this as postgres on the standby's host, or use --standby")?;
-        standby.check_roles().await?;
+        standby.check_in_recovery().await?;
 
-        // The standby may lag, so for now its history has to match only as far as it has come.
-        let view = group.view().await?;
-        let log = view.state.log()?;
-        let replayed = standby.progress().await?.replayed;
-        let server = standby.identify().await?;
-        log.compare_history(&server, replayed.min(log.end()))?;
-
-        // The target moves until the fence is set. Here it only has to exist.
-        self.target(&view.state)?;
-        if !self.accept_data_loss {
-            standby.check_names(&view.name).await?;
+        // During the set-up, the nodes may not have noticed yet that the primary waits for them.
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let view = group.view().await?;
+            let is_early = matches!(view.state.promotion_target(true), Err(Refusal::NoPromise(_)));
+            if !self.check || !is_early || Instant::now() >= deadline {
+                return Ok((standby, view));
+            }
+            sleep(RETRY_PAUSE).await;
         }
-        standby.check_obstacles(&view.name).await?;
-        Ok((standby, view))
     }
 }
 
 impl Attempt<'_> {
+    /// Returns the position up to which the standby has to replay, or why none is safe.
+    fn target(&self, state: &State) -> Result<u64, Refusal> {
+        if self.options.accept_data_loss {
+            return Ok(state.log()?.end());
+        }
+        Ok(state.promotion_target(self.options.synchronous_standby)?.max(self.watched_from))
+    }
+
+    /// Checks all that can be checked without changing anything.
+    async fn prepare(&mut self, view: &View) -> Result<()> {
+        self.standby.check_superuser().await?;
+
+        // The standby may lag, so for now its history has to match only as far as it has come.
+        let log = view.state.log()?;
+        let replayed = self.standby.progress().await?.replayed;
+        let server = self.standby.identify().await?;
+        log.compare_history(&server, replayed.min(log.end()))?;
+
+        // The target moves until the fence is set. Here it only has to exist.
+        self.target(&view.state)?;
+        if !self.options.accept_data_loss {
+            self.standby.check_names(&view.name).await?;
+            self.watched_from = self.group.watched_from(log.end()).await?;
+        }
+        self.standby.check_obstacles(&view.name).await
+    }
+
     /// Rehearses, and tells the group the outcome, so that `state` knows it.
     async fn check(mut self, view: &View) -> Result<String> {
         let Self { group, endpoint, .. } = self;
@@ -144,42 +160,39 @@ impl Attempt<'_> {
         let rehearsed = unless_interrupted(self.rehearse(view)).await;
         self.undo().await;
         let outcome = match rehearsed {
-            Ok(ref outcome) => outcome.clone(),
+            Ok(()) => Rehearsal::Passed,
+            // These two say nothing about a failover, so the previous outcome stands.
             Err(error) if error.is::<Interrupted>() => return Err(error),
+            Err(error) if error.downcast_ref() == Some(&Refusal::HeldBack) => return Err(error),
             Err(ref error) => Rehearsal::Failed { reason: with_causes(error) },
         };
 
         let request = Request::Rehearsed { started_at, outcome };
         let recorded =
             patiently(async || group.ask::<()>(&group.view().await?.node, &request).await).await;
-        let outcome = rehearsed.with_context(|| format!("{endpoint} cannot take over"))?;
-        recorded?;
-
-        Ok(if outcome == Rehearsal::Partial {
-            format!("{endpoint} holds back its replay, so only its settings were checked")
-        } else {
-            format!("{endpoint} can take over")
-        })
+        rehearsed.with_context(|| format!("{endpoint} cannot take over"))?;
+        recorded.context("the check is not recorded, and has to be repeated")?;
+        Ok(format!("{endpoint} can take over"))
     }
 
-    async fn rehearse(&mut self, view: &View) -> Result<Rehearsal> {
+    async fn rehearse(&mut self, view: &View) -> Result<()> {
+        self.prepare(view).await?;
         self.standby.check_not_redirected().await?;
         let settings = self.standby.save_settings().await??;
 
         // Such a standby would connect only after it has replayed what it is meant to hold back.
-        if self.standby.is_held_back().await? {
-            return Ok(Rehearsal::Partial);
-        }
+        ensure!(!self.standby.is_held_back().await?, Refusal::HeldBack);
 
         self.settings = Some(settings);
         self.replay(view).await?;
         self.verify_log(view.state.log()?).await?;
-        self.restore_settings().await?;
-        Ok(Rehearsal::Passed)
+        self.restore_settings().await
     }
 
     async fn take_over(mut self, view: &View) -> Result<String> {
         let endpoint = self.endpoint;
+        self.prepare(view).await.with_context(|| unchanged(endpoint))?;
+
         if let Err(error) = unless_interrupted(self.make_promotable(view)).await {
             self.undo().await;
             let fence = match self.fence {
@@ -217,7 +230,7 @@ impl Attempt<'_> {
 
     /// Brings the standby up to the log of `view`, and proves that it has all of it.
     async fn catch_up(&mut self, view: &View) -> Result<()> {
-        if self.standby.progress().await?.replayed < self.options.target(&view.state)? {
+        if self.standby.progress().await?.replayed < self.target(&view.state)? {
             // A standby that cannot be reconfigured may still get the log from its own source.
             let obstacle = self.hasten().await?;
             match obstacle {
@@ -245,7 +258,7 @@ impl Attempt<'_> {
     /// it stands still. A check also waits until it has connected, even if it lacks nothing.
     async fn replay(&mut self, view: &View) -> Result<()> {
         let log = view.state.log()?;
-        let target = self.options.target(&view.state)?;
+        let target = self.target(&view.state)?;
         let timeout = self.options.timeout();
 
         // A standby waits for a silent host, so the node that has just answered comes first.
@@ -312,7 +325,7 @@ impl Attempt<'_> {
         let order = checked.fence_order()?;
         let before = self.group.view().await?.state;
         ensure!(before.fence_order()? == order, Refusal::Stale);
-        self.options.target(&before)?;
+        self.target(&before)?;
 
         self.fence = OwnFence::Stays;
         let receipt = self.group.submit(order).await?;
@@ -331,7 +344,7 @@ impl Attempt<'_> {
 
         let has_same_source = latest.fence_order() == fenced.fence_order();
         ensure!(has_same_source, Refusal::Stale);
-        ensure!(self.options.target(&latest)? == self.options.target(fenced)?, Refusal::Stale);
+        ensure!(self.target(&latest)? == self.target(fenced)?, Refusal::Stale);
         ensure!(latest.log()?.fence == Fence::SourceToo, Refusal::Stale);
         Ok(())
     }
@@ -375,6 +388,10 @@ impl Attempt<'_> {
         }
         Ok(())
     }
+}
+
+fn unchanged(standby: &Endpoint) -> String {
+    format!("nothing was changed, and {standby} cannot take over")
 }
 
 const fn why_stuck(replayed: u64, log: &Log, target: u64) -> Refusal {

@@ -7,6 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::history::History;
 use super::refusal::Refusal;
 use crate::rules::Rule;
 
@@ -15,8 +16,8 @@ use crate::rules::Rule;
 pub(crate) enum CatchUp {
     /// No server is accepted until all have answered, or an administrator decides.
     PrimaryUnknown,
-    /// The next source has to be at least on this timeline.
-    NoSource { timeline: u32 },
+    /// The next source has to be on this timeline, unless an administrator has lifted that.
+    NoSource { timeline: Option<u32> },
     /// Earlier generations have acknowledged nothing after this position of the source.
     Until(u64),
 }
@@ -25,13 +26,22 @@ impl CatchUp {
     /// A log that began in the present generation has nothing to catch up with.
     pub(super) const NOTHING: Self = Self::Until(0);
 
-    /// Returns the timeline to go on with, from the timeline of each primary and each standby.
+    /// Returns the timeline to go on with, from the history of each primary, and the history and
+    /// position of each standby.
     ///
     /// Of two primaries either may have the acknowledged commits, because the newer one may have
-    /// been promoted by mistake. Only an administrator can tell.
-    pub(crate) fn choose_timeline(primaries: &[u32], standbys: &[u32]) -> Option<u32> {
-        let &[timeline] = primaries else { return None };
-        standbys.iter().all(|standby| *standby <= timeline).then_some(timeline)
+    /// been promoted by mistake. The same goes for a standby with log that the primary has left
+    /// out. Only an administrator can tell.
+    pub(crate) fn choose_timeline(
+        primaries: &[&History],
+        standbys: &[(&History, u64)],
+    ) -> Option<u32> {
+        let &[primary] = primaries else { return None };
+        let is_undisputed = standbys.iter().all(|&(standby, replayed)| {
+            standby.timeline() <= primary.timeline()
+                && standby.before(replayed) == primary.before(replayed)
+        });
+        is_undisputed.then_some(primary.timeline())
     }
 
     /// Returns whether a log with this end has all that earlier generations have acknowledged.
@@ -39,28 +49,29 @@ impl CatchUp {
         matches!(self, Self::Until(position) if position <= end)
     }
 
-    /// Checks that a server on the timeline `theirs` has not been replaced.
+    /// Checks that a server on the timeline `theirs` is the one that was chosen.
     pub(super) fn admit(self, theirs: u32) -> Result<(), Refusal> {
         let rule = Rule::NewGeneration;
         match self {
             Self::PrimaryUnknown => rule.require(false, Refusal::PrimaryUnknown),
-            Self::NoSource { timeline: ours } => {
-                rule.require(theirs >= ours, Refusal::OldTimeline { ours, theirs })
+            Self::NoSource { timeline: Some(ours) } => {
+                rule.require(theirs >= ours, Refusal::OldTimeline { ours, theirs })?;
+                rule.require(theirs == ours, Refusal::MayLackForgotten)
             }
-            Self::Until(_) => Ok(()),
+            Self::NoSource { timeline: None } | Self::Until(_) => Ok(()),
         }
     }
 
     pub(super) fn learn_timeline(&mut self, timeline: u32) {
         if *self == Self::PrimaryUnknown {
-            *self = Self::NoSource { timeline };
+            *self = Self::NoSource { timeline: Some(timeline) };
         }
     }
 
     /// Leaves the choice of the next source to the fence, which an administrator has just set.
     pub(super) const fn overrule(&mut self) {
         if !matches!(self, Self::Until(_)) {
-            *self = Self::NoSource { timeline: 0 };
+            *self = Self::NoSource { timeline: None };
         }
     }
 }

@@ -1,6 +1,5 @@
 //! The part of PostgreSQL's log that the group holds, and how a server is compared with it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -43,8 +42,6 @@ pub(crate) struct Log {
     pub(crate) promised_from: u64,
     /// How often the promise has been recorded.
     pub(super) promises: u64,
-    /// The nodes that the source has rejected since the promise was last recorded.
-    pub(crate) locked_out: BTreeSet<String>,
     pub(crate) catch_up: CatchUp,
 }
 
@@ -74,7 +71,6 @@ impl Log {
             promise: Promise::Unknown,
             promised_from: 0,
             promises: 0,
-            locked_out: BTreeSet::new(),
             catch_up: CatchUp::NOTHING,
         }
     }
@@ -162,6 +158,12 @@ impl Log {
             // The source is recognised by its timelines, because its address can change.
             let is_source = server.history.branches == self.source.history.branches;
             Rule::OneSession.require(!is_source, Refusal::Fenced)?;
+        } else if let CatchUp::Until(position) = self.catch_up
+            && !self.has_caught_up()
+        {
+            // No administrator has given up the rest of the source's log, which may have commits.
+            let has_all = self.compare_history(server, position).is_ok();
+            Rule::NewGeneration.require(has_all, Refusal::MayLackForgotten)?;
         }
         Ok(())
     }
@@ -195,18 +197,9 @@ impl Log {
         Ok(())
     }
 
-    /// Gives up the promise of a source that runs, but lets no majority of the `nodes` look at it.
-    pub(super) fn lock_out(&mut self, node: &str, nodes: usize) {
-        self.locked_out.insert(node.to_owned());
-        if self.locked_out.len() > nodes / 2 {
-            self.set_promise(&Promise::Unknown, 0);
-        }
-    }
-
     /// Records that the source gave `promise` when its log ended at `flushed`.
     pub(super) fn set_promise(&mut self, promise: &Promise, flushed: u64) {
         self.promises += 1;
-        self.locked_out.clear();
 
         if self.promise == *promise {
             self.promised_from = self.promised_from.min(flushed);

@@ -74,6 +74,13 @@ pub(crate) enum Refusal {
     NoPromise(Promise),
 
     #[error(
+        "the group may lack acknowledged commits, because every node that answers was restarted or \
+         locked out since it saw the primary. Let a node see it, or use --accept-data-loss, which \
+         loses nothing if the primary has waited for the group all along"
+    )]
+    Unwatched,
+
+    #[error(
         "the group may lack acknowledged commits, because it has lost its majority and has not \
          caught up with PostgreSQL since; until then, take-over needs --accept-data-loss"
     )]
@@ -85,6 +92,12 @@ pub(crate) enum Refusal {
          the true primary runs, and run `outrigger-pg unfence`"
     )]
     PrimaryUnknown,
+
+    #[error(
+        "the server may lack commits that the group has forgotten when it lost its majority. Bring \
+         back the previous primary, or give those commits up with `outrigger-pg unfence`"
+    )]
+    MayLackForgotten,
 
     #[error(
         "the group may lack acknowledged commits: the standby's synchronous_standby_names does not \
@@ -113,9 +126,15 @@ pub(crate) enum Refusal {
 
     #[error(
         "the standby does not connect to the group. Its own log says why: it may be unable to read \
-         the certificate, or to reach the nodes"
+         the certificate (identity.pem must be its own, with mode 600), or to reach the nodes"
     )]
     NotConnecting,
+
+    #[error(
+        "the standby's replay is paused or delayed, so it would not connect to the group; resume \
+         it, and set recovery_min_apply_delay to 0, for as long as the check takes"
+    )]
+    HeldBack,
 
     #[error("some commits may be only on the synchronous standby; see --synchronous-standby")]
     NeedsStandby,

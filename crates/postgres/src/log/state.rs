@@ -39,8 +39,6 @@ pub(crate) enum Command {
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
     Promise { seen: Revision, promise: Promise, flushed: u64 },
-    /// Records that the source runs, but does not let this one of the `nodes` read its settings.
-    LockedOut { seen: Revision, node: String, nodes: usize },
     /// Records the group's id. Another one than before means that commands may have been lost.
     Generation(u128),
     /// Records the newest timeline among all servers, which were asked in this generation.
@@ -92,11 +90,7 @@ pub(crate) struct Revision {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Rehearsal {
     Passed,
-    /// The standby holds back its replay, so it was not made to stream from the group.
-    Partial,
-    Failed {
-        reason: String,
-    },
+    Failed { reason: String },
 }
 
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
@@ -126,12 +120,6 @@ impl State {
             }
             Command::Promise { seen, ref promise, flushed } => {
                 self.record_promise(seen, promise, flushed)?;
-            }
-            Command::LockedOut { seen, ref node, nodes } => {
-                if seen != self.revision()? {
-                    return Err(Refusal::Stale);
-                }
-                self.log_mut()?.lock_out(node, nodes);
             }
             Command::Generation(generation) => self.enter(generation),
             Command::NewestTimeline { generation, timeline } => {

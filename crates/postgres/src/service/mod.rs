@@ -37,7 +37,7 @@ pub(crate) use self::{
 };
 use crate::causes::with_causes;
 use crate::config::{Config, client_address};
-use crate::log::{Command, Duty, Mode, State};
+use crate::log::{Command, Duty, Mode, Sightings, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
@@ -58,6 +58,7 @@ struct Service {
     failures: Mutex<BTreeMap<String, String>>,
     /// Whether this node has a stream that has outlived its first moment.
     is_streaming: AtomicBool,
+    sightings: Mutex<Sightings>,
 }
 
 /// Runs a node until it fails or `stop` completes.
@@ -79,6 +80,7 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         servers,
         failures: Mutex::default(),
         is_streaming: AtomicBool::new(false),
+        sightings: Mutex::default(),
     });
 
     // The receiver has a thread of its own, so that no client can delay a commit.

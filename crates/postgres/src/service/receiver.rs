@@ -17,7 +17,7 @@ use outrigger::wal::Lsn;
 use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::{Primary, RETRY_PAUSE, Service};
-use crate::log::{Command, Log, Mode, Receipt, Refusal};
+use crate::log::{Command, Log, Mode, Promise, Receipt, Refusal};
 use crate::protocol::{
     Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code, identify,
 };
@@ -133,6 +133,10 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
 
     let server = Arc::new(server);
     let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
+    if server.promise != Promise::Unknown {
+        service.sightings.lock().record_server(&server, &log);
+    }
+
     let (stream, tail) = LogStream::open(client, Arc::clone(&server), &log, slot).await?;
 
     // A trial on this copy keeps a refused server from interrupting the search for the right one.

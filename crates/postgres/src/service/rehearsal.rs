@@ -15,7 +15,7 @@ pub(crate) const STARTED_AT: &str = "select extract(epoch from pg_postmaster_sta
 pub(super) async fn record(service: &Service, started_at: &str, outcome: Rehearsal) -> Result<()> {
     let searches = service.servers.iter().map(|server| recognize(server, started_at).boxed());
     let (server, _) = select_ok(searches).await.ok().context(
-        "the group cannot log in to this standby; list it in `postgresql`, and see `state`",
+        "the group cannot log in to this standby; if it is in `postgresql`, `state` says why",
     )?;
 
     service.node.write(Command::Rehearsed { server, outcome }).await??;

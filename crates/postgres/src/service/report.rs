@@ -60,6 +60,8 @@ pub(crate) struct Report {
     pub(crate) role: NodeRole,
     pub(crate) mode: Option<Mode>,
     pub(crate) promise: Option<Promise>,
+    /// Whether the node has seen the source wait since it started. One such node is enough.
+    pub(crate) is_watching: bool,
     /// The number of nodes on which the log is durable before it is acknowledged.
     pub(crate) copies: usize,
     pub(crate) log: Option<Extent>,
@@ -96,6 +98,7 @@ impl Report {
                 report.check_servers(service, &state).await;
                 if let Some(log) = &state.log {
                     report.check_needs(log);
+                    report.is_watching = service.sightings.lock().watched_from(log).is_ok();
                 }
                 report.check_log(service).await;
                 report.check_vacancies(&state);
@@ -140,13 +143,17 @@ impl Report {
     }
 
     /// A stream can outlive the means to log in again: a password, or a free walsender.
-    fn add_missing_primary(&mut self, service: &Service) {
+    fn add_missing_primary(&mut self, service: &Service, state: &State) {
         if self.role == NodeRole::Primary && service.is_streaming.load(Ordering::Relaxed) {
             let message = "the primary streams, but the group cannot log in to check it";
             self.promise = None;
             self.add(Kind::NotProtected, "PostgreSQL", message);
         } else {
-            let advice = "no primary is found; use `take-over` only if it is really lost";
+            let advice = if state.log.is_some() {
+                "no primary is found; use `take-over` only if it is really lost"
+            } else {
+                "the group has not yet logged in to a primary"
+            };
             self.add(Kind::NotStreaming, "PostgreSQL", advice);
         }
     }
@@ -165,8 +172,10 @@ impl Report {
     }
 
     async fn check_servers(&mut self, service: &Service, state: &State) {
-        let surveys =
-            join_all(service.servers.iter().map(|server| log_in_and_survey(service, server))).await;
+        let surveys = join_all(
+            service.servers.iter().map(|server| log_in_and_survey(service, server, state)),
+        )
+        .await;
 
         // Only the group's primary streams, so only its failures are current.
         let failures = if self.role == NodeRole::Primary {
@@ -221,7 +230,7 @@ impl Report {
         }
 
         if self.servers.iter().all(|server| server.is_standby) {
-            self.add_missing_primary(service);
+            self.add_missing_primary(service, state);
         }
     }
 
@@ -229,15 +238,15 @@ impl Report {
         match state.rehearsals.get(standby) {
             _ if state.mode == Some(Mode::Observe) => {}
             Some(Rehearsal::Passed) => {}
-            Some(Rehearsal::Partial) => {
-                self.note(standby, "its replay was held back, so its way to the group is untried");
-            }
             Some(Rehearsal::Failed { reason }) => {
                 let message =
                     format!("`take-over --check` has failed and must be repeated: {reason}");
                 self.add(Kind::Server, standby, message);
             }
-            None => self.note(standby, "a failover is untried; run `take-over --check` there"),
+            None => {
+                let message = "a failover is untried; run `outrigger-pg take-over --check` there";
+                self.add(Kind::Server, standby, message);
+            }
         }
     }
 
@@ -257,6 +266,11 @@ impl Report {
         if is_unused && is_old {
             let message = "the group's unused slot fills the server's disk; drop the slot";
             self.add(Kind::Disk, &server.address, message);
+        }
+
+        if !survey.keeps_log {
+            let message = "wal_keep_size is 0, so pg_rewind may not find its log after a failover";
+            self.note(&server.address, message);
         }
 
         if let Some(limit) = &survey.slot_limit {
@@ -287,10 +301,19 @@ impl Report {
 }
 
 /// Tries both logins that the receiver needs, because `pg_hba.conf` has separate lines for them.
-async fn log_in_and_survey(service: &Service, server: &Endpoint) -> anyhow::Result<Survey> {
+async fn log_in_and_survey(
+    service: &Service,
+    server: &Endpoint,
+    state: &State,
+) -> anyhow::Result<Survey> {
     let as_standby = Purpose::Standby { name: "outrigger-pg", timeout: server.timeout };
     Client::connect(server, as_standby).await?;
-    service.visit(server).await
+
+    let survey = service.visit(server).await?;
+    if let Some(log) = &state.log {
+        service.sightings.lock().record_server(&survey.server, log);
+    }
+    Ok(survey)
 }
 
 fn node_problem(node: &MemberStatus) -> Option<&str> {
@@ -375,7 +398,12 @@ fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
         return Some(obstacle.to_string());
     }
     if !survey.is_following {
-        return Some("the standby does not stream; its own log says why".into());
+        return Some(match survey.primary_slot.as_str() {
+            "" => "the standby does not stream; its own log says why".into(),
+            slot => format!(
+                "the standby does not stream; if its primary has the slot {slot}, see its own log"
+            ),
+        });
     }
 
     let lag = log.end().saturating_sub(server.flushed);

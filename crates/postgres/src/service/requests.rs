@@ -20,6 +20,8 @@ pub(crate) enum Request {
     Report,
     /// Answered with the state and the group's name.
     State,
+    /// Answered with the position since which this node has seen the source wait, or a refusal.
+    WatchedFrom,
     Init,
     Order(Order),
     /// Records the outcome of `take-over --check` for the server that was started at this time.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::join_all;
+use outrigger::ReadLevel;
 use outrigger::wal::Lsn;
-use outrigger::{ReadLevel, WriteOptions};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -44,7 +44,7 @@ async fn declare_if_changed(service: &Service) -> Result<()> {
         service.node.members().await.into_iter().map(|member| member.address).collect();
     let has_removed_node = retention.declared.keys().any(|other| !members.contains(other));
     if members.contains(&node) && (!is_declared || has_removed_node) {
-        write(service, Command::Retain { node, policy, members }).await?;
+        service.node.write(Command::Retain { node, policy, members }).await??;
     }
     Ok(())
 }
@@ -82,7 +82,7 @@ async fn record_need(service: &Service, endpoint: &Endpoint) -> Result<()> {
         && log.retention.needs.get(&server.address) != Some(&from)
     {
         let command = Command::Need { resets: state.resets, server: server.address, from };
-        write(service, command).await?;
+        service.node.write(command).await??;
     }
     Ok(())
 }
@@ -91,12 +91,6 @@ async fn latest_checkpoint(server: &Endpoint) -> Result<Checkpoint> {
     let mut client = Client::connect(server, Purpose::Sql).await?;
     let [record, redo] = client.row(CHECKPOINT).await?;
     Ok(Checkpoint { record: parse_position(&record)?, redo: parse_position(&redo)? })
-}
-
-/// Writes a command that came with version 1, which a node without that version could not decode.
-async fn write(service: &Service, command: Command) -> Result<()> {
-    service.node.write_with(command, WriteOptions::new().require_version(1)).await?.reply?;
-    Ok(())
 }
 
 /// Takes a snapshot after each trim. Only a snapshot removes trimmed files, and none would come by
@@ -157,6 +151,10 @@ impl Report {
                         budget >> 20
                     );
                     self.add(Kind::Server, address, message);
+                }
+                Reach::InGroup if surveyed.is_none() => {
+                    let message = format!("the group keeps the {} MiB that it needs", lag >> 20);
+                    self.note(address, message);
                 }
                 Reach::InGroup => {}
             }

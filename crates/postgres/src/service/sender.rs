@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::interval;
 
 use super::requests::{Answer, Cursor, Next, answer};
-use super::{Report, Request, Service, rehearsal};
+use super::{Report, Request, Service, rehearsal, watch};
 use crate::log::{Branch, Command};
 use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, tag, within};
 use crate::store::Store;
@@ -205,7 +205,8 @@ impl Session {
 
     /// Performs the request of a command, and returns the answer as JSON.
     async fn administer(&mut self, request: Request) -> Result<String> {
-        let is_read_only = matches!(request, Request::Report | Request::State);
+        let is_read_only =
+            matches!(request, Request::Report | Request::State | Request::WatchedFrom);
         if !is_read_only {
             let message = "changing the group needs an operator's certificate";
             ensure!(self.is_operator(), SqlError::new(code::NOT_AUTHORIZED, message));
@@ -219,6 +220,7 @@ impl Session {
                 let state = service.state().await?;
                 serde_json::to_string(&(state, &service.config.name))?
             }
+            Request::WatchedFrom => serde_json::to_string(&watch::watched_from(service).await?)?,
             Request::Init => serde_json::to_string(&service.node.init().await?)?,
             Request::Rehearsed { started_at, outcome } => {
                 serde_json::to_string(&rehearsal::record(service, &started_at, outcome).await?)?

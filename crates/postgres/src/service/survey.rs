@@ -19,7 +19,12 @@ const SETTINGS: &str = "
     from pg_settings
     where name = 'synchronous_commit'";
 
-const REPLAY: &str = "select pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver)";
+const REPLAY: &str = "
+    select pg_last_wal_replay_lsn(), (select pid from pg_stat_wal_receiver),
+           current_setting('primary_slot_name')";
+
+const KEPT_LOG: &str =
+    "select current_setting('max_slot_wal_keep_size'), current_setting('wal_keep_size')";
 
 const OVERRIDES: &str = "
     select concat_ws(' in ', 'role ' || nullif(setrole, 0)::regrole, 'database ' || datname)
@@ -43,6 +48,10 @@ pub(super) struct Survey {
     pub(super) server: Server,
     /// Whether the server is a standby that streams.
     pub(super) is_following: bool,
+    /// The value of `primary_slot_name`.
+    pub(super) primary_slot: String,
+    /// Whether `wal_keep_size` is set.
+    pub(super) keeps_log: bool,
     /// The value of `synchronous_standby_names`.
     pub(super) listed: String,
     /// The names of the connected standbys, including the group.
@@ -89,7 +98,7 @@ impl Service {
         // ORDER: the position is read after the settings, so that it covers all commits that were
         // made under earlier ones.
         let Settings { promise, listed, standbys } = self.read_settings(client).await?;
-        let [replayed, receiver_pid] = client.row(REPLAY).await?;
+        let [replayed, receiver_pid, primary_slot] = client.row(REPLAY).await?;
         let mut server = identify(client).await?;
         server.promise = promise;
 
@@ -99,12 +108,14 @@ impl Service {
         }
 
         let [retained_from, is_lost] = client.row(&format!("{IDLE_SLOT} '{name}'")).await?;
-        let slot_limit = client.value("SHOW max_slot_wal_keep_size").await?;
+        let [slot_limit, keep_size] = client.row(KEPT_LOG).await?;
         let overrides = client.query(OVERRIDES).await?.concat().join(", ");
 
         Ok(Survey {
             server,
             is_following: !receiver_pid.is_empty(),
+            primary_slot,
+            keeps_log: keep_size != "0",
             listed,
             standbys,
             idle_slot: parse_position(&retained_from).ok(),

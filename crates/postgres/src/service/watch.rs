@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
 use outrigger::{Node, OnDisk, ReadLevel};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{RETRY_PAUSE, Service};
 use crate::log::{CatchUp, Command, Log, Promise, Refusal, Revision, State, parse_position};
@@ -54,20 +54,18 @@ impl Watch<'_> {
         let service = self.service;
         let log = state.log()?;
         let seen = state.revision()?;
-        let is_source = |server: &&Endpoint| server.to_string() == log.source.address;
-        let source = service.servers.iter().find(is_source).ok_or(Refusal::Stale)?;
+        let source = source_of(service, log).ok_or(Refusal::Stale)?;
 
         let (promise, flushed) = match self.ask(source, log).await {
             Ok(answer) => answer,
-            Err(error) if is_rejection(&error) && log.promise.is_given() => {
-                let config = &service.config.node;
-                let node = config.address.clone();
-                let command = Command::LockedOut { seen, node, nodes: config.peers.len() };
-                service.node.write(command).await??;
-                return Ok(());
+            Err(error) => {
+                if is_rejection(&error) {
+                    service.sightings.lock().record(&log.source.address, &Promise::Unknown, 0);
+                }
+                return Err(error);
             }
-            Err(error) => return Err(error),
         };
+        service.sightings.lock().record(&log.source.address, &promise, flushed);
 
         let command = Command::Promise { seen, promise: promise.clone(), flushed };
         let news = format!("{source}: {promise}");
@@ -78,13 +76,11 @@ impl Watch<'_> {
                 tracing::warn!("{source} has changed its settings; withdrawing the promise");
                 tokio::spawn(insist(service.node.clone(), command, news));
             }
-        } else if promise != log.promise || !log.locked_out.is_empty() {
+        } else if promise != log.promise {
             // Without a majority the write would wait, and might be untrue when it takes effect.
             service.state().await?;
             service.node.write(command).await??;
-            if promise != log.promise {
-                tracing::info!("{news}");
-            }
+            tracing::info!("{news}");
         }
         Ok(())
     }
@@ -125,6 +121,25 @@ impl Watch<'_> {
     }
 }
 
+/// Returns since when this node has seen the source wait. It looks once more, because a source that
+/// still runs would go on committing after a change in the last second, whatever the fence says.
+pub(super) async fn watched_from(service: &Service) -> Result<Result<u64, Refusal>> {
+    let state = service.state().await?;
+    let log = state.log()?;
+
+    // A silent source must not hold up its own failover.
+    if let Some(source) = source_of(service, log)
+        && let Ok(Ok(survey)) = timeout(service.config.node.takeover, service.visit(source)).await
+    {
+        service.sightings.lock().record_server(&survey.server, log);
+    }
+    Ok(service.sightings.lock().watched_from(log))
+}
+
+fn source_of<'a>(service: &'a Service, log: &Log) -> Option<&'a Endpoint> {
+    service.servers.iter().find(|server| server.to_string() == log.source.address)
+}
+
 /// Returns whether the error comes from a server that runs, and may commit for other clients.
 fn is_rejection(error: &anyhow::Error) -> bool {
     SqlError::code_of(error).is_some_and(|found| !found.starts_with(code::INTERVENTION_CLASS))
@@ -142,16 +157,17 @@ async fn insist(node: Node<OnDisk<Store>>, command: Command, news: String) {
 async fn find_newest_timeline(service: &Service, state: &State) -> Result<()> {
     let source = &state.log()?.source;
     let surveys = try_join_all(service.servers.iter().map(|server| service.visit(server))).await?;
-    let timelines = |is_standby: bool| -> Vec<u32> {
-        surveys
-            .iter()
-            .map(|survey| &survey.server)
-            .filter(|server| server.system == source.system && server.is_standby == is_standby)
-            .map(|server| server.history.timeline())
-            .collect()
-    };
-    let primaries = timelines(false);
-    let standbys = timelines(true);
+
+    let mut primaries = Vec::new();
+    let mut standbys = Vec::new();
+    let servers = surveys.iter().map(|survey| &survey.server);
+    for server in servers.filter(|server| server.system == source.system) {
+        if server.is_standby {
+            standbys.push((&server.history, server.flushed));
+        } else {
+            primaries.push(&server.history);
+        }
+    }
     let timeline =
         CatchUp::choose_timeline(&primaries, &standbys).ok_or(Refusal::PrimaryUnknown)?;
 

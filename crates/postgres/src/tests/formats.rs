@@ -30,7 +30,7 @@ fn assert_fixture(name: &str, encoded: &[u8]) {
 /// Returns commands of every kind, and the state that they lead to.
 fn history() -> (Vec<Command>, State) {
     let source = first().promote().commit(2, 100);
-    let steps: [&dyn Fn(&State) -> Command; 16] = [
+    let steps: [&dyn Fn(&State) -> Command; 15] = [
         &|_| Command::Generation(7),
         &|_| Command::Order(Order::Reset { resets: 0 }),
         &|_| Command::Order(Order::SetMode(Mode::Protect)),
@@ -41,8 +41,7 @@ fn history() -> (Vec<Command>, State) {
             promise: Promise::CommitLevel("off".into()),
             flushed: source.end(),
         },
-        &|state| Command::LockedOut { seen: state.revision().unwrap(), node: "n".into(), nodes: 3 },
-        &|_| Command::Rehearsed { server: "b".into(), outcome: Rehearsal::Partial },
+        &|_| Command::Rehearsed { server: "b".into(), outcome: Rehearsal::Passed },
         &|_| retain(with_archive(&["b", "db"])),
         &|_| Command::Need { resets: 1, server: "b".into(), from: 0 },
         &|_| Command::Archived { resets: 1, end: SEGMENT, timeline: 2 },
@@ -126,6 +125,7 @@ fn the_requests_and_their_answers_equal_their_fixture() {
     for request in [
         Request::Report,
         Request::State,
+        Request::WatchedFrom,
         Request::Init,
         Request::Order(state.fence_order().unwrap()),
         Request::Rehearsed { started_at: "1".into(), outcome: Rehearsal::Passed },

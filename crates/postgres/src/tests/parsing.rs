@@ -96,14 +96,14 @@ fn the_first_matching_line_of_the_password_file_counts() {
 
 #[test]
 fn the_packaged_file_is_valid_and_a_misspelled_key_is_not() {
-    let text = include_str!("../../../../deploy/outrigger-pg.toml");
+    let text = &include_str!("../../../../deploy/outrigger-pg.toml").replace("HOST", "db1");
     Config::parse(text).unwrap();
     assert!(Config::parse(&format!("{text}\nmax_log_byte = 1")).is_err());
 }
 
 #[test]
 fn an_archive_command_that_only_pretends_is_refused() {
-    let text = include_str!("../../../../deploy/outrigger-pg.toml");
+    let text = &include_str!("../../../../deploy/outrigger-pg.toml").replace("HOST", "db1");
     let parse = |command| Config::parse(&format!("{text}\narchive_command = '{command}'"));
     assert!(parse("true").is_err_and(|error| error.to_string().contains("remove the key")));
     assert!(parse("cp %p /archive").is_ok());

@@ -58,6 +58,13 @@ fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
 }
 
 #[test]
+fn a_group_of_three_still_needs_two_copies_after_a_witness_has_replaced_a_node() {
+    let text = "data_dir = 'data'\naddress = 'a:1'\npeers = ['a:1', 'b:1', 'c:1']\n\
+                plaintext = true\npostgresql = ''";
+    Rule::TwoCopies.decides(|| Config::parse(text).unwrap().node.min_in_sync == Some(2));
+}
+
+#[test]
 fn neither_a_standby_nor_another_database_is_accepted() {
     let rule = Rule::OnePrimaryOfOneSystem;
     rule.decides(|| !accepts(holding(&first()), &first(), |server| server.is_standby = true));

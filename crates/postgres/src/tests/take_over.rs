@@ -1,7 +1,7 @@
 //! When the state allows a promotion, and what a failed one may take back.
 
 use super::{first, holding, stream};
-use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, State};
+use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, Sightings, State};
 use crate::rules::Rule;
 
 fn sighting(state: &State, promise: Promise) -> Command {
@@ -43,10 +43,33 @@ fn a_slow_connection_does_not_bring_back_a_promise_that_was_withdrawn() {
 
 #[test]
 fn a_new_generation_goes_on_by_itself_only_with_an_undisputed_primary() {
-    assert_eq!(CatchUp::choose_timeline(&[2], &[1, 2]), Some(2));
-    assert_eq!(CatchUp::choose_timeline(&[1, 2], &[]), None);
-    assert_eq!(CatchUp::choose_timeline(&[1], &[2]), None);
-    assert_eq!(CatchUp::choose_timeline(&[], &[1]), None);
+    let old = &first().server().history;
+    let new = &first().promote().server().history;
+    let fork = first().end();
+
+    assert_eq!(CatchUp::choose_timeline(&[new], &[(old, fork), (new, fork + 8)]), Some(2));
+    assert_eq!(CatchUp::choose_timeline(&[new], &[(old, fork + 8)]), None);
+    assert_eq!(CatchUp::choose_timeline(&[old, new], &[]), None);
+    assert_eq!(CatchUp::choose_timeline(&[old], &[(new, fork)]), None);
+    assert_eq!(CatchUp::choose_timeline(&[], &[(old, fork)]), None);
+}
+
+#[test]
+fn a_promotion_by_hand_that_may_lack_forgotten_commits_is_refused_until_they_are_given_up() {
+    let source = first().commit(2, 100);
+    let early = first().promote().commit(3, 500);
+
+    let mut chosen = survivor();
+    chosen.apply(&Command::NewestTimeline { generation: 2, timeline: 1 }).unwrap();
+    let mut connected = chosen.clone();
+    connected.apply(&source.connect(&connected)).unwrap();
+    stream(&mut connected.clone(), &source.promote().commit(3, 100)).unwrap();
+
+    for mut state in [chosen, connected] {
+        Rule::NewGeneration.decides(|| stream(&mut state.clone(), &early).is_err());
+        state.apply(&Command::Order(Order::Unfence { session: state.session })).unwrap();
+        assert_eq!(stream(&mut state, &early), Ok(early.end()));
+    }
 }
 
 #[test]
@@ -61,19 +84,24 @@ fn a_late_withdrawal_counts_for_its_source_and_not_for_the_next() {
 }
 
 #[test]
-fn a_primary_that_rejects_most_nodes_promises_nothing() {
-    let is_promised_after = |state: &mut State, node: &str| {
-        let seen = state.revision().unwrap();
-        state.apply(&Command::LockedOut { seen, node: node.into(), nodes: 3 }).unwrap();
-        state.promotion_target(false).is_ok()
-    };
+fn a_node_vouches_only_for_the_log_since_it_was_started_or_locked_out() {
+    let source = first().commit(2, 100);
+    let later = source.clone().commit(3, 100);
+    let log = holding(&source).log.unwrap();
 
-    let mut state = holding(&first());
-    assert!(is_promised_after(&mut state, "one"));
-    assert!(is_promised_after(&mut state, "one"));
-    state.apply(&sighting(&state, Promise::InGroup)).unwrap();
-    assert!(is_promised_after(&mut state, "two"));
-    assert!(!is_promised_after(&mut state, "three"));
+    // A backup that was restored at the source's address tells nothing about the source.
+    let mut sightings = Sightings::default();
+    sightings.record_server(&first().server(), &log);
+    Rule::Watched.decides(|| sightings.watched_from(&log) == Err(Refusal::Unwatched));
+
+    sightings.record_server(&source.server(), &log);
+    sightings.record_server(&later.server(), &log);
+    assert_eq!(sightings.watched_from(&log), Ok(source.end()));
+
+    sightings.record("db", &Promise::Unknown, 0);
+    Rule::Watched.decides(|| sightings.watched_from(&log).is_err());
+    sightings.record_server(&later.server(), &log);
+    Rule::Watched.decides(|| sightings.watched_from(&log) == Ok(later.end()));
 }
 
 #[test]
