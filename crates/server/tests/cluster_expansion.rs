@@ -1,11 +1,12 @@
 //! A cluster of real processes is expanded by two hosts under load, while a primary whose rows move
 //! and the coordinator are killed. Every acknowledged row must exist exactly once afterwards.
+//! The new mirrors are placed as the cluster file says.
 
 use std::collections::BTreeSet;
 
 use outrigger_testkit::eventually;
 
-use crate::support::hosts::{Hosts, STANDBY};
+use crate::support::hosts::{Hosts, PATIENT, STANDBY};
 
 const KEYS: &str = "segment_bytes = 8388608\nfts_probe_timeout = '10s'";
 
@@ -68,4 +69,30 @@ fn an_expansion_keeps_every_acknowledged_row_exactly_once_despite_crashes() {
             cluster.ask(&format!("kv count --direct --content {shard} --at {primary}")).ok();
         assert!(count.trim().parse::<u64>().unwrap() > 3_000, "shard {shard}: {count}");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_expansion_keeps_the_replicas_of_a_content_in_different_racks() {
+    let cluster = Hosts::empty_cluster(6, 2, PATIENT);
+    // Group mirroring would pair neighbours, which share a rack.
+    let rack_of = |host: &str| if ["sdw1", "sdw3", "sdw4"].contains(&host) { "a" } else { "b" };
+
+    cluster.write_cluster_file("racks.toml", 6, "mirroring = 'rack'");
+    let mut file = std::fs::read_to_string(cluster.path("racks.toml")).unwrap();
+    for host in ["sdw1", "sdw2", "sdw3", "sdw4", "sdw5", "sdw6"] {
+        let name = format!("name = \"{host}\"\n");
+        file = file.replace(&name, &format!("{name}rack = '{}'\n", rack_of(host)));
+    }
+    std::fs::write(cluster.path("racks.toml"), file).unwrap();
+
+    let plan = cluster.ask("expand racks.toml --dry-run").ok();
+    let mut places = BTreeSet::new();
+    for line in plan.lines() {
+        let cells: Vec<_> = line.split_whitespace().collect();
+        if let [_, content, "primary" | "mirror", host, ..] = cells[..] {
+            places.insert((content, rack_of(host)));
+        }
+    }
+    assert_eq!(places.len(), 8, "four new contents are in two racks each: {plan}");
 }

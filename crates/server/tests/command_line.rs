@@ -51,6 +51,7 @@ fn dry_runs_name_the_cluster_and_change_nothing(cluster: &Hosts) {
         "restart -a",
         "switchover --content 0",
         "promote --content 0",
+        "expand cluster.toml",
         "standby init --host sdw2",
         "config --set recovery_stall=9s",
         "votes --take sdw2",

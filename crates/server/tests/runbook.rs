@@ -92,6 +92,7 @@ fn lost_replicas_are_recovered() {
     cluster.assert_all_rows();
     cluster.wait_in_sync();
     assert_eq!(cluster.ask("recover -a").ok().trim(), "No segments to recover");
+    assert_eq!(cluster.ask("recover -i way.txt -a").ok().trim(), "No segments to recover");
     std::fs::write(cluster.path("empty.txt"), "# nobody\n").unwrap();
     assert_eq!(cluster.ask("recover -i empty.txt -a").ok().trim(), "No segments to recover");
     std::fs::write(cluster.path("nobody.txt"), "sdw9|6000|/nowhere\n").unwrap();
@@ -180,15 +181,19 @@ fn a_cluster_shows_its_state_and_can_be_stopped_and_started() {
     let mut book = situation("Stop and start the cluster");
     book.run(&mut cluster, "stop -a");
     book.run(&mut cluster, "state");
-    let error = book.run(&mut cluster, "outrigger start");
-    assert!(error.contains("--agent HOST:PORT"), "{error}");
-    book.run(&mut cluster, "start --agent");
+
+    // The address of a coordinator does not lead to its agent, but a context does.
+    cluster.expect_refusal("start", "--agent HOST:PORT");
+    let with_context = "env -u OUTRIGGER_COORDINATOR outrigger start".to_owned();
+    cluster.replacements.push(("outrigger start", with_context));
+    book.run(&mut cluster, "outrigger start");
+    cluster.replacements.pop();
+
     cluster.wait_in_sync();
     book.run(&mut cluster, "state -e");
     cluster.assert_all_rows();
     book.run(&mut cluster, "stop -a");
 
-    // Each of these commands finds the agents in the cluster file.
     cluster.expect_refusal("start --agent sdw3:7070", "none of these agents has a coordinator");
     book.run(&mut cluster, "start --cluster");
     cluster.write(20);

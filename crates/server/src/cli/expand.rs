@@ -25,8 +25,8 @@ pub(super) struct Expand {
     /// Cluster file that also lists the new hosts
     #[arg(value_name = "FILE.toml")]
     file: PathBuf,
-    /// Spread the mirrors of each new host over the other new hosts; without this they are all on
-    /// the next one
+    /// Spread the mirrors of each new host over the other new hosts; without this they are placed as
+    /// `mirroring` in the file says
     #[arg(long)]
     spread: bool,
     #[command(flatten)]
@@ -45,21 +45,31 @@ impl Expand {
         check_file_is_of_cluster(client, &state, Some(&self.file)).await?;
 
         let mut before = existing_layout(&state);
-        before.directories = config.layout_request().directories;
+        let requested = config.layout_request();
+        before.directories = requested.directories;
         let (planned, hosts): (Vec<HostSpec>, Vec<_>) = listed.into_iter().unzip();
         let hosts = new_hosts(&state, hosts);
         let fresh: Vec<_> =
             planned.into_iter().filter(|host| before.host(&host.name).is_none()).collect();
         if fresh.is_empty() {
-            return self.finish(ClusterSpec::default()).await;
+            let file = self.file.display();
+            let plan = format!("wait for rows that still move; {file} has no new host");
+            self.confirm.dry_run.stop(client, [plan]).await?;
+
+            let report = self.follow.run(client, Task::Expand(ClusterSpec::default())).await?;
+            let done = format!("{file} has no new host, and no rows are left to move");
+            return report.print(client, &done);
         }
 
         let mirroring = if self.spread {
             Mirroring::Spread
         } else if before.segments(Role::Mirror).is_empty() {
             Mirroring::None
-        } else {
+        } else if requested.mirroring == Mirroring::None {
+            // The mirrors were added after the file was written.
             Mirroring::Group
+        } else {
+            requested.mirroring
         };
 
         let after = expand(&before, &fresh, mirroring).map_err(Error::refused)?;
@@ -73,13 +83,9 @@ impl Expand {
         claim_agents(client, &state, &hosts).await?;
 
         let segment_bytes = config.segment_bytes;
-        let founding = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
-        self.finish(founding).await
-    }
-
-    async fn finish(&self, spec: ClusterSpec) -> Result<Verdict, Error> {
-        let report = self.follow.run(&self.client, Task::Expand(spec)).await?;
-        report.print(&self.client, "the rows are distributed over all contents")
+        let spec = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
+        let report = self.follow.run(client, Task::Expand(spec)).await?;
+        report.print(client, "the rows are distributed over all contents")
     }
 }
 

@@ -16,7 +16,7 @@ const COLUMNS: &[Label] =
 
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Change a setting, then show all of them. Instances read theirs when they start
+    /// Change a setting; can be repeated. Instances read theirs when they start
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment)]
     set: Vec<(String, u64)>,
     #[command(flatten)]

@@ -18,7 +18,7 @@ use crate::{Error, Verdict};
 #[derive(Debug, Args)]
 pub(super) struct InitStandby {
     /// Host of the standby; it must not be the coordinator's
-    #[arg(long, value_name = "HOST")]
+    #[arg(short = 's', long, value_name = "HOST")]
     host: String,
     /// Data directory of the standby [default: the coordinator's, with the host's name replaced]
     #[arg(long, value_name = "DIR")]
@@ -175,7 +175,7 @@ mod tests {
         let made = row(&state, &["--host", "sdw2"]).unwrap();
         assert_eq!((made.port(), made.data_dir.as_str()), (7000, "/data/sdw2/coordinator"));
         assert_eq!((made.shard, made.preferred_role), (CATALOG, Role::Mirror));
-        let own = row(&state, &["--host", "sdw2", "--data-dir", "/d/standby"]).unwrap();
+        let own = row(&state, &["-s", "sdw2", "--data-dir", "/d/standby"]).unwrap();
         assert_eq!(own.data_dir, "/d/standby");
     }
 

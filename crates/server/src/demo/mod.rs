@@ -198,7 +198,9 @@ fn failed(error: outrigger_testkit::Error) -> Error {
         // A reader that has closed the pipe is no failure.
         Ok(error) => *error,
         Err(error) => {
-            Error::system("the demo failed", error, "run it again with --keep, and see the logs")
+            let advice = "if the machine is busy, try a release build; otherwise run it again with \
+                          --keep, and see the logs";
+            Error::system("the demo failed", error, advice)
         }
     }
 }

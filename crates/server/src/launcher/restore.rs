@@ -80,7 +80,7 @@ impl EarlierRestore {
             if has_instances && job.is_none() {
                 let text = format!(
                     "host {} belongs to a cluster, and a restore creates a new one; use agents \
-                     with empty directories",
+                     with empty directories, or delete that cluster with `outrigger wipe`",
                     host.name()
                 );
                 return Err(Error::refused(text));

@@ -139,7 +139,9 @@ impl Source {
         let report = build_runtime()?.block_on(settings::report(&self.client));
         let cause = match report.map(|report| report.settings.location) {
             Ok(Some(location)) => return Ok(location.url),
-            Ok(None) => "give the URL of an archive, because the cluster writes none".to_owned(),
+            Ok(None) => "give the URL of an archive, because the cluster writes none; \
+                         `outrigger backup configure --archive URL` starts one"
+                .to_owned(),
             Err(error) => format!("give the URL of the archive, or reach its cluster: {error}"),
         };
         Err(Error::Option { option: "--from", cause })

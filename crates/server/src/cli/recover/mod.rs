@@ -25,7 +25,7 @@ pub(super) struct Recover {
     /// Recover only this content
     #[arg(long = "content", value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     shard: Option<i32>,
-    /// Replace the data by the primary's, even if it could catch up
+    /// Replace the data of a failed instance by the primary's, even if it could catch up
     #[arg(short = 'F', long = "full")]
     full: bool,
     /// Restore the preferred role of every instance, one pair after the other

@@ -157,7 +157,8 @@ impl Plan {
                 };
                 item.in_progress = false;
                 item.target = Some(Target { place, instance: None });
-            } else if !needs_recovery(replica) && entry.mode == RecoverMode::Auto {
+            } else if !needs_recovery(replica) {
+                // The coordinator never replaces the files of a healthy replica, even for `F`.
                 plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
                 continue;
             }
