@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: No coordinator is active, so no content can fail over
-          description: Run `outrigger state`. If its host is lost, run `outrigger activate-standby`.
+          description: Run `outrigger state`. If its host is lost, run `outrigger standby activate`.
 
       - alert: OutriggerContentUnavailable
         expr: outrigger_content_available == 0
@@ -61,7 +61,7 @@ groups:
         expr: increase(outrigger_agent_restarts_total[15m]) > 5
         labels: { severity: warning }
         annotations:
-          summary: Processes on {{ $labels.host }} end again and again
+          summary: Processes on {{ $labels.host }} exit again and again
           description: Read instances/DBID.log in the data directory of the host's agent.
 
       - alert: OutriggerDiskFillsUp
@@ -79,7 +79,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Within an hour, a mirror of {{ $labels.instance }} will need a base backup
+          summary: Within an hour, a mirror of {{ $labels.instance }} will need a full recovery
           description: Run `outrigger recover` now.
 
       - alert: OutriggerLogCorruption
@@ -105,7 +105,7 @@ groups:
           < time() + 30 * 86400
         labels: { severity: warning }
         annotations:
-          summary: A certificate of {{ $labels.host }} ends on {{ $value | humanizeTimestamp }}
+          summary: A certificate of {{ $labels.host }} expires on {{ $value | humanizeTimestamp }}
           description: Renew it with `outrigger cert`. The new files need no restart.
 
       - alert: OutriggerVoteMissing
@@ -130,6 +130,7 @@ groups:
         annotations:
           summary: Objects of the archive are missing or corrupt
           description: Run `outrigger backup verify`, which names them and the moments that are left.
+
       - alert: OutriggerArchiveNotVerified
         expr: time() - outrigger_archive_verified_timestamp_seconds > 3 * 3600
         for: 15m
@@ -137,6 +138,7 @@ groups:
         annotations:
           summary: No verification of the archive has succeeded lately
           description: Run `outrigger state -e`, which names the last error.
+
       - alert: OutriggerArchiveLags
         expr: outrigger_archive_needs_attention == 1 unless outrigger_archive_lost_objects > 0
         for: 5m
