@@ -1,7 +1,7 @@
 //! Runs the fuzz targets on stable Rust, with their corpora and some generated inputs.
 //!
-//! `crates/net/tests` does the same for frames, `crates/cluster/tests` for heartbeats, and
-//! `crates/wal/tests` for log directories.
+//! `crates/net/tests` does the same for frames, `crates/cluster/tests` for heartbeats,
+//! `crates/wal/tests` for log directories, and `crates/kv/tests` for all other formats.
 #![allow(clippy::cast_possible_truncation, reason = "the targets derive small numbers from bytes")]
 
 #[path = "../fuzz/bodies/block.rs"]

@@ -1,7 +1,8 @@
-//! Decodes arbitrary bytes as requests and responses. `bodies/request.rs` has the checks.
+//! Decodes arbitrary bytes as requests and responses. `bodies/formats.rs` lists them.
 #![no_main]
 
-#[path = "../bodies/request.rs"]
-mod request;
+#[expect(dead_code, reason = "the other lists belong to other targets")]
+#[path = "../bodies/formats.rs"]
+mod formats;
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| request::run(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| formats::run(&formats::request(), input));

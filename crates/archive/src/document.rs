@@ -38,7 +38,11 @@ pub(crate) fn encode(value: &impl Serialize, max_bytes: usize) -> Result<Vec<u8>
         )));
     }
 
-    let mut payload = zstd::bulk::compress(&plain, 1).map_err(ArchiveError::local)?;
+    compress(&plain)
+}
+
+pub(crate) fn compress(plain: &[u8]) -> Result<Vec<u8>> {
+    let mut payload = zstd::bulk::compress(plain, 1).map_err(ArchiveError::local)?;
 
     // A document that compresses too well is padded, because readers would refuse it.
     let missing = plain.len().div_ceil(MAX_EXPANSION).saturating_sub(payload.len());

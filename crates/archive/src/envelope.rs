@@ -4,7 +4,7 @@
 //! |---|---|
 //! | any | payload |
 //! | 16, 32, 8 | only if encrypted: tag of AES-256-GCM, salt, id of the key |
-//! | 1, 1 | whether it is encrypted; format version, 3 |
+//! | 1, 1 | whether it is encrypted; format version, 4, which covers the payload too |
 //! | 4 | CRC-32 of the object's name and all bytes before, little-endian |
 //!
 //! The checksum needs no key, so a wrong key is told apart from corruption. Checksum and tag cover
@@ -69,12 +69,14 @@ impl Keys {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
         let text = read_key(file).map_err(|cause| invalid(&cause))?;
-        let keys: Option<Vec<_>> =
-            String::from_utf8_lossy(&text).split_whitespace().map(Key::parse).collect();
-        match keys {
-            Some(keys) if !keys.is_empty() => Ok(Self(keys)),
-            _ => Err(invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`")),
-        }
+        Self::parse(&String::from_utf8_lossy(&text))
+            .ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
+    }
+
+    /// Parses a key file, which has at least one key.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let keys: Vec<_> = text.split_whitespace().map(Key::parse).collect::<Option<_>>()?;
+        if keys.is_empty() { None } else { Some(Self(keys)) }
     }
 
     /// Returns the name for a payload with this hash, in hexadecimal digits.
@@ -121,7 +123,10 @@ impl Keys {
             return Err(corrupt("fails its checksum: it was changed, truncated or swapped"));
         };
         if *version != VERSION {
-            let cause = format!("the archive has format {version}; use the release that wrote it");
+            let release = if *version > VERSION { "a newer" } else { "an older" };
+            let cause = format!(
+                "{name} was written by {release} release, with format {version}; use that release"
+            );
             return Err(ArchiveError::Config(cause));
         }
         if *is_encrypted == 0 {
@@ -158,7 +163,7 @@ impl Keys {
     }
 }
 
-fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
+pub(crate) fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
     let mut sum = crc32fast::Hasher::new();
     sum.update(name.as_bytes());
     sum.update(bytes);

@@ -24,6 +24,9 @@ mod envelope;
 mod error;
 mod follow_source;
 mod follower;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod formats;
 mod health;
 mod inventory;
 mod listing;

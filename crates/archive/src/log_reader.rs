@@ -62,7 +62,7 @@ pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> 
 }
 
 /// Returns whether the entries of an index are log objects that fill its range without a gap.
-fn covers_exactly(entries: &[Extent], index: &Extent) -> bool {
+pub(crate) fn covers_exactly(entries: &[Extent], index: &Extent) -> bool {
     let mut from = index.from;
     for entry in entries {
         // The name of an object has its first LSN, so no object can be listed twice.

@@ -23,9 +23,13 @@ mod config;
 mod coordinator;
 mod daemon;
 mod failover;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod formats;
 mod founding;
 pub mod placement;
 mod service;
+mod small_file;
 mod timers;
 
 pub use agent::{

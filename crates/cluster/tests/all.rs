@@ -20,7 +20,6 @@ mod detector_world;
 mod failover_decisions;
 mod failover_page;
 mod founding;
-mod fuzz_corpus;
 mod heartbeats;
 mod local_cluster;
 mod placement;

@@ -23,6 +23,8 @@ use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, Shard
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+const CATALOG_VERSION: u8 = 1;
+
 fn an_instance() -> impl Strategy<Value = InstanceId> {
     any::<u128>().prop_map(InstanceId)
 }
@@ -475,7 +477,7 @@ proptest! {
 
     #[test]
     fn no_bytes_make_a_decoder_panic(mut bytes in vec(any::<u8>(), 0..300)) {
-        for version in [None, Some(VERSION)] {
+        for version in [None, Some(VERSION), Some(CATALOG_VERSION)] {
             if let (Some(first), Some(version)) = (bytes.first_mut(), version) {
                 *first = version;
             }
@@ -497,7 +499,10 @@ fn another_version_is_refused_as_such() {
     for found in [0, VERSION + 1, 255] {
         let bytes = Bytes::from(vec![found, 1]);
         let refused = CodecError::UnknownVersion { found, known: VERSION };
-        assert_eq!(Record::decode(&bytes), Err(refused));
+        assert_eq!(
+            Record::decode(&bytes),
+            Err(CodecError::UnknownVersion { found, known: CATALOG_VERSION })
+        );
         assert_eq!(Request::decode(&bytes), Err(refused));
         assert_eq!(Answer::decode(&bytes), Err(refused));
     }

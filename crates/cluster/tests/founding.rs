@@ -15,7 +15,7 @@ use outrigger_cluster::{
     Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState, ShardEntry,
     StoredCatalogBackup,
 };
-use outrigger_net::rpc::{Encoding, encode_compressed};
+use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_net::{History, ShardConfig};
 use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
 use outrigger_replica::{Identity, Register, Rules, first_config};
@@ -223,7 +223,8 @@ impl Agents {
         };
 
         let checkpoint = self.checkpoint.as_ref().filter(|_| row.shard == CATALOG);
-        let image = checkpoint.map(|state| encode_compressed(&(state, Lsn::ZERO)).unwrap());
+        let image = checkpoint
+            .map(|state| Codec { version: 1 }.encode_compressed(&(state, Lsn::ZERO)).unwrap());
 
         let data = self.replicas.get_mut(&dbid.0).map_or(DataDirState::Empty, |replica| {
             replica.label = standing.sealed_label(row.instance, replica.label);

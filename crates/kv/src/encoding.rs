@@ -3,7 +3,7 @@
 //!
 //! Other requests use CBOR. Here, a message passes with every write and the bucket map has
 //! thousands of entries, so the names of the fields would make up much of the bytes. Postcard goes by
-//! position instead: add a variant at the end of its enum, and raise [`VERSION`] for any other
+//! position instead: add a variant at the end of its enum, and raise the version for any other
 //! change.
 
 use std::fmt;
@@ -16,29 +16,43 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::bucket_hash::BucketCount;
 
-pub(crate) const VERSION: u8 = 3;
+/// The messages of clients, and those that move rows.
+pub(crate) const PROTOCOL: Codec = Codec { version: 3 };
+/// What outlives a process: records, the entries of a store, and the bucket map. In the store's
+/// metadata, this is also the version of its keys and of the client sessions.
+pub(crate) const STORED: Codec = Codec { version: 3 };
+
 pub(crate) const MAX_LIST_ITEMS: usize = 4096;
 const MAX_TEXT_BYTES: usize = 1024;
 
-#[expect(clippy::expect_used, reason = "postcard refuses only sequences of unknown length")]
-pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    let mut bytes = Vec::with_capacity(128);
-    bytes.push(VERSION);
-    postcard::to_io(value, bytes).expect("a derived encoding never fails").into()
+#[derive(Clone, Copy)]
+pub(crate) struct Codec {
+    pub(crate) version: u8,
 }
 
-/// Decodes what [`encode`] has returned. No input causes a panic.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    let (&found, encoded) = bytes.split_first().ok_or(CodecError::Short)?;
-    if found != VERSION {
-        return Err(CodecError::UnknownVersion { found, known: VERSION });
+impl Codec {
+    #[expect(clippy::expect_used, reason = "postcard refuses only sequences of unknown length")]
+    pub(crate) fn encode(self, value: &impl Serialize) -> Bytes {
+        let mut bytes = Vec::with_capacity(128);
+        bytes.push(self.version);
+        postcard::to_io(value, bytes).expect("a derived encoding never fails").into()
     }
 
-    match postcard::take_from_bytes(encoded) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) => Err(CodecError::Trailing),
-        Err(postcard::Error::DeserializeUnexpectedEnd) => Err(CodecError::Short),
-        Err(_) => Err(CodecError::Malformed { what: "a field is invalid or exceeds its limit" }),
+    /// Decodes what [`Self::encode`] has returned. No input causes a panic.
+    pub(crate) fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, CodecError> {
+        let (&found, encoded) = bytes.split_first().ok_or(CodecError::Short)?;
+        if found != self.version {
+            return Err(CodecError::UnknownVersion { found, known: self.version });
+        }
+
+        match postcard::take_from_bytes(encoded) {
+            Ok((value, [])) => Ok(value),
+            Ok(_) => Err(CodecError::Trailing),
+            Err(postcard::Error::DeserializeUnexpectedEnd) => Err(CodecError::Short),
+            Err(_) => {
+                Err(CodecError::Malformed { what: "a field is invalid or exceeds its limit" })
+            }
+        }
     }
 }
 

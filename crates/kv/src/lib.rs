@@ -11,6 +11,9 @@ mod connection_pool;
 mod connector;
 mod encoding;
 mod export;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod formats;
 mod lsm;
 mod migration;
 mod promotion_queue;

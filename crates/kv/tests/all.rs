@@ -1,6 +1,7 @@
-//! The tests of the stores, in one executable so that it is linked once.
+//! The tests of the stores and formats, in one executable so that it is linked once.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
+mod fuzz_corpora;
 mod long_runs;
 mod rows;
 mod store_conformance;

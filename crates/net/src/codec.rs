@@ -32,7 +32,11 @@ pub enum CodecError {
     #[error("bytes follow its last field")]
     Trailing,
     /// Another release wrote the bytes.
-    #[error("its version is {found}, but this release reads only version {known}")]
+    #[error(
+        "it was written by {} release: its version is {found}, but this release reads only \
+         version {known}",
+        if found > known { "a newer" } else { "an older" }
+    )]
     UnknownVersion {
         /// The version in the bytes.
         found: u8,

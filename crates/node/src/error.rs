@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use outrigger_net::CodecError;
 use outrigger_replica::generation::LogFilesError;
 use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError};
 use outrigger_wal::Error as LogError;
@@ -199,11 +200,22 @@ impl Error {
     /// A file with two slots cannot be used. `advice` applies if it is corrupt.
     pub fn slots(dir: &Path, error: ConfigError, advice: &str) -> Self {
         match error {
-            ConfigError::Corrupt { .. } | ConfigError::Malformed { .. } => {
+            ConfigError::Corrupt { .. } | ConfigError::Malformed { .. } if !is_newer(&error) => {
                 Self::at(dir, error).with_advice(advice)
             }
             error => Self::at(dir, error),
         }
+    }
+}
+
+/// Returns whether a newer release wrote the file, which is sound then and must stay.
+const fn is_newer(error: &ConfigError) -> bool {
+    match *error {
+        ConfigError::UnknownVersion { .. } => true,
+        ConfigError::Malformed { cause: CodecError::UnknownVersion { found, known }, .. } => {
+            found > known
+        }
+        _ => false,
     }
 }
 
@@ -274,7 +286,8 @@ impl From<LockError> for Error {
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        Self::caused_by(ErrorKind::InvalidData, error)
+        let kind = if is_newer(&error) { ErrorKind::NewerFormat } else { ErrorKind::InvalidData };
+        Self::caused_by(kind, error)
     }
 }
 

@@ -10,6 +10,9 @@ mod data_dir;
 mod disk_probe;
 mod engine;
 mod error;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod formats;
 mod generation;
 mod group;
 mod host;

@@ -2,6 +2,9 @@
 //!
 //! The question and its answer never change, so that any two releases understand them. A release
 //! refuses a directory that a newer one has used. Patch releases share their formats.
+//!
+//! The file `release` is the version of the markers and other small text files in its directory,
+//! so a process checks it before it reads them.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -12,13 +15,14 @@ use outrigger_net::rpc::{Call, Service, Services};
 use outrigger_wal::disk::{create_private, replace};
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 /// The request for the release, which every process answers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ReleaseRequest;
 
-derive_encoding!(ReleaseRequest, Release);
+// Never raise this version: the call is how an administrator finds out that the others differ.
+derive_encoding!(version 1 => ReleaseRequest, Release);
 
 impl Call for ReleaseRequest {
     type Response = Release;
@@ -69,7 +73,16 @@ pub fn serve_release(services: Services) -> Services {
 /// Refuses a directory that a newer release has used.
 pub fn check_release(dir: &Path) -> Result<(), Error> {
     let own = Release::own().version;
-    let last = last_version(dir);
+    let last = last_version(dir)
+        .map_err(|cause| Error::file("cannot be read", &dir.join(FILE_NAME), cause))?;
+    let Some(last) = last else { return Ok(()) };
+
+    // No release writes another form, so this is damage. It must not prevent the rebuild of a
+    // damaged replica, and every file with data has a version of its own.
+    if series(&last).len() < 2 {
+        tracing::warn!(dir = %dir.display(), "the file `release` is corrupt, and is written again");
+        return Ok(());
+    }
     if series(&last) <= series(&own) {
         return Ok(());
     }
@@ -78,7 +91,8 @@ pub fn check_release(dir: &Path) -> Result<(), Error> {
         dir,
         format!("was used by release {last}, and this program is the older release {own}"),
         "install the newer release again; nothing was changed",
-    ))
+    )
+    .with_kind(ErrorKind::NewerFormat))
 }
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
@@ -92,7 +106,7 @@ pub fn record_release(dir: &Path) {
         replace(&new, &dir.join(FILE_NAME)).map_err(io::Error::other)
     };
 
-    if last_version(dir) != own
+    if last_version(dir).ok().flatten().as_ref() != Some(&own)
         && let Err(error) = write()
     {
         tracing::warn!(%error, dir = %dir.display(), "the release cannot be recorded, so a \
@@ -100,9 +114,15 @@ pub fn record_release(dir: &Path) {
     }
 }
 
-/// Returns the release that last used the directory, or an empty text if none can be read.
-fn last_version(dir: &Path) -> String {
-    std::fs::read_to_string(dir.join(FILE_NAME)).unwrap_or_default().trim().to_owned()
+/// Returns the release that last used the directory, if any has.
+fn last_version(dir: &Path) -> io::Result<Option<String>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+
+    match std::fs::read(dir.join(FILE_NAME)) {
+        Ok(text) => Ok(Some(String::from_utf8_lossy(&text).trim().to_owned())),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the major and the minor number.

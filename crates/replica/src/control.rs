@@ -163,7 +163,7 @@ pub enum ControlError {
     #[error("there is no control file: this is not an initialized instance, or its disk was lost")]
     Missing,
     /// Another release wrote the file.
-    #[error("the control file has version {0}, but this release reads only version 1")]
+    #[error("the control file was written by a newer release, with version {0}; run that release")]
     UnknownVersion(u16),
 }
 

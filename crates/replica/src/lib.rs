@@ -53,6 +53,12 @@ pub mod conformance;
 mod control;
 mod core;
 mod epoch_table;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod format_check;
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub mod formats;
 pub mod generation;
 mod if_missing;
 mod log_recovery;

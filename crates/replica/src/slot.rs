@@ -23,11 +23,13 @@ pub struct SlotFormat {
 }
 
 /// The reason why a slot cannot be decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SlotError {
     /// The slot is corrupt, or belongs to another kind of file.
+    #[error("it is corrupt ({0})")]
     Corrupt(&'static str),
     /// The slot is intact, but has this other version.
+    #[error("it was written by a newer release, with version {0}")]
     UnknownVersion(u16),
 }
 

@@ -4,7 +4,7 @@
 //! was killed continues when it is repeated with the same plan.
 
 mod files;
-mod new_replica;
+pub(crate) mod new_replica;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{Identity, SlotFormat, StateStore, create_seeded_log, seeded_log_start};
+use outrigger_replica::{
+    Identity, SlotError, SlotFormat, StateStore, create_seeded_log, seeded_log_start,
+};
 use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, move_to, remove_all};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
@@ -88,8 +90,7 @@ pub fn stage(
         }
     }
 
-    let end = postcard::to_stdvec(&plan.end).map_err(ArchiveError::local)?;
-    write_durably(&dir.join(COMPLETE), &COMPLETE_FORMAT.encode(0, &end))
+    write_durably(&dir.join(COMPLETE), &encode_end(&plan.end)?)
 }
 
 /// Advances a store, closes it, and returns the LSN of its last checkpoint.
@@ -118,14 +119,19 @@ pub fn unstage(data_dir: &Path) -> Result<()> {
 /// Reads the end of the restored log, from which the start and the hash of the new log follow.
 fn read_end(path: &Path) -> Result<Position> {
     let file = Bytes::from(std::fs::read(path).map_err(ArchiveError::file(path))?);
-    if let Ok((_, body)) = COMPLETE_FORMAT.decode(&file)
-        && let Ok(end) = postcard::from_bytes(&body)
-    {
-        return Ok(end);
-    }
+    decode_end(&file).map_err(|error| {
+        let path = path.display();
+        ArchiveError::Local(format!("{path}: {error}; restore again into an empty directory"))
+    })
+}
 
-    let path = path.display();
-    Err(ArchiveError::Local(format!("{path} is corrupt; restore again into an empty directory")))
+pub(crate) fn encode_end(end: &Position) -> Result<Bytes> {
+    Ok(COMPLETE_FORMAT.encode(0, &postcard::to_stdvec(end).map_err(ArchiveError::local)?))
+}
+
+pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotError> {
+    let (_, body) = COMPLETE_FORMAT.decode(file)?;
+    postcard::from_bytes(&body).map_err(|_| SlotError::Corrupt("body"))
 }
 
 /// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.

@@ -3,6 +3,8 @@
 use outrigger_archive::{ArchiveOptions, Location};
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::record::CODEC;
+
 /// A request for the archive that the cluster writes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ArchiveRequest {
@@ -49,7 +51,7 @@ pub(super) fn describe_settings(encoded: &[u8]) -> String {
         options: ArchiveOptions,
     }
 
-    match outrigger_net::rpc::decode::<Written>(encoded) {
+    match CODEC.decode::<Written>(encoded) {
         Ok(Written { location, options }) => {
             format!("archive to {}, keeping {}", location.url, options.retention())
         }

@@ -4,14 +4,15 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
-use outrigger_net::rpc::{Call, Service};
-use outrigger_net::{ShardConfig, derive_encoding};
+use outrigger_net::rpc::{Call, Encoding, Service};
+use outrigger_net::{CodecError, ShardConfig, derive_encoding};
 use outrigger_replica::generation::{Seal, SealedLog, Standing};
 use outrigger_replica::{Denial, Identity};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;
+use crate::catalog::CatalogBackup;
 use crate::catalog::tables::{Dbid, DesiredState};
 
 /// A request to an agent.
@@ -205,6 +206,16 @@ pub struct StoredCatalogBackup {
     pub number: u64,
     /// The backup; empty if none was stored yet.
     pub body: Bytes,
+}
+
+impl StoredCatalogBackup {
+    /// Returns the backup, unless none was stored yet.
+    ///
+    /// # Errors
+    /// A coordinator of a newer release has stored it.
+    pub fn decode(&self) -> Result<Option<CatalogBackup>, CodecError> {
+        if self.body.is_empty() { Ok(None) } else { CatalogBackup::decode(&self.body).map(Some) }
+    }
 }
 
 /// The state in an instance's control file.

@@ -754,4 +754,4 @@ impl DesiredState {
     }
 }
 
-derive_encoding!(AgentState);
+derive_encoding!(version 1 => AgentState);

@@ -112,7 +112,7 @@ impl ClusterArchive {
             return;
         }
         let Some(epoch) = epoch else { return };
-        let settings = match rpc::decode::<ArchiveSettings>(&encoded) {
+        let settings = match ArchiveSettings::decode(&encoded) {
             Ok(settings) => settings,
             Err(error) => {
                 outrigger_net::limited!(tracing::warn!(

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
 use crate::agent::LastUpload;
+use crate::small_file::{load, save};
 
 const FILE_NAME: &str = "archive.json";
 
@@ -80,13 +81,13 @@ pub(crate) struct InstanceArchive {
 
 impl InstanceArchive {
     /// Returns what the last run has left in a data directory.
-    pub(crate) fn saved(dir: &Path) -> Saved {
-        super::load(&dir.join(FILE_NAME)).unwrap_or_default()
+    pub(crate) fn saved(dir: &Path) -> Result<Saved, outrigger_node::Error> {
+        Ok(load(&dir.join(FILE_NAME))?.unwrap_or_default())
     }
 
     /// Durably resets the settings in the data directory of a stopped instance.
     pub(crate) fn forget_settings(dir: &Path) -> Result<(), outrigger_node::Error> {
-        super::save(&dir.join(FILE_NAME), &Saved::default())
+        save(&dir.join(FILE_NAME), &Saved::default())
     }
 
     pub(crate) fn start(
@@ -123,7 +124,7 @@ impl InstanceArchive {
         });
 
         let last_upload = Some(LastUpload { epoch, status });
-        if let Err(error) = super::save(&self.path, &Saved { settings, last_upload }) {
+        if let Err(error) = save(&self.path, &Saved { settings, last_upload }) {
             tracing::warn!(%error, "the result of the last upload is not saved; check the disk");
         }
         closed
@@ -198,8 +199,7 @@ impl InstanceArchive {
         }
 
         if state.settings != new || state.is_unsaved {
-            let saved =
-                super::save(&self.path, &Saved { settings: new.clone(), last_upload: None });
+            let saved = save(&self.path, &Saved { settings: new.clone(), last_upload: None });
             if let Err(error) = &saved {
                 tracing::warn!(
                     %error,

@@ -14,8 +14,10 @@ use crate::catalog::CatalogState;
 /// Describes each part of a stopped cluster that is not known to be in its archive, if it has one.
 #[must_use]
 pub fn unarchived(catalog: &CatalogState, instances: &[&InstanceInventory]) -> Vec<String> {
-    let ArchiveSettings { location: Some(_), follow, .. } = ArchiveSettings::of(catalog) else {
-        return Vec::new();
+    let follow = match ArchiveSettings::of(catalog) {
+        Ok(ArchiveSettings { location: None, .. }) => return Vec::new(),
+        Ok(settings) => settings.follow,
+        Err(error) => return vec![format!("an archive may lack commits, because {error}")],
     };
 
     let shards: BTreeSet<_> =

@@ -125,8 +125,9 @@ pub fn run_restore(
     open: OpenStore<'_>,
     marks: Option<MarkCodec>,
 ) -> Result<(), Error> {
-    let unreadable = || Error::file("cannot be read", task, std::io::ErrorKind::InvalidData.into());
-    let Task { from, plan, data_dir, follower } = super::load(task).ok_or_else(unreadable)?;
+    let missing = || Error::file("cannot be read", task, std::io::ErrorKind::NotFound.into());
+    let Task { from, plan, data_dir, follower } =
+        crate::small_file::load(task)?.ok_or_else(missing)?;
 
     let mut first_records = Vec::new();
     if let Some((cluster, time)) = follower {

@@ -7,10 +7,12 @@ use outrigger_archive::{
     ArchiveOptions, ArchiveStatus, Failure, FollowMode, FollowSource, FollowStatus, Location, Time,
 };
 use outrigger_net::rpc;
+use outrigger_node::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{Diagnostics, Request};
 use crate::catalog::CatalogState;
+use crate::catalog::record::CODEC;
 
 /// Where a cluster writes its archive, and which one it follows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -39,9 +41,21 @@ pub struct FollowSettings {
 
 impl ArchiveSettings {
     /// Returns the settings in a catalog.
-    #[must_use]
-    pub fn of(state: &CatalogState) -> Self {
-        rpc::decode(&state.archive_settings).unwrap_or_default()
+    ///
+    /// # Errors
+    /// A newer release has written them.
+    pub fn of(state: &CatalogState) -> Result<Self, Error> {
+        if state.archive_settings.is_empty() {
+            return Ok(Self::default());
+        }
+        Self::decode(&state.archive_settings)
+    }
+
+    pub(crate) fn decode(encoded: &Bytes) -> Result<Self, Error> {
+        CODEC.decode(encoded).map_err(|error| {
+            let message = format!("the catalog's entry for the archive cannot be read: {error}");
+            Error::new(ErrorKind::NewerFormat, message).with_advice("use the release that wrote it")
+        })
     }
 
     /// Returns the request to store these settings, if the catalog still has the `old` ones.
@@ -54,7 +68,7 @@ impl ArchiveSettings {
     /// Returns the value for the catalog.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        rpc::encode(self).unwrap_or_default()
+        CODEC.encode(self).unwrap_or_default()
     }
 }
 

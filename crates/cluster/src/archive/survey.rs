@@ -106,8 +106,11 @@ impl Surveyor {
             shards.entry(shard).or_default().push(report);
         }
 
-        let follow = catalog.read(ArchiveSettings::of).follow;
-        let is_in_transit = follow.is_some_and(|follow| follow.is_in_transit(&layout));
+        let is_in_transit = match catalog.read(ArchiveSettings::of) {
+            Ok(settings) => settings.follow.is_some_and(|follow| follow.is_in_transit(&layout)),
+            // Rows may be moving, for all that this release can tell.
+            Err(_) => true,
+        };
 
         // ORDER: the map is read before and after all positions.
         let is_cut = layout.map.is_some()

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_net::rpc::{self, Encoding};
+use outrigger_net::rpc::Encoding;
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::record::CODEC;
 use super::state::CatalogState;
 use crate::placement::CATALOG;
 
@@ -57,7 +58,7 @@ impl CatalogBackup {
 
 impl Encoding for CatalogBackup {
     fn encode(&self) -> Result<Bytes, CodecError> {
-        let bytes = rpc::encode_compressed(self)?;
+        let bytes = CODEC.encode_compressed(self)?;
         let found = bytes.len();
         let cap = MAX_BACKUP_BYTES;
         if found > cap {
@@ -68,6 +69,6 @@ impl Encoding for CatalogBackup {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        rpc::decode_compressed(bytes)
+        CODEC.decode_compressed(bytes)
     }
 }

@@ -1,14 +1,14 @@
 //! The whole catalog as bytes: the body of a checkpoint or a snapshot.
 
 use bytes::Bytes;
-use outrigger_net::{CodecError, rpc};
+use outrigger_net::CodecError;
 use outrigger_wal::Lsn;
 
-use super::record::MAX_RESTORED_BYTES;
+use super::record::{CODEC, MAX_RESTORED_BYTES};
 use super::state::CatalogState;
 
-pub(super) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
-    rpc::encode_compressed(&(state, applied))
+pub(crate) fn encode(state: &CatalogState, applied: Lsn) -> Result<Bytes, CodecError> {
+    CODEC.encode_compressed(&(state, applied))
 }
 
 /// Encodes a state so that it fits into one record, without its older history if need be.
@@ -33,5 +33,5 @@ pub(crate) fn encode_within(mut state: CatalogState) -> Result<Bytes, CodecError
 }
 
 pub(crate) fn decode(body: &[u8]) -> Result<(CatalogState, Lsn), CodecError> {
-    rpc::decode_compressed(body)
+    CODEC.decode_compressed(body)
 }

@@ -8,7 +8,7 @@
 
 pub(crate) mod addresses;
 mod backup;
-mod image;
+pub(crate) mod image;
 mod invariants;
 pub(crate) mod operation;
 mod orders;
@@ -206,7 +206,7 @@ impl StateStore for Catalog {
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
-        let encoded = outrigger_net::rpc::encode(&self.inner.read().state).map_err(other)?;
+        let encoded = record::CODEC.encode(&self.inner.read().state).map_err(other)?;
         Ok(Some(FingerprintJob::new(move |fingerprint| fingerprint.add(encoded))))
     }
 

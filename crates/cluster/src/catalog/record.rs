@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{self, Encoding};
+use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_net::{CodecError, ConfigVersion, ShardConfig};
 use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};
@@ -154,9 +154,13 @@ impl Change {
     }
 }
 
+/// The encoding of the catalog's records, checkpoints and backups, and of the archive's settings in
+/// them. They contain each other, so they share a version.
+pub(crate) const CODEC: Codec = Codec { version: 1 };
+
 impl Encoding for Record {
     fn encode(&self) -> Result<Bytes, CodecError> {
-        let bytes = rpc::encode(self)?;
+        let bytes = CODEC.encode(self)?;
         let found = bytes.len();
         let cap = MAX_RECORD_BYTES;
         if found > cap {
@@ -167,6 +171,6 @@ impl Encoding for Record {
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        rpc::decode(bytes)
+        CODEC.decode(bytes)
     }
 }

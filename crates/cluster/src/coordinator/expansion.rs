@@ -48,9 +48,14 @@ impl Coordinator {
 
 /// Returns what an expansion waits for, unless every shard has its rows.
 pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
-    // The new shards of a second site get their rows from the log of its source.
-    if ArchiveSettings::of(state).follow.is_some() {
-        return None;
+    match ArchiveSettings::of(state) {
+        // The new shards of a second site get their rows from the log of its source.
+        Ok(settings) if settings.follow.is_some() => return None,
+        Ok(_) => {}
+        Err(error) => {
+            let text = error.to_string();
+            return Some(Wait { text, done: 0, total: 0, position: 0, is_blocked: true });
+        }
     }
 
     let map = state.partition_map.as_ref()?;

@@ -65,7 +65,8 @@ pub fn run_instance(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
-    crate::daemon::known_addresses::inherit();
+    outrigger_node::check_release(dir)?;
+    crate::daemon::known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 
     let own = ProcessKind::Instance(config.identity.instance);
@@ -268,7 +269,7 @@ fn open(
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
     options.recovery_progress = Some(progress);
-    let archive_settings = InstanceArchive::saved(dir).settings;
+    let archive_settings = InstanceArchive::saved(dir)?.settings;
     options.is_archived = archive_settings.location.is_some();
 
     // The archive needs the open replica, which needs its services first. Orders that arrive in

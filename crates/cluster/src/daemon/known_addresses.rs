@@ -16,8 +16,8 @@ use outrigger_node::Error;
 use outrigger_wal::disk::{replace, write_private};
 
 use crate::agent::AgentState;
-use crate::archive::{load, save};
 use crate::catalog::CatalogBackup;
+use crate::small_file::{load, save};
 
 const FILE_NAME: &str = "addresses.json";
 const RETIRED_FILE_NAME: &str = "retired.json";
@@ -28,7 +28,7 @@ const UPDATES_PER_REFRESH: u32 = 10;
 /// Time after which an instance reads the file again.
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
-type Names = BTreeMap<String, Vec<IpAddr>>;
+pub(crate) type Names = BTreeMap<String, Vec<IpAddr>>;
 
 /// The file, as the agent keeps it.
 pub(crate) struct KnownAddresses {
@@ -39,9 +39,9 @@ pub(crate) struct KnownAddresses {
 
 impl KnownAddresses {
     /// Gives the resolver of this process what the file in the agent's directory has.
-    pub(crate) fn load(dir: &Path) -> Self {
+    pub(crate) fn load(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE_NAME);
-        Self { saved: read(&path, &Names::new()), path, updates: 0 }
+        Ok(Self { saved: read(&path, &Names::new())?, path, updates: 0 })
     }
 
     /// Saves the addresses of all hosts if they have changed. It waits for no look-up.
@@ -92,7 +92,7 @@ pub(crate) fn retire(
     in_use: &BTreeSet<String>,
 ) -> Result<(), Error> {
     let path = dir.join(RETIRED_FILE_NAME);
-    let before: BTreeSet<String> = load(&path).unwrap_or_default();
+    let before: BTreeSet<String> = load(&path)?.unwrap_or_default();
     let retired = &(&before | &old) - in_use;
     if retired != before {
         save(&path, &retired)?;
@@ -103,7 +103,7 @@ pub(crate) fn retire(
 
 /// Takes all addresses out of retirement.
 pub(crate) fn forget_retired(dir: &Path) -> Result<(), Error> {
-    retire(dir, BTreeSet::new(), &load(&dir.join(RETIRED_FILE_NAME)).unwrap_or_default())
+    retire(dir, BTreeSet::new(), &load(&dir.join(RETIRED_FILE_NAME))?.unwrap_or_default())
 }
 
 /// Tells a process that is about to start where the file of the agent in `dir` is.
@@ -113,21 +113,27 @@ pub(crate) fn pass_on(dir: &Path, command: &mut Command) {
 
 /// Gives the resolver of this process what its agent knows, now and later. An instance may not look
 /// a name up for months, and then need it while the name service is down.
-pub(crate) fn inherit() {
-    let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return };
-    let mut known = read(&path, &Names::new());
+pub(crate) fn inherit() -> Result<(), Error> {
+    let Some(path) = std::env::var_os(VARIABLE).map(PathBuf::from) else { return Ok(()) };
+    let mut known = read(&path, &Names::new())?;
     let follow = move || loop {
         std::thread::sleep(READ_INTERVAL);
-        known = read(&path, &known);
+        match read(&path, &known) {
+            Ok(names) => known = names,
+            Err(error) => {
+                outrigger_net::limited!(tracing::warn!(%error, "the addresses stay as they are"));
+            }
+        }
     };
     if let Err(error) = std::thread::Builder::new().name("addresses".to_owned()).spawn(follow) {
         tracing::warn!(%error, "the agent's addresses are not followed; check the thread limit");
     }
+    Ok(())
 }
 
 /// Returns the file's addresses, and gives the resolver those that differ from `known`.
-fn read(path: &Path, known: &Names) -> Names {
-    if let Some(retired) = load(&path.with_file_name(RETIRED_FILE_NAME)) {
+fn read(path: &Path, known: &Names) -> Result<Names, Error> {
+    if let Some(retired) = load(&path.with_file_name(RETIRED_FILE_NAME))? {
         Resolver::system().set_retired(retired);
     }
 
@@ -140,7 +146,7 @@ fn read(path: &Path, known: &Names) -> Names {
             Resolver::system().remember(name, addresses.clone());
         }
     }
-    names
+    Ok(names)
 }
 
 #[cfg(test)]
@@ -153,7 +159,7 @@ mod tests {
         let mut known = Names::new();
         for address in ["10.0.0.1", "10.0.0.2"] {
             std::fs::write(&file, format!(r#"{{"moved.invalid": ["{address}"]}}"#)).unwrap();
-            known = read(file.path(), &known);
+            known = read(file.path(), &known).unwrap();
             let found = Resolver::system().last_known("moved.invalid:1").unwrap();
             assert_eq!(found[0].ip().to_string(), address);
         }

@@ -19,7 +19,7 @@ pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<
     let dir = &config.data_dir;
     let instance = config.identity.instance;
 
-    super::known_addresses::inherit();
+    super::known_addresses::inherit()?;
 
     // The ports are reserved first. Otherwise each attempt of a recovery would copy the data again,
     // only to fail at a port that is taken.

@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::{HostReport, Placement, ReplicaReport, Standing, Survey};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
@@ -235,7 +234,9 @@ fn parse(
         return Err("its agent belongs to no cluster".to_owned());
     }
 
-    let backup = CatalogBackup::decode(&catalog_backup.body).ok();
+    let backup = catalog_backup
+        .decode()
+        .map_err(|error| format!("its backup of the catalog cannot be read: {error}"))?;
     Ok((host, HostInventory { addresses, standing, coordinator_epoch, backup, instances }))
 }
 

@@ -4,7 +4,7 @@ use outrigger_cluster::{MoveProgress, PartitionMap};
 use outrigger_net::CodecError;
 
 use super::{BucketAssignment, BucketCount, Buckets, MAX_PAST, MapVersion, MoveState};
-use crate::encoding;
+use crate::encoding::STORED;
 
 impl Buckets {
     /// Returns the map as the catalog stores it. `planned` is the number of buckets that the
@@ -20,7 +20,7 @@ impl Buckets {
             version: self.version.0,
             shards: self.counts().into_keys().chain(shards).collect(),
             moves: (!moves.is_empty()).then_some(progress),
-            value: encoding::encode(self),
+            value: STORED.encode(self),
         }
     }
 
@@ -35,8 +35,8 @@ impl Buckets {
         Ok(buckets)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let map: Self = encoding::decode(bytes)?;
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
+        let map: Self = STORED.decode(bytes)?;
         if BucketCount::new(map.assignments.len()).is_none() {
             return Err(CodecError::Malformed { what: "there is not one owner for each bucket" });
         }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::{
     Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
 };
-use crate::encoding::encode;
+use crate::encoding::STORED;
 
 const BUCKETS: usize = BucketCount::MIN.get();
 
@@ -72,7 +72,7 @@ fn a_cluster_of_1024_contents_can_expand() {
 
     assert!(is_even(&map, &expanded));
     assert_eq!(map.counts().values().min(), Some(&6));
-    assert_eq!(Buckets::decode(&encode(&map)), Ok(map));
+    assert_eq!(Buckets::decode(&STORED.encode(&map)), Ok(map));
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn either_all_moves_begin_or_none() {
 #[test]
 #[ignore = "slow"]
 fn a_map_that_is_truncated_anywhere_is_refused() {
-    let bytes = encode(&Buckets::even(&shards([0])).unwrap());
+    let bytes = STORED.encode(&Buckets::even(&shards([0])).unwrap());
     for len in 0..bytes.len() {
         assert!(Buckets::decode(&bytes[..len]).is_err());
     }
@@ -166,14 +166,14 @@ fn a_map_that_is_truncated_anywhere_is_refused() {
 #[test]
 fn inconsistent_maps_are_refused() {
     let map = Buckets::even(&shards([0])).unwrap();
-    let bytes = encode(&map);
+    let bytes = STORED.encode(&map);
     assert!(Buckets::decode(&bytes[..bytes.len() - 1]).is_err());
     assert!(Buckets::decode(&[&bytes[..], &[0]].concat()).is_err());
 
     let is_refused = |change: fn(&mut BucketAssignment)| {
         let mut map = map.clone();
         change(&mut map.assignments[7]);
-        Buckets::decode(&encode(&map)).is_err()
+        Buckets::decode(&STORED.encode(&map)).is_err()
     };
     assert!(!is_refused(|bucket| bucket.past_owners = shards(1..=64)));
     assert!(is_refused(|bucket| bucket.past_owners = shards(1..=65)));
@@ -186,7 +186,7 @@ fn inconsistent_maps_are_refused() {
 
     let mut incomplete = map;
     incomplete.assignments.pop();
-    assert!(Buckets::decode(&encode(&incomplete)).is_err());
+    assert!(Buckets::decode(&STORED.encode(&incomplete)).is_err());
 }
 
 proptest! {
@@ -217,19 +217,19 @@ proptest! {
                 prop_assert_eq!(assignment.owner, step.to);
                 prop_assert!(assignment.past_owners.contains(&step.from));
             }
-            prop_assert_eq!(Buckets::decode(&encode(&map)).unwrap(), map.clone());
+            prop_assert_eq!(Buckets::decode(&STORED.encode(&map)).unwrap(), map.clone());
         }
     }
 
     #[test]
     fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200), at in 0_usize..4_100, byte: u8) {
         Buckets::decode(&bytes).ok();
-        let mut whole = encode(&Buckets::even(&shards(0..3)).unwrap()).to_vec();
+        let mut whole = STORED.encode(&Buckets::even(&shards(0..3)).unwrap()).to_vec();
         if let Some(place) = whole.get_mut(at) {
             *place = byte;
         }
         if let Ok(map) = Buckets::decode(&whole) {
-            prop_assert_eq!(&encode(&map)[..], &whole[..]);
+            prop_assert_eq!(&STORED.encode(&map)[..], &whole[..]);
         }
     }
 }

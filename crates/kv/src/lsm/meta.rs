@@ -10,7 +10,7 @@ use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
 use super::tree::Tree;
-use crate::encoding;
+use crate::encoding::STORED;
 
 /// Key of the metadata, which sorts before all others.
 pub(super) const META_KEY: &[u8] = b"m";
@@ -18,14 +18,14 @@ pub(super) const META_KEY: &[u8] = b"m";
 const META_END: &[u8] = b"n";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Meta {
+pub(crate) struct Meta {
     /// The rows contain everything before this LSN.
     pub(super) applied: Lsn,
 }
 
 impl Meta {
-    pub(super) fn encode(self) -> Bytes {
-        encoding::encode(&self)
+    pub(crate) fn encode(self) -> Bytes {
+        STORED.encode(&self)
     }
 
     /// Reads the metadata of an opened tree. An empty tree has the default.
@@ -37,8 +37,8 @@ impl Meta {
         }
     }
 
-    fn decode(value: &[u8], path: &Path) -> Result<Self, StoreError> {
-        encoding::decode(value).map_err(|error| match error {
+    pub(crate) fn decode(value: &[u8], path: &Path) -> Result<Self, StoreError> {
+        STORED.decode(value).map_err(|error| match error {
             CodecError::UnknownVersion { found, known } if found > known => {
                 StoreError::NewerFormat { path: path.to_owned(), found: found.into() }
             }

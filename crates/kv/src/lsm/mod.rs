@@ -19,7 +19,7 @@ mod compactor;
 mod flusher;
 pub(crate) mod follow_marks;
 mod manifest;
-mod meta;
+pub(crate) mod meta;
 mod tree;
 
 use std::path::{Path, PathBuf};

@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 
 use self::ownership_check::OwnershipCheck;
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
-use crate::encoding::{self, bounded_list, bucket_list, truncated};
+use crate::encoding::{PROTOCOL, bounded_list, bucket_list, truncated};
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
 pub(crate) use handler::handle;
@@ -121,11 +121,11 @@ pub(crate) enum MigrationRequest {
 
 impl MigrationRequest {
     pub(crate) fn encode(&self) -> Bytes {
-        encoding::encode(self)
+        PROTOCOL.encode(self)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
-        encoding::decode(body)
+        PROTOCOL.decode(body)
     }
 }
 
@@ -167,11 +167,11 @@ pub(crate) enum MigrationReply {
 
 impl MigrationReply {
     pub(crate) fn encode(&self) -> Bytes {
-        encoding::encode(self)
+        PROTOCOL.encode(self)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
-        encoding::decode(body)
+        PROTOCOL.decode(body)
     }
 }
 

@@ -34,7 +34,7 @@ use outrigger_replica::SyncLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::buckets::{Bucket, BucketCount, Buckets};
-use crate::encoding::{self, bounded_list, truncated};
+use crate::encoding::{self, PROTOCOL, bounded_list, truncated};
 
 pub use levels::{ForeignToken, InvalidConsistency, ReadConsistency, Token};
 
@@ -386,7 +386,7 @@ impl Request {
     /// # Errors
     /// Fails if the body is malformed, exceeds a limit, or has another version.
     pub fn decode(body: Bytes) -> Result<Self, CodecError> {
-        let request = encoding::decode(&body)?;
+        let request = PROTOCOL.decode(&body)?;
         limits::check_request(&request)?;
         Ok(request)
     }
@@ -408,14 +408,14 @@ impl Answer {
     /// # Errors
     /// Fails if the body is malformed, exceeds a limit, or has another version.
     pub fn decode(body: Bytes) -> Result<Self, CodecError> {
-        let answer = encoding::decode(&body)?;
+        let answer = PROTOCOL.decode(&body)?;
         limits::check_answer(&answer)?;
         Ok(answer)
     }
 }
 
 fn encode_body(message: &impl Serialize) -> Result<Bytes, CodecError> {
-    let body = encoding::encode(message);
+    let body = PROTOCOL.encode(message);
     limits::check_body(&body)?;
     Ok(body)
 }

@@ -4,7 +4,6 @@ use outrigger_replica::ReadToken;
 use outrigger_wal::{Epoch, Lsn};
 
 use super::*;
-use crate::encoding::VERSION;
 
 fn requests() -> Vec<Request> {
     let key = Bytes::from_static(b"key");
@@ -161,11 +160,11 @@ fn a_changed_byte_never_decodes_to_the_same_request_and_never_panics() {
 
 #[test]
 fn another_version_is_reported() {
-    for found in [0, VERSION - 1, VERSION + 1] {
+    for found in [0, PROTOCOL.version - 1, PROTOCOL.version + 1] {
         let other = Bytes::from(vec![found, 4]);
         assert_eq!(
             Request::decode(other),
-            Err(CodecError::UnknownVersion { found, known: VERSION })
+            Err(CodecError::UnknownVersion { found, known: PROTOCOL.version })
         );
     }
 }
@@ -190,7 +189,7 @@ fn oversized_values_are_not_encoded() {
 fn a_receiver_enforces_the_limits_that_a_sender_ignores() {
     let receive = |changes| {
         let write = Request::Write { client: 1, sequence: 1, map_version: 1, changes };
-        Request::decode(encoding::encode(&write))
+        Request::decode(PROTOCOL.encode(&write))
     };
     let put = |key_bytes, value_bytes| Change::Put {
         key: vec![0; key_bytes].into(),

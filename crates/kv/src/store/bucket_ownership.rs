@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::OWNERSHIP_PREFIX;
 use crate::bucket_hash::Bucket;
-use crate::encoding::{self, VERSION};
+use crate::encoding::STORED;
 
 /// Maximum number of changed keys that are tracked during a transfer of rows. With more changes the
 /// transfer starts over.
@@ -115,8 +115,8 @@ impl Ownership {
         }
     }
 
-    fn decode(value: &[u8]) -> Result<Self, OwnershipError> {
-        encoding::decode(value).map_err(|error| match error {
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, OwnershipError> {
+        STORED.decode(value).map_err(|error| match error {
             CodecError::UnknownVersion { found, known } if found > known => {
                 OwnershipError::NewerFormat { found }
             }
@@ -135,7 +135,8 @@ pub enum OwnershipError {
     /// A newer release wrote the pair.
     #[error(
         "the ownership record of a bucket has version {found}, which is newer than this release \
-         supports ({VERSION}); upgrade this replica"
+         supports ({}); upgrade this replica",
+        STORED.version
     )]
     NewerFormat {
         /// Version of the pair.
@@ -441,7 +442,7 @@ impl BucketOwnership {
         table
             .buckets
             .iter()
-            .map(|(bucket, ownership)| (export_key(*bucket), encoding::encode(ownership)))
+            .map(|(bucket, ownership)| (export_key(*bucket), STORED.encode(ownership)))
             .collect()
     }
 
@@ -455,7 +456,7 @@ impl BucketOwnership {
         let changed = std::mem::take(&mut table.changed);
         let changes = changed.into_iter().filter_map(|bucket| {
             let ownership = table.buckets.get(&bucket)?;
-            Some((export_key(bucket), encoding::encode(ownership)))
+            Some((export_key(bucket), STORED.encode(ownership)))
         });
         changes.collect()
     }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bucket_ownership::{MoveToken, OwnershipChange};
 use crate::bucket_hash::Bucket;
-use crate::encoding;
+use crate::encoding::STORED;
 
 /// Longest key of a row, in bytes.
 pub(crate) const MAX_KEY_BYTES: usize = 32 * 1024;
@@ -33,7 +33,7 @@ const VERSION: u8 = 1;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const SETTLE: u8 = 3;
-const MIGRATION_VERSION: u8 = encoding::VERSION;
+const MIGRATION_VERSION: u8 = STORED.version;
 const HEAD_BYTES: usize = 1 + 1 + 16 + 8 + 2;
 
 /// Random identity that a client chooses for itself. 0 stands for a client that does not name its
@@ -119,7 +119,7 @@ pub struct Write {
 
 /// The operations that have no client id, as the log has them.
 #[derive(Serialize, Deserialize)]
-enum MigrationRecord {
+pub(crate) enum MigrationRecord {
     ChangeOwnership { bucket: u16, change: OwnershipChange },
     MoveRow { token: MoveToken, key: Bytes, value: Option<Bytes> },
 }
@@ -290,12 +290,12 @@ impl Write {
         }
 
         record.check_limits()?;
-        Ok(encoding::encode(record))
+        Ok(STORED.encode(record))
     }
 
     fn decode_migration(body: &[u8]) -> Result<Self, WriteError> {
         let record: MigrationRecord =
-            encoding::decode(body).map_err(WriteError::MalformedMigration)?;
+            STORED.decode(body).map_err(WriteError::MalformedMigration)?;
         record.check_limits()?;
 
         Ok(Self::unnamed(match record {

@@ -10,6 +10,7 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use outrigger_net::CodecError;
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
@@ -20,7 +21,7 @@ use super::{
     BucketOwnership, ClientId, ClientSessions, Pair, Rows, SessionLimits, WriteStatus, decide,
     row_key, take_rows,
 };
-use crate::encoding;
+use crate::encoding::STORED;
 
 /// The only file of a snapshot.
 const FILE: &str = "state";
@@ -89,10 +90,12 @@ impl MemoryStore {
         Self::decode(&files.get(FILE).cloned().unwrap_or_default())
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
-        let file: SnapshotFile = encoding::decode(bytes).map_err(|error| StoreError::Corrupt {
-            place: FILE.to_owned(),
-            what: error.to_string(),
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
+        let file: SnapshotFile = STORED.decode(bytes).map_err(|error| match error {
+            CodecError::UnknownVersion { found, known } if found > known => {
+                StoreError::NewerFormat { path: FILE.into(), found: found.into() }
+            }
+            error => StoreError::Corrupt { place: FILE.to_owned(), what: error.to_string() },
         })?;
 
         let rows = file.rows.into_iter().map(|(key, value)| (row_key(&key), value)).collect();
@@ -197,7 +200,7 @@ impl StateStore for MemoryStore {
             sessions: saved.sessions.export().collect(),
             rows: saved.rows_without_prefix(),
         };
-        Ok(Snapshot::inline(saved.applied, FILE, encoding::encode(&file)))
+        Ok(Snapshot::inline(saved.applied, FILE, STORED.encode(&file)))
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {

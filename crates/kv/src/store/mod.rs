@@ -17,7 +17,7 @@
 
 mod bucket_ownership;
 mod client_sessions;
-mod codec;
+pub(crate) mod codec;
 mod decide;
 mod follow_mark;
 mod memory;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::codec::{CodecError, FieldReader, FieldWriter};
 use crate::shard_config::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, ShardConfig};
 
-/// The version of the encoding.
+/// The version of requests and responses. Nothing that is stored uses it.
 pub const VERSION: u8 = 5;
 /// Stands in for the version in front of a compressed encoding.
 const COMPRESSED: u8 = 0x80;
@@ -38,25 +38,31 @@ pub trait Encoding: Sized {
 }
 
 /// Implements [`Encoding`](crate::rpc::Encoding) for types that derive `Serialize` and
-/// `Deserialize`. With `compressed`, it uses [`encode_compressed`](crate::rpc::encode_compressed).
+/// `Deserialize`. They get the version of requests, unless they name their own with `version`.
+/// With `compressed`, it uses [`Codec::encode_compressed`](crate::rpc::Codec::encode_compressed).
 #[macro_export]
 macro_rules! derive_encoding {
-    (@ $type:ty, $encode:ident, $decode:ident) => {
+    (@ $type:ty, $version:expr, $encode:ident, $decode:ident) => {
         impl $crate::rpc::Encoding for $type {
             fn encode(&self) -> Result<::bytes::Bytes, $crate::CodecError> {
-                $crate::rpc::$encode(self)
+                $crate::rpc::Codec { version: $version }.$encode(self)
             }
 
             fn decode(bytes: &::bytes::Bytes) -> Result<Self, $crate::CodecError> {
-                $crate::rpc::$decode(bytes)
+                $crate::rpc::Codec { version: $version }.$decode(bytes)
             }
         }
     };
     (compressed $type:ty) => {
-        $crate::derive_encoding!(@ $type, encode_compressed, decode_compressed);
+        $crate::derive_encoding!(
+            @ $type, $crate::rpc::VERSION, encode_compressed, decode_compressed
+        );
+    };
+    (version $version:expr => $($type:ty),+) => {
+        $($crate::derive_encoding!(@ $type, $version, encode, decode);)+
     };
     ($($type:ty),+) => {
-        $($crate::derive_encoding!(@ $type, encode, decode);)+
+        $crate::derive_encoding!(version $crate::rpc::VERSION => $($type),+);
     };
 }
 
@@ -70,17 +76,12 @@ impl<T: Serialize + DeserializeOwned, E: Serialize + DeserializeOwned> Encoding 
     }
 }
 
-/// Encodes a value.
+/// Encodes a request or a response.
 ///
 /// # Errors
 /// As [`Encoding::encode`].
 pub fn encode(value: &impl Serialize) -> Result<Bytes, CodecError> {
-    let mut bytes = Vec::with_capacity(256);
-    bytes.push(VERSION);
-    let too_long =
-        CodecError::Malformed { what: "it has too many replicas or addresses, or too long ones" };
-    ciborium::into_writer(value, &mut bytes).map_err(|_| too_long)?;
-    Ok(bytes.into())
+    Codec { version: VERSION }.encode(value)
 }
 
 /// Decodes what [`encode`] has returned.
@@ -88,49 +89,85 @@ pub fn encode(value: &impl Serialize) -> Result<Bytes, CodecError> {
 /// # Errors
 /// As [`Encoding::decode`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    let (&found, mut rest) = bytes.split_first().ok_or(CodecError::Short)?;
-    if found != VERSION {
-        return Err(CodecError::UnknownVersion { found, known: VERSION });
-    }
-    let value = ciborium::from_reader(&mut rest).map_err(|_| UNREADABLE)?;
-    if rest.is_empty() { Ok(value) } else { Err(CodecError::Trailing) }
+    Codec { version: VERSION }.decode(bytes)
 }
 
-/// Encodes a value that grows with a cluster, and compresses it if it is large. The names of the
-/// fields repeat in every row, and would otherwise halve the rows that fit into a frame.
-///
-/// Never use this for a request, because a few bytes would then cost its receiver much memory.
-///
-/// # Errors
-/// As [`Encoding::encode`].
-pub fn encode_compressed(value: &impl Serialize) -> Result<Bytes, CodecError> {
-    let plain = encode(value)?;
-    let found = plain.len();
-    let cap = MAX_DECOMPRESSED_BYTES;
-    if found < MIN_COMPRESSED_BYTES {
-        return Ok(plain);
-    }
-
-    let too_long = CodecError::TooLong { what: "a value", found, cap };
-    if found > cap {
-        return Err(too_long);
-    }
-
-    let compressed = zstd::bulk::compress(&plain, 1).map_err(|_| too_long)?;
-    Ok([&[COMPRESSED], compressed.as_slice()].concat().into())
+/// The encoding of one format. Each stored format has its own, so that a new version of the
+/// requests leaves files readable.
+#[derive(Clone, Copy, Debug)]
+pub struct Codec {
+    /// The first byte of each value, below 128.
+    pub version: u8,
 }
 
-/// Decodes what [`encode_compressed`] has returned.
-///
-/// # Errors
-/// As [`Encoding::decode`].
-pub fn decode_compressed<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    let Some((&COMPRESSED, compressed)) = bytes.split_first() else { return decode(bytes) };
-    decode(&zstd::bulk::decompress(compressed, MAX_DECOMPRESSED_BYTES).map_err(|_| UNREADABLE)?)
+impl Codec {
+    /// Encodes a value.
+    ///
+    /// # Errors
+    /// As [`Encoding::encode`].
+    pub fn encode(self, value: &impl Serialize) -> Result<Bytes, CodecError> {
+        let mut bytes = Vec::with_capacity(256);
+        bytes.push(self.version);
+        let too_long = CodecError::Malformed {
+            what: "it has too many replicas or addresses, or too long ones",
+        };
+        ciborium::into_writer(value, &mut bytes).map_err(|_| too_long)?;
+        Ok(bytes.into())
+    }
+
+    /// Decodes what [`Self::encode`] has returned.
+    ///
+    /// # Errors
+    /// As [`Encoding::decode`].
+    pub fn decode<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, CodecError> {
+        let (&found, mut rest) = bytes.split_first().ok_or(CodecError::Short)?;
+        if found != self.version {
+            return Err(CodecError::UnknownVersion { found, known: self.version });
+        }
+        let value = ciborium::from_reader(&mut rest).map_err(|_| UNREADABLE)?;
+        if rest.is_empty() { Ok(value) } else { Err(CodecError::Trailing) }
+    }
+
+    /// Encodes a value that grows with a cluster, and compresses it if it is large. The names of
+    /// the fields repeat in every row, and would otherwise halve the rows that fit into a frame.
+    ///
+    /// Never use this for a request, because a few bytes would then cost its receiver much memory.
+    ///
+    /// # Errors
+    /// As [`Encoding::encode`].
+    pub fn encode_compressed(self, value: &impl Serialize) -> Result<Bytes, CodecError> {
+        let plain = self.encode(value)?;
+        let found = plain.len();
+        let cap = MAX_DECOMPRESSED_BYTES;
+        if found < MIN_COMPRESSED_BYTES {
+            return Ok(plain);
+        }
+
+        let too_long = CodecError::TooLong { what: "a value", found, cap };
+        if found > cap {
+            return Err(too_long);
+        }
+
+        let compressed = zstd::bulk::compress(&plain, 1).map_err(|_| too_long)?;
+        Ok([&[COMPRESSED], compressed.as_slice()].concat().into())
+    }
+
+    /// Decodes what [`Self::encode_compressed`] has returned.
+    ///
+    /// # Errors
+    /// As [`Encoding::decode`].
+    pub fn decode_compressed<T: DeserializeOwned>(self, bytes: &[u8]) -> Result<T, CodecError> {
+        let Some((&COMPRESSED, compressed)) = bytes.split_first() else {
+            return self.decode(bytes);
+        };
+        let plain = zstd::bulk::decompress(compressed, MAX_DECOMPRESSED_BYTES);
+        self.decode(&plain.map_err(|_| UNREADABLE)?)
+    }
 }
 
 /// A configuration is embedded as frames encode it, so that no request can bring one into a
-/// catalog or a vote that a frame could not carry out again.
+/// catalog or a vote that a frame could not carry out again. These bytes therefore belong to
+/// stored formats too, and a new version of the frames must leave them as they are.
 impl Serialize for ShardConfig {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut fields = FieldWriter::with_head(&[]);
@@ -214,10 +251,11 @@ mod tests {
     #[test]
     fn a_large_value_is_compressed_and_no_request_can_be() -> Result<(), CodecError> {
         let rows: Vec<_> = (0..10_000).map(|shard| Old { shard }).collect();
-        let compressed = encode_compressed(&rows)?;
+        let codec = Codec { version: VERSION };
+        let compressed = codec.encode_compressed(&rows)?;
         assert!(compressed.len() < encode(&rows)?.len() / 2);
         assert!(decode::<Vec<Old>>(&compressed).is_err());
-        assert_eq!(decode_compressed(&compressed), Ok(rows));
+        assert_eq!(codec.decode_compressed(&compressed), Ok(rows));
         Ok(())
     }
 

@@ -14,9 +14,7 @@ use bytes::Bytes;
 
 pub use self::client::RpcClient;
 pub use self::connection::{PendingResponse, RpcConnection, RpcError, RpcTarget, hello};
-pub use self::encoding::{
-    Encoding, VERSION, addresses, decode, decode_compressed, encode, encode_compressed,
-};
+pub use self::encoding::{Codec, Encoding, VERSION, addresses, decode, encode};
 pub use self::server::{
     ClientHandle, ConnectionHandle, ConnectionHandler, Reply, RequestHandler, Services,
 };

@@ -3,6 +3,7 @@
 //! A record that fits is logged as it is. A larger one is split into parts, like the FIRST, MIDDLE
 //! and LAST records of LevelDB's log. Each part is a batch of two: a byte that says which part it
 //! is, and the payload. An engine cannot append batches, so none of its records looks like a part.
+//! That byte is also the version: another layout needs a higher one.
 //!
 //! The parts of a record follow each other, but a failover may keep only the first few. The next
 //! epoch or record shows that the rest will never come.
@@ -32,7 +33,7 @@ pub(crate) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
 
 /// An engine's record, in the pieces in which it was logged.
 #[derive(Debug)]
-pub(super) enum Logged {
+pub(crate) enum Logged {
     Whole(Record),
     InParts { lsn: Lsn, end: Lsn, payloads: Vec<Bytes> },
 }
@@ -50,14 +51,14 @@ impl From<Logged> for Record {
 
 /// Collects the parts of a record until its last one has come.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Assembly {
+pub(crate) struct Assembly {
     start: Option<Lsn>,
     payloads: Vec<Bytes>,
 }
 
 impl Assembly {
     /// Takes the next batch of the log, and returns the record that it completes.
-    pub(super) fn push(&mut self, batch: &[Record]) -> Result<Option<Logged>, StoreError> {
+    pub(crate) fn push(&mut self, batch: &[Record]) -> Result<Option<Logged>, StoreError> {
         match (batch, self.start) {
             ([record], _) => {
                 *self = Self::default();
@@ -76,6 +77,10 @@ impl Assembly {
                 payloads.push(payload.body.clone());
                 Ok(Some(Logged::InParts { lsn, end: payload.end, payloads }))
             }
+            ([kind, _], _) if kind.body > LAST => Err(StoreError::Command {
+                lsn: kind.lsn,
+                cause: "it was written by a newer release; upgrade this replica".to_owned(),
+            }),
             _ => Err(StoreError::Command {
                 lsn: batch.first().map_or(Lsn::ZERO, |first| first.lsn),
                 cause: "it is not the beginning of a record; the store's checkpoint must not lie \

@@ -18,7 +18,7 @@ use crate::state_machine::WriteName;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct CommandPart {
+pub(crate) struct CommandPart {
     name: Option<WriteName>,
     required_version: u32,
     forwarding: Option<Forwarding>,

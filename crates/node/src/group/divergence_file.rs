@@ -62,7 +62,7 @@ impl DivergenceFile {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Findings {
+pub(crate) struct Findings {
     pub(super) round: FingerprintRound,
     /// Where the last complete round has found a difference from the primary's state.
     pub(super) differs_at: Option<Lsn>,
@@ -73,7 +73,7 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         let at = text.trim_start_matches(OUTVOTED).trim().parse().unwrap_or(0);
         let is_outvoted = text.starts_with(OUTVOTED);
         Self { differs_at: Some(Lsn(at)), is_outvoted, ..Self::default() }
@@ -113,7 +113,7 @@ impl Findings {
     }
 
     /// Returns the contents of the file, if there has to be one.
-    fn text(&self) -> Option<String> {
+    pub(crate) fn text(&self) -> Option<String> {
         let prefix = if self.is_outvoted { OUTVOTED } else { "" };
         self.differs_at.map(|at| format!("{prefix}{}\n", at.0))
     }

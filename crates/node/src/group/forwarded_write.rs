@@ -20,7 +20,7 @@ use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
 
 /// What the primary needs to know so that the forwarding node can find a write in its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Forwarding {
+pub(crate) struct Forwarding {
     pub(super) reply: ReplyId,
     /// The primary refuses the write in any later epoch, because it may have been repeated by then.
     pub(super) last_epoch: u64,

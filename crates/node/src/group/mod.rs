@@ -36,7 +36,7 @@ pub(crate) mod conformance;
 mod control;
 mod directory;
 mod divergence;
-mod divergence_file;
+pub(crate) mod divergence_file;
 mod feed;
 #[cfg(test)]
 mod footprint_tests;
@@ -60,7 +60,7 @@ mod member;
 mod members;
 mod metrics;
 mod primary_guard;
-mod protocol;
+pub(crate) mod protocol;
 mod reads;
 #[cfg(test)]
 mod rebuild_tests;

@@ -19,7 +19,7 @@ use crate::node_core::{Description, ForceRequest, MemberChange, NewGeneration, R
 use crate::state_machine::WriteName;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum NodeRequest {
+pub(crate) enum NodeRequest {
     Describe,
     /// Write an encoded command, if the node is the primary.
     Write {
@@ -92,7 +92,7 @@ impl Call for NodeRequest {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum NodeResponse {
+pub(crate) enum NodeResponse {
     Description(Box<Description>),
     /// The encoded reply of the state machine.
     Written(Bytes, WireToken),
@@ -157,7 +157,7 @@ impl From<Response> for NodeResponse {
 
 /// A [`ReadToken`] without the names of its fields, because every forwarded write gets one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct WireToken(u64, u128, u64);
+pub(crate) struct WireToken(u64, u128, u64);
 
 impl From<ReadToken> for WireToken {
     fn from(ReadToken { epoch, end }: ReadToken) -> Self {

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use outrigger_net::CodecError;
 use outrigger_replica::StoreError;
 use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
@@ -53,10 +54,8 @@ pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), 
     let (version, body) =
         record.body.split_first().ok_or_else(|| failure(record, "the record is empty"))?;
     if *version != VERSION {
-        return Err(failure(
-            record,
-            &format!("the record has version {version}, and this release reads version {VERSION}"),
-        ));
+        let error = CodecError::UnknownVersion { found: *version, known: VERSION };
+        return Err(failure(record, &error.to_string()));
     }
 
     let (head, command) =

@@ -10,6 +10,8 @@ mod file_snapshot;
 #[cfg(test)]
 pub(crate) mod file_snapshot_tests;
 mod fingerprint;
+#[cfg(feature = "testing")]
+pub(crate) mod formats;
 mod history;
 #[cfg(test)]
 mod history_tests;

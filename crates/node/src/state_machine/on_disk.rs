@@ -25,9 +25,11 @@ use super::replies::Replies;
 use super::upkeep::Upkeep;
 
 /// The key of the mark.
-const MARK: &[u8] = &[0];
-/// Its value, followed by the LSN up to which everything is applied.
+pub(super) const MARK: &[u8] = &[0];
+/// Its value, followed by [`VERSION`] and the LSN up to which everything is applied.
 const APPLIED_PREFIX: &[u8] = b"outrigger: applied ";
+/// The version of all entries of the node.
+const VERSION: u8 = 1;
 
 /// The keys and values that a node keeps in the database of an [`OnDiskStateMachine`].
 pub type NodeEntries = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -164,7 +166,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let is_new = file_snapshot::mark_if_new(dir)?;
         let machine = M::open(dir, options)?;
         let entries = machine.node_entries()?;
-        let at = match applied_of(&entries) {
+        let at = match applied_of(&entries, dir)? {
             Some(at) => at,
             None if is_new && entries.is_empty() => {
                 commit_mark(&machine, Lsn::ZERO)?;
@@ -210,7 +212,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         file_snapshot::copy_files(from, dir)?;
         let machine = M::open(dir, options)?;
         let entries = machine.node_entries()?;
-        if !entries.is_empty() && applied_of(&entries).is_none() {
+        if !entries.is_empty() && applied_of(&entries, from)?.is_none() {
             return Err(StoreError::other(
                 "`node_entries` returns entries of the database that no node has written",
             ));
@@ -245,7 +247,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         // Commands have gone on meanwhile, so only the mark in the copy can tell its LSN.
         let copy = M::open(dir, &self.options)?;
         let entries = copy.node_entries()?;
-        let Some(at) = applied_of(&entries).filter(|at| *at >= oldest) else {
+        let Some(at) = applied_of(&entries, dir)?.filter(|at| *at >= oldest) else {
             return Err(StoreError::other(format_args!(
                 "a copy of the state lacks what was committed before, up to LSN {oldest}; correct \
                  `copy_to`"
@@ -289,8 +291,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     }
 }
 
-fn applied_mark(at: Lsn) -> Vec<u8> {
-    [APPLIED_PREFIX, &at.0.to_be_bytes()].concat()
+pub(super) fn applied_mark(at: Lsn) -> Vec<u8> {
+    [APPLIED_PREFIX, &[VERSION], &at.0.to_be_bytes()].concat()
 }
 
 fn commit_mark<M: OnDiskStateMachine>(machine: &M, at: Lsn) -> Result<(), StoreError> {
@@ -300,12 +302,17 @@ fn commit_mark<M: OnDiskStateMachine>(machine: &M, at: Lsn) -> Result<(), StoreE
 }
 
 /// Returns the LSN in the mark, if there is one.
-fn applied_of(entries: &NodeEntries) -> Option<Lsn> {
-    let lsn = entries.get(MARK)?.strip_prefix(APPLIED_PREFIX)?;
-    Some(Lsn(u64::from_be_bytes(lsn.try_into().ok()?)))
+pub(super) fn applied_of(entries: &NodeEntries, dir: &Path) -> Result<Option<Lsn>, StoreError> {
+    match entries.get(MARK).and_then(|mark| mark.strip_prefix(APPLIED_PREFIX)) {
+        Some([VERSION, lsn @ ..]) => Ok(lsn.try_into().ok().map(u64::from_be_bytes).map(Lsn)),
+        Some(&[found, ..]) if found > VERSION => {
+            Err(StoreError::NewerFormat { path: dir.to_owned(), found: found.into() })
+        }
+        _ => Ok(None),
+    }
 }
 
-fn history_of(entries: &NodeEntries) -> Result<History, StoreError> {
+pub(super) fn history_of(entries: &NodeEntries) -> Result<History, StoreError> {
     let mut history = History::default();
     for (key, value) in entries {
         if key != MARK {

@@ -27,7 +27,7 @@ const READER_PATIENCE: Duration = Duration::from_millis(10);
 
 /// The state, as it is encoded into snapshots.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct State<S> {
+pub(super) struct State<S> {
     machine: S,
     history: History,
 }

@@ -28,7 +28,7 @@ pub enum ConfigError {
         what: &'static str,
     },
     /// Another release wrote the file.
-    #[error("{place}: its version is {found}, which this release cannot read")]
+    #[error("{place}: it was written by a newer release, with version {found}; run that release")]
     UnknownVersion {
         /// The file, as messages name it.
         place: String,

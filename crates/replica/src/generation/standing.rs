@@ -34,7 +34,7 @@ pub struct Standing {
     superseded_by: Option<ClusterId>,
 }
 
-derive_encoding!(Standing);
+derive_encoding!(version 1 => Standing);
 
 /// What a host has made of a generation that was founded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

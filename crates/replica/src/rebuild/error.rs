@@ -71,4 +71,10 @@ pub enum RebuildError {
          start the rebuild again"
     )]
     CorruptStateFile,
+    /// A newer release began the rebuild, and wrote its file with this version.
+    #[error(
+        "the file `rebuild` was written by a newer release, with version {0}; finish the rebuild \
+         with that release"
+    )]
+    NewerStateFile(u16),
 }

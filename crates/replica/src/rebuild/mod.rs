@@ -20,7 +20,7 @@ mod log_receiver;
 mod plan;
 mod promises;
 mod staging;
-mod state_file;
+pub(crate) mod state_file;
 mod store_dir;
 mod target;
 

@@ -11,7 +11,7 @@ use outrigger_wal::disk::{BlockingDisk, FileId};
 
 use super::RebuildError;
 use crate::control::Identity;
-use crate::slot::SlotFormat;
+use crate::slot::{SlotError, SlotFormat};
 
 const FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORB\r\n\x1a\n", version: 2 };
 const MAX_BYTES: u32 = 4096;
@@ -37,7 +37,7 @@ pub enum RebuildStep {
 }
 
 impl RebuildStep {
-    const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 7] = [
         Self::Planned,
         Self::Fetching,
         Self::FetchingLog,
@@ -64,21 +64,21 @@ impl RebuildStep {
 
 /// The fields of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct RebuildState {
-    pub(super) step: RebuildStep,
+pub(crate) struct RebuildState {
+    pub(crate) step: RebuildStep,
     /// Whether any attempt was told to keep the old files.
-    pub(super) keep_old: bool,
+    pub(crate) keep_old: bool,
     /// Identity of the replica. The segment size is 0 until a source has reported it.
-    pub(super) identity: Identity,
+    pub(crate) identity: Identity,
     /// LSN of the state, once it is known.
-    pub(super) state_lsn: Lsn,
+    pub(crate) state_lsn: Lsn,
     /// Bytes of state and log that are present, and their final number.
-    pub(super) done_bytes: u64,
-    pub(super) total_bytes: u64,
+    pub(crate) done_bytes: u64,
+    pub(crate) total_bytes: u64,
 }
 
 impl RebuildState {
-    pub(super) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let step = RebuildStep::ALL.iter().position(|step| *step == self.step);
         let step = u8::try_from(step.unwrap_or_default()).unwrap_or_default();
 
@@ -94,9 +94,12 @@ impl RebuildState {
         FORMAT.encode(0, &body.finish().unwrap_or_default())
     }
 
-    pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
-        let (_, body) = FORMAT.decode(bytes).ok()?;
-        Self::decode_body(&mut FieldReader::new(&body)).ok()
+    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, RebuildError> {
+        let (_, body) = FORMAT.decode(bytes).map_err(|error| match error {
+            SlotError::UnknownVersion(found) => RebuildError::NewerStateFile(found),
+            SlotError::Corrupt(_) => RebuildError::CorruptStateFile,
+        })?;
+        Self::decode_body(&mut FieldReader::new(&body)).map_err(|_| RebuildError::CorruptStateFile)
     }
 
     fn decode_body(fields: &mut FieldReader<'_>) -> Result<Self, CodecError> {
@@ -113,15 +116,15 @@ impl RebuildState {
     }
 
     /// Reads the file. Returns `None` if no rebuild has begun.
-    pub(super) fn read(disk: &mut BlockingDisk<'_>) -> Result<Option<Self>, RebuildError> {
+    pub(crate) fn read(disk: &mut BlockingDisk<'_>) -> Result<Option<Self>, RebuildError> {
         if disk.len(FileId::Rebuild)?.is_none() {
             return Ok(None);
         }
         let bytes = disk.read(FileId::Rebuild, 0, MAX_BYTES)?;
-        Self::decode(&bytes).map(Some).ok_or(RebuildError::CorruptStateFile)
+        Self::decode(&bytes).map(Some)
     }
 
-    pub(super) fn write(&self, disk: &mut BlockingDisk<'_>) -> Result<(), RebuildError> {
+    pub(crate) fn write(&self, disk: &mut BlockingDisk<'_>) -> Result<(), RebuildError> {
         Ok(disk.replace(FileId::RebuildNew, FileId::Rebuild, self.encode())?)
     }
 }
@@ -146,12 +149,12 @@ mod tests {
                 };
 
                 let bytes = state.encode();
-                assert_eq!(RebuildState::decode(&bytes), Some(state));
+                assert_eq!(RebuildState::decode(&bytes).ok(), Some(state));
                 for at in 0..bytes.len() {
-                    assert_eq!(RebuildState::decode(&bytes.slice(..at)), None);
+                    assert_eq!(RebuildState::decode(&bytes.slice(..at)).ok(), None);
                     let mut flipped = bytes.to_vec();
                     flipped[at] ^= 1;
-                    assert_eq!(RebuildState::decode(&flipped.into()), None, "byte {at}");
+                    assert_eq!(RebuildState::decode(&flipped.into()).ok(), None, "byte {at}");
                 }
             }
         }

@@ -12,7 +12,7 @@
 //! ([`StateStore`]).
 
 mod alarm;
-mod applier;
+pub(crate) mod applier;
 mod callbacks;
 mod commit;
 mod config_store;

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_net::rpc::{self, Encoding};
+use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_wal::{ClusterId, DurableMark, Epoch};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,8 @@ use super::list::VoterId;
 use super::message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
 use super::value::RegisterValue;
 use crate::rules::{Rule, Rules};
+
+const CODEC: Codec = Codec { version: 1 };
 
 /// The durable state of one voter.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -267,10 +269,10 @@ impl Acceptor {
 
 impl Encoding for Acceptor {
     fn encode(&self) -> Result<Bytes, CodecError> {
-        rpc::encode(self)
+        CODEC.encode(self)
     }
 
     fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
-        rpc::decode::<Self>(bytes)?.validated()
+        CODEC.decode::<Self>(bytes)?.validated()
     }
 }

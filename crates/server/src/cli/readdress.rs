@@ -52,8 +52,10 @@ pub(super) async fn readdress(
     machines: Machines,
 ) -> Result<(), Error> {
     let mut agents = find_agents(client, &hosts).await?;
-    let newest = agents.iter().map(|agent| &agent.backup).max().map(|backup| &backup.body);
-    let backup = newest.and_then(|body| CatalogBackup::decode(body).ok());
+    let newest = agents.iter().map(|agent| &agent.backup).max().cloned().unwrap_or_default();
+    let backup = newest
+        .decode()
+        .map_err(|error| denied(format!("the backup of the catalog cannot be read: {error}")))?;
     let CatalogBackup { rows: old, .. } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
     let new = readdressed(&old, &hosts).map_err(|error| denied(error.to_string()))?;
@@ -243,7 +245,7 @@ fn still_answers(address: &str) -> Error {
 /// Checks that every machine is a copy. Returns the id for the copies: that of an interrupted
 /// command, or else a new one.
 fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, Error> {
-    if ArchiveSettings::of(old).follow.is_some() {
+    if ArchiveSettings::of(old)?.follow.is_some() {
         return Err(denied("a second site cannot be copied; restore its archive instead"));
     }
 

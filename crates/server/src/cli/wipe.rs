@@ -91,7 +91,7 @@ fn plan(name: &str, listed: &[Host], survey: &HostSurvey) -> Result<Page, Error>
         }
     }
 
-    plan.line(match ArchiveSettings::of(catalog).location {
+    plan.line(match ArchiveSettings::of(catalog)?.location {
         Some(location) => format!("the archive at {} stays", location.url),
         None if catalog.name.is_empty() => format!("warning: these hosts may not be {name}'s"),
         None => "warning: the cluster has no archive".to_owned(),

@@ -12,9 +12,9 @@ use std::time::Duration;
 use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request, Task};
 use outrigger_cluster::placement::{CATALOG, HostSpec, Layout, PlacedInstance, Role, plan};
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CatalogBackup, ClusterConfig,
-    ClusterRunState, DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState,
-    ask_agent, ask_coordinator, first_voters, read_config, read_voters,
+    AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, ClusterConfig, ClusterRunState,
+    DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState, ask_agent,
+    ask_coordinator, first_voters, read_config, read_voters,
 };
 use outrigger_net::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -163,8 +163,12 @@ async fn existing_or_new_cluster(
             {
                 let cluster = standing.generation();
                 found.insert(cluster);
-                let backup = CatalogBackup::decode(&catalog_backup.body);
-                if backup.is_ok_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
+                let backup = catalog_backup.decode().map_err(|error| {
+                    Error::refused(format!(
+                        "the backup of cluster {cluster} cannot be read: {error}"
+                    ))
+                })?;
+                if backup.is_some_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
                     in_use = Some((host, cluster));
                 }
             }

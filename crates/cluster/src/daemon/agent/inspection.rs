@@ -102,6 +102,7 @@ fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
         log: None,
         catalog_checkpoint,
         config: control.config,
-        last_upload: InstanceArchive::saved(dir).last_upload,
+        // Without it, the upload is reported as unknown.
+        last_upload: InstanceArchive::saved(dir).ok().and_then(|saved| saved.last_upload),
     }
 }

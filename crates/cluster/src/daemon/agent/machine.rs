@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_net::rpc::RpcClient;
 use outrigger_net::{Resolver, join_address, split_address};
 use outrigger_node::{Error, replica_error};
 use outrigger_replica::Replica;
@@ -19,15 +19,16 @@ use tokio::task::JoinSet;
 
 use super::admission::{Evidence, Witness, is_in_lost_network, objection};
 use crate::agent::AgentState;
-use crate::archive::{InstanceArchive, load, save};
+use crate::archive::InstanceArchive;
+use crate::catalog::CatalogState;
 use crate::catalog::addresses::addresses_in_use;
 use crate::catalog::tables::{DesiredState, Host};
-use crate::catalog::{CatalogBackup, CatalogState};
 use crate::client::agent_rpc::AgentTarget;
 use crate::client::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
 use crate::daemon::known_addresses;
+use crate::small_file::{load, save};
 
 pub(super) const FILE_NAME: &str = "machine.json";
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
@@ -38,7 +39,7 @@ const ELSEWHERE: [IpAddr; 2] = [
 
 /// The contents of [`FILE_NAME`].
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-struct Record {
+pub(crate) struct Record {
     /// The addresses of this host that the machine had when it last took part.
     addresses: BTreeSet<IpAddr>,
     /// The addresses from which it took its default routes then, as in a management network.
@@ -47,6 +48,15 @@ struct Record {
     withheld: BTreeSet<String>,
     /// Where another machine has answered as this host. This outlasts that machine's silence.
     original: Option<String>,
+}
+
+/// Returns the rows of an agent's backup, which are empty until a coordinator has sent one.
+fn backed_up_rows(dir: &Path, state: &AgentState) -> Result<CatalogState, Error> {
+    let backup = state.catalog_backup.decode().map_err(|error| {
+        let cause = format!("the backup of the catalog cannot be read: {error}");
+        Error::path(dir, cause, "install the coordinator's release on this host")
+    })?;
+    Ok(backup.unwrap_or_default().rows)
 }
 
 #[derive(Clone)]
@@ -79,12 +89,11 @@ impl Machine {
             dir: dir.to_owned(),
             listen: listen.flatten().map(|address| address.ip()).collect(),
             incarnation: outrigger_node::random()?,
-            recorded: load(&dir.join(FILE_NAME)).unwrap_or_default(),
+            recorded: load(&dir.join(FILE_NAME))?.unwrap_or_default(),
             stays_out: None,
             cluster: state.cluster(),
             host: state.host.clone(),
-            // The backup is empty until a coordinator has sent one.
-            rows: CatalogBackup::decode(&backup).unwrap_or_default().rows,
+            rows: backed_up_rows(dir, state)?,
             backup,
         })
     }
@@ -308,7 +317,7 @@ impl Machine {
             return Ok(());
         }
 
-        let rows = CatalogBackup::decode(&state.catalog_backup.body).unwrap_or_default().rows;
+        let rows = backed_up_rows(&self.dir, state)?;
         let old = addresses_in_use(&self.rows);
         let new = addresses_in_use(&rows);
         let place = |rows: &CatalogState| {

@@ -12,7 +12,7 @@ mod inspection;
 mod instance_config;
 mod listener;
 mod log_files;
-mod machine;
+pub(crate) mod machine;
 mod obstacles;
 mod restores;
 mod voter;
@@ -76,7 +76,9 @@ pub fn run_agent(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
-    let mut addresses = KnownAddresses::load(dir);
+    // ORDER: the release is the version of the addresses. It is checked again under the lock.
+    outrigger_node::check_release(dir)?;
+    let mut addresses = KnownAddresses::load(dir)?;
 
     check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;

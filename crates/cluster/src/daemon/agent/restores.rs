@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use super::children::instance_command;
 use super::data_dirs::DataDirs;
 use crate::archive::restore::{HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, Task};
-use crate::archive::{load, save};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
+use crate::small_file::{load, save};
 
 #[derive(Default)]
 struct Process {
@@ -49,7 +49,7 @@ impl Restores {
                 self.data_dirs.check_separate(dir)?;
             }
 
-            if load(&path).as_ref() != Some(&job) {
+            if load(&path)?.as_ref() != Some(&job) {
                 for process in self.processes.drain(..) {
                     cancel(&mut process.lock());
                 }
@@ -71,7 +71,7 @@ impl Restores {
         }
 
         Ok(HostProgress {
-            job: load(&path),
+            job: load(&path)?,
             instances: self
                 .processes
                 .iter()
@@ -83,7 +83,7 @@ impl Restores {
     /// Removes what an unfinished restore has staged, and forgets the job.
     pub(super) fn discard(&self) -> Result<(), Error> {
         let path = self.dir.join("job.json");
-        for (_, dir) in load::<HostJob>(&path).iter().flat_map(|job| &job.instances) {
+        for (_, dir) in load::<HostJob>(&path)?.iter().flat_map(|job| &job.instances) {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
         }

@@ -77,7 +77,8 @@ pub fn run_coordinator(
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
-    crate::daemon::known_addresses::inherit();
+    outrigger_node::check_release(dir)?;
+    crate::daemon::known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 
     let own = ProcessKind::Instance(config.identity.instance);
@@ -92,6 +93,8 @@ pub fn run_coordinator(
         create(config)?;
     }
 
+    let copied_from = crate::small_file::load(&copied_from_path(dir))?.map(ClusterId);
+
     raise_file_limit();
     let expected_peers = ExpectedPeers::default();
     let (events, receiver) = unbounded_channel();
@@ -101,7 +104,7 @@ pub fn run_coordinator(
     on_listening(catalog_replica.local_addr());
 
     let options = CoordinatorOptions {
-        copied_from: crate::archive::load(&copied_from_path(dir)).map(ClusterId),
+        copied_from,
         utc_micros: Micros::from_elapsed(event_log::since_unix_epoch()).0,
         ..CoordinatorOptions::default()
     };

@@ -2,6 +2,9 @@
 //!
 //! A mark is the body of a void record. Every reader of a log skips those, and no record of a user
 //! has that flag, so marks and records cannot be mistaken for each other whatever their bytes.
+//!
+//! The text at the start of a mark is its version. Another layout, or another way to compute
+//! fingerprints, needs another text, so that earlier releases skip it and compare nothing.
 
 use outrigger_wal::Lsn;
 
@@ -9,7 +12,7 @@ const REQUEST: &[u8] = b"fingerprint?";
 const RESULT: &[u8] = b"fingerprint=";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::runtime) enum Mark {
+pub(crate) enum Mark {
     /// Every replica takes a fingerprint of its state at the end of this mark.
     Request,
     /// The primary's fingerprint for the request that ends at `at`.
@@ -18,7 +21,7 @@ pub(in crate::runtime) enum Mark {
 
 impl Mark {
     /// Returns `None` for a void record with any other body, which the format allows.
-    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         if body == REQUEST {
             return Some(Self::Request);
         }
@@ -30,7 +33,7 @@ impl Mark {
         })
     }
 
-    pub(in crate::runtime) fn encode(self) -> Vec<u8> {
+    pub(crate) fn encode(self) -> Vec<u8> {
         match self {
             Self::Request => REQUEST.to_vec(),
             Self::Result { at, fingerprint } => {

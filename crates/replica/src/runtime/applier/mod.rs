@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 use self::checkpoint_thread::Checkpointer;
 use self::fingerprint_thread::FingerprintThread;
-pub(super) use self::mark::Mark;
+pub(crate) use self::mark::Mark;
 pub use self::replay::Replay;
 use super::driver::{Blocks, Shared};
 use super::{FingerprintRound, ReplicaError};

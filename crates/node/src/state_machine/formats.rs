@@ -1,0 +1,93 @@
+//! The formats of state machines, for their fixtures and fuzz targets.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use bytes::Bytes;
+use outrigger_replica::format_check::{Format, Outcome, Version, in_scratch, sample, samples};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::write_private;
+use outrigger_wal::format::{Record, RecordFlag};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::encoding::encode_message;
+use super::entry::{self, Head};
+use super::history::History;
+use super::on_disk::{MARK, NodeEntries, applied_mark, applied_of, history_of};
+use super::snapshot_file::SnapshotFile;
+use super::store::State;
+
+/// Stands for the state of an embedder, and for a command.
+#[derive(Clone, Serialize, Deserialize)]
+struct Machine {
+    name: String,
+    #[serde(with = "super::large_map")]
+    rows: BTreeMap<String, Result<Bytes, Vec<i64>>>,
+}
+
+type Saved = (Lsn, State<Machine>);
+
+/// Returns the formats in which a state outlives its log.
+pub fn snapshots() -> Vec<Format> {
+    vec![
+        Format::exact("state_machine", samples, write_snapshot, read_snapshot)
+            .version(Version::At(7))
+            .checksum(with_checksum),
+        // The mark is the first entry, and has the version after its text.
+        Format::by_contents("node_entries", write_entries, read_entries).version(Version::At(23)),
+    ]
+}
+
+pub(crate) fn command_record() -> Format {
+    Format::exact(
+        "command",
+        samples::<(Head, Machine)>,
+        |(head, command)| Ok(entry::encode(head, &encode_message(command)?)?.into()),
+        |body| Ok(entry::decode(&record(body.clone()))?),
+    )
+}
+
+pub(crate) const fn record(body: Bytes) -> Record {
+    Record { lsn: Lsn(1), end: Lsn(2), flag: RecordFlag::Record, body }
+}
+
+fn write_snapshot((at, state): &Saved) -> Outcome<Bytes> {
+    in_scratch(|dir| {
+        SnapshotFile::open(dir)?.save(*at, state.clone())?;
+        Ok(std::fs::read(dir.join("snapshot"))?.into())
+    })
+}
+
+fn read_snapshot(file: &Bytes) -> Outcome<Saved> {
+    in_scratch(|dir| {
+        write_private(dir.join("snapshot"), file)?;
+        let (checked, state) = SnapshotFile::open(dir)?.load()?.ok_or("it is missing")?;
+        Ok((checked.at, state))
+    })
+}
+
+fn with_checksum(file: &[u8]) -> Option<Bytes> {
+    let (checked, _) = file.split_last_chunk::<16>()?;
+    Some([checked, &xxh3_128(checked).to_le_bytes()].concat().into())
+}
+
+/// Returns an entry of each kind. Postcard stands in for the embedder's database.
+fn write_entries() -> Outcome<Bytes> {
+    // The sample has an ended session and a skipped record. Only a write makes an open one due.
+    let mut history: History = sample("history");
+    let named_write = entry::encode(&sample("head"), &[])?;
+    history.apply(&record(named_write.into()), |()| Ok(7_u8))?;
+
+    let mut entries = NodeEntries::from([(MARK.to_vec(), applied_mark(sample("applied")))]);
+    for (key, value) in history.drain_changed() {
+        entries.insert(key.into(), value.ok_or("an entry is removed")?.into());
+    }
+    Ok(postcard::to_stdvec(&entries)?.into())
+}
+
+fn read_entries(entries: &Bytes) -> Outcome<Bytes> {
+    let entries: NodeEntries = postcard::from_bytes(entries)?;
+    let applied = applied_of(&entries, Path::new("store"))?.ok_or("it has no mark")?;
+    Ok(postcard::to_stdvec(&(applied, history_of(&entries)?))?.into())
+}
