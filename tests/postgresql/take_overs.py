@@ -186,6 +186,24 @@ def a_primary_that_has_locked_the_group_out_stops_a_take_over():
     assert "could not be read" in group.take_over(b.follow(), code=1)
 
 
+def a_primary_to_which_the_group_refuses_to_log_in_stops_a_take_over():
+    group, a, b = protected(size=1)
+    a.stop()
+    run("sed -i s/scram-sha-256/password/ a/pg_hba.conf")
+    a.start()
+    group.shows("locked out")
+    assert "could not be read" in group.take_over(b.follow(), code=1)
+
+
+def a_primary_that_restarts_as_a_standby_without_the_name_withdraws_the_promise():
+    group, a = protected(1, size=1)
+    a.stop()
+    before = len(group.nodes[0].log())
+    a.configure(synchronous_standby_names="").follow()
+    until(lambda: "does not name the group" in group.nodes[0].log()[before:],
+          what="the group has recorded it")
+
+
 def a_new_generation_allows_no_take_over_until_it_has_caught_up():
     group, a, b = protected()
     survivor = group.mirror()

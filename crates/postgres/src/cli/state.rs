@@ -46,7 +46,7 @@ impl Check {
 }
 
 /// Merges the reports of all nodes. The best informed one speaks for the group, and the others only
-/// for their own logins, disks and certificates.
+/// for their own logins, disks, certificates and watches.
 pub(super) async fn collect(group: &Group) -> Result<Report> {
     let requests = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
     let mut answers: Vec<_> = group.peers.iter().zip(join_all(requests).await).collect();
@@ -60,7 +60,10 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
             Ok(Report { mut findings, is_watching, .. }) => {
                 merged.is_watching |= is_watching;
                 findings.retain(|finding| {
-                    matches!(finding.kind, Kind::Login | Kind::Disk | Kind::Certificate)
+                    matches!(
+                        finding.kind,
+                        Kind::Login | Kind::Disk | Kind::Certificate | Kind::Watch
+                    )
                 });
                 merged.findings.extend(findings);
             }

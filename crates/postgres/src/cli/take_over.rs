@@ -290,6 +290,12 @@ impl Attempt<'_> {
                 continue;
             }
 
+            // The group may never get the log after its end, so that source has the first turn.
+            let needs_more = target > log.end() && progress.received < target;
+            if needs_more && last_advance.elapsed() < timeout / 3 {
+                continue;
+            }
+
             // The first node may be unable to read its files, so give the next one a turn.
             if last_advance.elapsed() > timeout / 10 {
                 nodes.rotate_left(1);

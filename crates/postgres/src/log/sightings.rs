@@ -13,34 +13,54 @@ use super::promise::Promise;
 use super::refusal::Refusal;
 use crate::rules::Rule;
 
-/// For each address, the position since which that server waits for the group, or why it does not.
+/// An address, a system id and a timeline. What a server was before its promotion does not count.
+type Key = (String, u64, u32);
+
+/// For each server, the position since which it waits for the group, or why it does not.
 #[derive(Default)]
-pub(crate) struct Sightings(BTreeMap<String, Result<u64, Promise>>);
+pub(crate) struct Sightings(BTreeMap<Key, Result<u64, Promise>>);
+
+fn key(server: &Server) -> Key {
+    (server.address.clone(), server.system.id, server.history.timeline())
+}
 
 impl Sightings {
     /// Records that a server gave `promise` when its log ended at `flushed`.
-    pub(crate) fn record(&mut self, address: &str, promise: &Promise, flushed: u64) {
-        let since = match self.0.get(address) {
+    pub(crate) fn record(&mut self, server: &Server, promise: &Promise, flushed: u64) {
+        let since = match self.0.get(&key(server)) {
             _ if !promise.is_given() => Err(promise.clone()),
             Some(Ok(earlier)) => Ok(flushed.min(*earlier)),
             _ => Ok(flushed),
         };
-        self.0.insert(address.to_owned(), since);
+        self.0.insert(key(server), since);
     }
 
-    /// Records a server that was asked after `log` was read, unless it lacks some of that log, as a
-    /// backup does that was restored at the source's address.
+    /// Records a server that was asked after `log` was read, and returns whether it is the source.
+    /// A backup that was restored at that address is not, if it lacks some of the log.
     ///
-    /// A standby counts, because Patroni restarts a primary as one after a power cut.
-    pub(crate) fn record_server(&mut self, server: &Server, log: &Log) {
-        if log.compare_history(server, log.end()).is_ok() {
-            self.record(&server.address, &server.promise, server.flushed);
+    /// Patroni restarts a primary as a standby after a power cut. That differs from a rebuilt
+    /// server by the group's slot, which backups leave out. Since a slot can be created again, such
+    /// a standby never improves on what was seen before.
+    pub(crate) fn record_server(&mut self, server: &Server, has_slot: bool, log: &Log) -> bool {
+        let is_rebuilt = server.is_standby && !has_slot;
+        if key(server) != key(&log.source)
+            || is_rebuilt
+            || log.compare_history(server, log.end()).is_err()
+        {
+            return false;
         }
+
+        if server.is_standby && server.promise.is_given() {
+            self.0.entry(key(server)).or_insert(Ok(server.flushed));
+        } else {
+            self.record(server, &server.promise, server.flushed);
+        }
+        true
     }
 
     /// Returns the position since which this node has seen the source wait for the group.
     pub(crate) fn watched_from(&self, log: &Log) -> Result<u64, Refusal> {
-        match self.0.get(&log.source.address) {
+        match self.0.get(&key(&log.source)) {
             _ if !Rule::Watched.holds() => Ok(0),
             Some(since) => since.clone().map_err(Refusal::NoPromise),
             None => Err(Refusal::Unwatched),

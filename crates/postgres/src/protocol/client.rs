@@ -1,5 +1,6 @@
 //! The client's end of a connection: login, and simple queries.
 
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -158,7 +159,10 @@ impl Drop for Client {
 pub(crate) async fn within<T>(limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     match tokio::time::timeout(limit, work).await {
         Ok(outcome) => outcome,
-        Err(_) => bail!("the peer does not answer within {limit:?}"),
+        Err(_) => {
+            let message = format!("the peer does not answer within {limit:?}");
+            Err(io::Error::new(ErrorKind::TimedOut, message).into())
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The frames of a connection, for both of its ends.
 
+use std::io::{self, ErrorKind};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, ensure};
@@ -43,8 +44,8 @@ pub(crate) mod code {
     pub(crate) const NOT_AUTHORIZED: &str = "28000";
     pub(crate) const WRONG_STATE: &str = "55000";
     pub(crate) const IN_USE: &str = "55006";
-    /// How the codes of a server that starts or stops begin.
-    pub(crate) const INTERVENTION_CLASS: &str = "57";
+    /// How the codes of a server that starts, stops or fails begin.
+    pub(crate) const DOWN_CLASSES: [&str; 3] = ["57", "58", "XX"];
     /// After this one, libpq tries the next host.
     pub(crate) const CANNOT_CONNECT_NOW: &str = "57P03";
     pub(crate) const UNDEFINED_FILE: &str = "58P01";
@@ -116,7 +117,10 @@ impl Wire {
 
             self.input.reserve(READ_BYTES);
             let received = self.socket.read_buf(&mut self.input).await?;
-            ensure!(received > 0, "the connection has closed");
+            ensure!(
+                received > 0,
+                io::Error::new(ErrorKind::UnexpectedEof, "the connection has closed")
+            );
         }
     }
 

@@ -134,7 +134,7 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
     let server = Arc::new(server);
     let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
     if server.promise != Promise::Unknown {
-        service.sightings.lock().record_server(&server, &log);
+        service.sightings.lock().record(&server, &server.promise, server.flushed);
     }
 
     let (stream, tail) = LogStream::open(client, Arc::clone(&server), &log, slot).await?;

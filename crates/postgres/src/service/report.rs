@@ -37,6 +37,7 @@ pub(crate) enum Kind {
     Disk,
     Archive,
     Certificate,
+    Watch,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -98,9 +99,9 @@ impl Report {
                 report.check_servers(service, &state).await;
                 if let Some(log) = &state.log {
                     report.check_needs(log);
-                    report.is_watching = service.sightings.lock().watched_from(log).is_ok();
                 }
                 report.check_log(service).await;
+                report.check_watch(service, &state);
                 report.check_vacancies(&state);
             }
             Err(error) if status.group.is_some() => report.add(Kind::NotStreaming, "group", error),
@@ -129,6 +130,18 @@ impl Report {
     pub(crate) fn check_certificate(&mut self, owner: &str, dir: Option<&Path>) {
         if let Some(warning) = dir.and_then(expiry_warning) {
             self.add(Kind::Certificate, owner, warning);
+        }
+    }
+
+    /// The other nodes that have been watching may be lost together with the primary.
+    fn check_watch(&mut self, service: &Service, state: &State) {
+        let Some(log) = &state.log else { return };
+        let Ok(from) = service.sightings.lock().watched_from(log) else { return };
+        self.is_watching = true;
+
+        if self.log.as_ref().is_some_and(|latest| latest.end < from) {
+            let message = "the group lacks log from before this node began to watch the primary";
+            self.add(Kind::Watch, &service.config.node.address, message);
         }
     }
 
@@ -311,7 +324,7 @@ async fn log_in_and_survey(
 
     let survey = service.visit(server).await?;
     if let Some(log) = &state.log {
-        service.sightings.lock().record_server(&survey.server, log);
+        service.record_sighting(&survey, log);
     }
     Ok(survey)
 }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::Service;
-use crate::log::{Promise, Refusal, Server, parse_position};
+use crate::log::{Log, Promise, Refusal, Server, parse_position};
 use crate::protocol::{Client, Endpoint, Purpose, find_obstacle, identify};
 
 /// The name of each connected standby, and whether it has logged in with the group's role.
@@ -71,6 +71,11 @@ impl Service {
     pub(super) async fn visit(&self, server: &Endpoint) -> Result<Survey> {
         let mut client = Client::connect(server, Purpose::Inspection).await?;
         self.survey(&mut client).await
+    }
+
+    /// Remembers a survey that began after `log` was read. Returns whether it is of the source.
+    pub(super) fn record_sighting(&self, survey: &Survey, log: &Log) -> bool {
+        self.sightings.lock().record_server(&survey.server, survey.idle_slot.is_some(), log)
     }
 
     pub(super) async fn read_settings(&self, client: &mut Client) -> Result<Settings> {

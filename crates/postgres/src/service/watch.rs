@@ -3,6 +3,7 @@
 //! Every node watches. An administrator takes the group out of `synchronous_standby_names` when
 //! commits wait, which is just when the group's primary or its majority may be unable to look.
 
+use std::io;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -60,12 +61,12 @@ impl Watch<'_> {
             Ok(answer) => answer,
             Err(error) => {
                 if is_rejection(&error) {
-                    service.sightings.lock().record(&log.source.address, &Promise::Unknown, 0);
+                    service.sightings.lock().record(&log.source, &Promise::Unknown, 0);
                 }
                 return Err(error);
             }
         };
-        service.sightings.lock().record(&log.source.address, &promise, flushed);
+        service.sightings.lock().record(&log.source, &promise, flushed);
 
         let command = Command::Promise { seen, promise: promise.clone(), flushed };
         let news = format!("{source}: {promise}");
@@ -88,7 +89,13 @@ impl Watch<'_> {
     /// Returns the source's promise, and where its log ended when it gave that.
     async fn ask(&mut self, source: &Endpoint, log: &Log) -> Result<(Promise, u64)> {
         let mut client = self.take_connection(source).await?;
-        ensure!(client.value("SHOW in_hot_standby").await? == "off", Refusal::InRecovery);
+        if client.value("SHOW in_hot_standby").await? != "off" {
+            // A source that has restarted as a standby can still show that it did not wait.
+            let survey = self.service.visit(source).await.or(Err(Refusal::InRecovery))?;
+            let is_source = self.service.record_sighting(&survey, log);
+            ensure!(is_source && !survey.server.promise.is_given(), Refusal::InRecovery);
+            return Ok((survey.server.promise, survey.server.flushed));
+        }
 
         // ORDER: the position is read after the settings, so that it covers all commits that were
         // made under earlier ones.
@@ -131,7 +138,7 @@ pub(super) async fn watched_from(service: &Service) -> Result<Result<u64, Refusa
     if let Some(source) = source_of(service, log)
         && let Ok(Ok(survey)) = timeout(service.config.node.takeover, service.visit(source)).await
     {
-        service.sightings.lock().record_server(&survey.server, log);
+        service.record_sighting(&survey, log);
     }
     Ok(service.sightings.lock().watched_from(log))
 }
@@ -142,7 +149,15 @@ fn source_of<'a>(service: &'a Service, log: &Log) -> Option<&'a Endpoint> {
 
 /// Returns whether the error comes from a server that runs, and may commit for other clients.
 fn is_rejection(error: &anyhow::Error) -> bool {
-    SqlError::code_of(error).is_some_and(|found| !found.starts_with(code::INTERVENTION_CLASS))
+    if let Some(found) = SqlError::code_of(error) {
+        return !code::DOWN_CLASSES.iter().any(|class| found.starts_with(class));
+    }
+
+    // We may also be the ones to refuse, as when the server's certificate has expired.
+    match error.downcast_ref::<io::Error>() {
+        Some(error) => error.kind() == io::ErrorKind::InvalidData,
+        None => !error.is::<Refusal>(),
+    }
 }
 
 /// Repeats a write until the group has a majority for it. The source may be gone by then.

@@ -1,7 +1,7 @@
 //! When the state allows a promotion, and what a failed one may take back.
 
 use super::{first, holding, stream};
-use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, Sightings, State};
+use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, Server, Sightings, State};
 use crate::rules::Rule;
 
 fn sighting(state: &State, promise: Promise) -> Command {
@@ -91,17 +91,36 @@ fn a_node_vouches_only_for_the_log_since_it_was_started_or_locked_out() {
 
     // A backup that was restored at the source's address tells nothing about the source.
     let mut sightings = Sightings::default();
-    sightings.record_server(&first().server(), &log);
+    sightings.record_server(&first().server(), true, &log);
     Rule::Watched.decides(|| sightings.watched_from(&log) == Err(Refusal::Unwatched));
 
-    sightings.record_server(&source.server(), &log);
-    sightings.record_server(&later.server(), &log);
+    sightings.record_server(&source.server(), true, &log);
+    sightings.record_server(&later.server(), true, &log);
     assert_eq!(sightings.watched_from(&log), Ok(source.end()));
 
-    sightings.record("db", &Promise::Unknown, 0);
+    sightings.record(&log.source, &Promise::Unknown, 0);
     Rule::Watched.decides(|| sightings.watched_from(&log).is_err());
-    sightings.record_server(&later.server(), &log);
+    sightings.record_server(&later.server(), true, &log);
     Rule::Watched.decides(|| sightings.watched_from(&log) == Ok(later.end()));
+}
+
+#[test]
+fn a_standby_speaks_only_for_the_source_that_it_was() {
+    let standby = Server { is_standby: true, ..first().server() };
+    let log = holding(&first()).log.unwrap();
+    let mut sightings = Sightings::default();
+
+    for (has_slot, expected) in [(false, Err(Refusal::Unwatched)), (true, Ok(first().end()))] {
+        sightings.record_server(&standby, has_slot, &log);
+        assert_eq!(sightings.watched_from(&log), expected);
+    }
+
+    let promoted = holding(&first().promote()).log.unwrap();
+    assert_eq!(sightings.watched_from(&promoted), Err(Refusal::Unwatched));
+
+    sightings.record(&log.source, &Promise::NotNamed, 0);
+    sightings.record_server(&standby, true, &log);
+    assert_eq!(sightings.watched_from(&log), Err(Refusal::NoPromise(Promise::NotNamed)));
 }
 
 #[test]
