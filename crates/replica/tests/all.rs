@@ -2,13 +2,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod accepted_state;
+mod acknowledgements;
 mod address_failover;
 mod admission;
+mod candidacies;
 mod compare;
 mod configs;
 mod conformance_faults;
 mod control_file_config;
 mod dual_slot_files;
+mod elections;
 mod epoch_proposals;
 mod fingerprints;
 mod generations_model;
@@ -16,6 +19,7 @@ mod invalid_positions;
 mod linearizable;
 mod lost_segments;
 mod marked_truncations;
+mod mirror_answers;
 mod pair;
 mod read_levels;
 mod rebuild;
@@ -28,6 +32,7 @@ mod repair;
 mod reported_commit_lsn;
 mod restored_voters;
 mod runtime;
+mod scripted_peer;
 mod shared_reads;
 mod slots;
 mod store_failures;

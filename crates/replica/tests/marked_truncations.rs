@@ -1,8 +1,11 @@
 //! A process dies after it has marked a truncation in its control file, and before it has truncated
 //! the log.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
 use outrigger_replica::{ControlFile, Identity, Rules, Truncation, recover_log};
-use outrigger_wal::disk::{DiskExt, MemoryDisk, OpId};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::{
     ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros,
     RecoveredLog, RunningHash, ShardId, create, recover,
@@ -94,4 +97,19 @@ fn an_impossible_marked_truncation_does_not_block_the_start() {
         assert_eq!(recovered.end, end, "truncation to {to}");
         assert!(control.truncation.is_none());
     }
+}
+
+/// Only a refusal voids the mark. After a repair, the truncation still has to be completed.
+#[test]
+fn a_marked_truncation_outlasts_a_recovery_that_finds_corruption() {
+    let (mut disk, mut control, bounds) = some_blocks();
+    control.truncation = Some(Truncation { to: bounds[2].0, hash: None });
+    let (Lsn(at), _) = bounds[0];
+    disk.blocking().run(DiskOp::Zero { file: FileId::Segment(0), at, len: 4096 }).unwrap();
+
+    let progress = Arc::default();
+    let result = recover_log(&mut disk, &mut control, Lsn::ZERO, Rules::all(), Some(&progress));
+    assert!(result.unwrap_err().is_corruption());
+    assert!(control.truncation.is_some());
+    assert_eq!(progress.load(Ordering::Relaxed), at);
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::voters::ReplicaPosition;
 use outrigger_replica::{
     BackupRefused, CommitOutcome, ConfigStore, Event, Identity, PairStore, Replica, ReplicaError,
     ReplicaOptions, Role, Status,
@@ -492,4 +493,18 @@ fn an_interrupted_creation_is_repeated() {
     a.close().unwrap();
     drop((a, lose_control()));
     assert!(matches!(Replica::init(&home, identity(1)), Err(ReplicaError::Exists { .. })));
+}
+
+#[test]
+fn the_position_that_a_running_primary_gives_the_voters_has_its_last_commit() {
+    let dirs = tempfile::tempdir().expect("a directory");
+    let register = Arc::new(Register::default());
+    let (primary, _) = open(&homes(dirs.path())[0], "0", &register);
+    register.serve_alone(&primary);
+    assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
+
+    let end = primary.append(put("key", "v", 1)).expect("serves").end();
+    assert!(primary.wait_until(TIMEOUT, |status| status.commit >= end));
+    let position = ReplicaPosition::from(&primary.status());
+    assert!(position.commit.lsn >= end && position.end >= end, "{position:?}");
 }

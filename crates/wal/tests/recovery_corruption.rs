@@ -348,3 +348,14 @@ fn newer_format_is_refused_at_and_after_the_end() {
         }
     }
 }
+
+#[test]
+fn a_log_that_another_instance_wrote_is_not_recovered_as_a_standalone_one() {
+    let mut disk = MemoryDisk::new();
+    Sealer::begun_by(THERE).write(&mut disk);
+    let mut options = options(HERE, DurabilityEvidence::default());
+    options.is_standalone = true;
+
+    let error = refused(&mut disk, &options);
+    assert!(matches!(error, Error::ReplicaLog { .. }), "{error}");
+}

@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::format::Block;
 use outrigger_wal::{CreateOptions, Error, Lsn, RecoverOptions, RecoveredLog, create, recover};
 
 use crate::support::*;
+
+/// The marker that recovery keeps until the names of rewritten segments are durable.
+const UNSYNCED_NAMES: FileId = FileId::Prepared(u32::MAX - 2);
 
 /// A simulated disk that records which segments were rewritten.
 struct WatchedDisk {
@@ -20,6 +24,8 @@ struct WatchedDisk {
     /// Whether the page cache drops its clean pages as soon as recovery starts to make its result
     /// durable.
     drops_clean_pages: bool,
+    /// A block that appears in its file when recovery flushes a segment.
+    late_block: Option<Block>,
 }
 
 impl WatchedDisk {
@@ -32,6 +38,7 @@ impl WatchedDisk {
             is_device_unreadable: false,
             refused: Vec::new(),
             drops_clean_pages: false,
+            late_block: None,
         }
     }
 
@@ -46,6 +53,12 @@ impl Disk for WatchedDisk {
             && matches!(io, DiskOp::ReadDevice { .. } | DiskOp::Create(FileId::RewrittenSegment(_)))
         {
             self.disk.drop_clean_pages();
+        }
+
+        if matches!(io, DiskOp::Sync(FileId::Segment(_)))
+            && let Some(block) = self.late_block.take()
+        {
+            write_block(&mut self.disk, &block);
         }
 
         match &io {
@@ -286,5 +299,112 @@ fn recovery_with_a_failed_directory_sync_is_repeated_in_full() {
                 "{nth}, {seed}"
             );
         }
+    }
+}
+
+/// Returns a synced log whose blocks reach into a second segment, and prove nothing durable.
+fn log_in_two_segments() -> (Sealer, SimDisk) {
+    let mut log = Sealer::begun_by(HERE);
+    log.data(100);
+    log.pad();
+    log.data(100);
+    log.data(100);
+
+    let mut disk = SimDisk::new(SimDiskOptions::immediate(1));
+    log.write(&mut disk);
+    (log, disk)
+}
+
+// R36, R38
+#[test]
+fn blocks_after_the_durable_floor_are_rewritten_unless_their_bytes_and_name_are_proven() {
+    let rewritten = |floor: u64, fault: fn(&mut WatchedDisk)| {
+        let (mut log, disk) = log_in_two_segments();
+        log.durable = Lsn(floor);
+        let mut watched = WatchedDisk::after_a_kill(&disk);
+        fault(&mut watched);
+        assert_eq!(watched.recover(&known(&log)).end, log.at);
+        watched.rewritten
+    };
+
+    // Only a durable block in a segment proves that its name is durable.
+    assert_eq!(rewritten(8192, |_| {}), [1]);
+    assert_eq!(rewritten(SEGMENT, |_| {}), [1]);
+    assert!(rewritten(SEGMENT + 8192, |_| {}).is_empty());
+
+    // Not even that does, if an earlier recovery may have given the name to another file.
+    assert_eq!(rewritten(8192, |disk| run(disk, DiskOp::Create(UNSYNCED_NAMES))), [1, 0]);
+
+    assert_eq!(rewritten(8192, |disk| disk.is_device_unreadable = true), [1, 0]);
+    assert_eq!(rewritten(SEGMENT, |disk| disk.is_device_unreadable = true), [1]);
+}
+
+// R37
+#[test]
+fn the_end_of_a_log_is_checked_on_the_device_even_if_all_its_blocks_are_durable() {
+    let (mut log, mut disk) = log_in_two_segments();
+    log.mark_all_durable();
+    run(&mut disk, DiskOp::Remove(FileId::Segment(2)));
+
+    let mut watched = WatchedDisk::after_a_kill(&disk);
+    watched.is_device_unreadable = true;
+    watched.recover(&known(&log));
+    assert_eq!(watched.rewritten, [1]);
+}
+
+#[test]
+fn recovery_fails_if_a_valid_block_appears_that_it_has_not_read() {
+    // The block follows the end of the log, replaces the last block, or replaces the one before.
+    for blocks_from_there in 0..3 {
+        let (mut log, mut disk) = half_synced_log(1);
+        run(&mut disk, DiskOp::Remove(FileId::Segment(1)));
+        let late_block = log.clone().data(200);
+        for _ in 0..blocks_from_there {
+            write_block(&mut disk, &log.data(100));
+        }
+
+        let mut watched = WatchedDisk::after_a_kill(&disk);
+        watched.late_block = Some(late_block);
+        let error = recover(&mut watched, &known(&log)).unwrap_err();
+        assert!(matches!(error, Error::Io(DiskError::Failed { .. })), "{error}");
+    }
+}
+
+// R29
+#[test]
+fn files_that_recovery_has_deleted_stay_deleted_after_a_power_cut() {
+    for seed in 0..8 {
+        let (log, mut disk) = half_synced_log(seed);
+        run(&mut disk, DiskOp::Remove(FileId::Segment(1)));
+        run(&mut disk, DiskOp::Create(FileId::Prepared(3)));
+        sync(&mut disk);
+
+        let mut watched = WatchedDisk::after_a_kill(&disk);
+        watched.recover(&known(&log));
+        watched.disk.power_cut();
+        assert!(!watched.disk.reopen().files().contains(&FileId::Prepared(3)), "seed {seed}");
+    }
+}
+
+// R34
+#[test]
+fn an_unreadable_sector_in_unused_space_does_not_stop_recovery() {
+    let (mut log, mut disk) = log_in_two_segments();
+    log.mark_all_durable();
+    disk.break_sector(FileId::Segment(0), 64 << 10);
+    assert_eq!(recover(&mut disk, &known(&log)).unwrap().unwrap().end, log.at);
+}
+
+// R17, R18
+#[test]
+fn a_prepared_segment_is_kept_only_at_its_full_size() {
+    for (len, segments) in [(SEGMENT, vec![0, 1, 2]), (4096, vec![0, 1])] {
+        let (log, mut disk) = log_in_two_segments();
+        let file = FileId::Segment(2);
+        run(&mut disk, DiskOp::Create(file));
+        run(&mut disk, DiskOp::Zero { file, at: 0, len });
+        sync(&mut disk);
+
+        assert_eq!(WatchedDisk::after_a_kill(&disk).recover(&known(&log)).segments, segments);
     }
 }

@@ -1,6 +1,7 @@
 //! Torn tails in every shape after a crash, and bytes that were not known to be durable. The row
 //! ids are those of docs/design/recovery.md.
 
+use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{FileId, MemoryDisk};
 use outrigger_wal::{CreateOptions, DurabilityEvidence, Epoch, InstanceId, Lsn, create, recover};
 
@@ -382,4 +383,31 @@ fn saved_bytes_are_never_overwritten() {
         let kept = disk_bytes(&mut disk, FileId::Saved(a, serial));
         assert_eq!(u32::from(kept[0]), serial + 1);
     }
+}
+
+// R9
+#[test]
+fn a_torn_tail_that_ends_with_its_segment_leaves_the_prepared_one() {
+    let log = Sealer::begun_by(HERE);
+    let mut disk = MemoryDisk::new();
+    log.write(&mut disk);
+    write_bytes(&mut disk, Lsn(SEGMENT - 4), b"torn");
+
+    let found = recovered(&mut disk, &options(HERE, log.control()));
+    assert_eq!(found.torn_tail.unwrap().to, Lsn(SEGMENT));
+    assert_eq!(found.segments, [0, 1]);
+}
+
+// R10
+#[test]
+fn a_stale_block_right_after_the_end_does_not_continue_the_log() {
+    let mut log = Sealer::begun_by(HERE);
+    let stale = log.data(100);
+    log.mark_all_durable();
+    log.watermark();
+
+    let mut disk = SimDisk::new(SimDiskOptions::immediate(1));
+    log.write(&mut disk);
+    write_bytes(&mut disk, log.at, stale.stored());
+    assert_eq!(recovered(&mut disk, &options(HERE, log.control())).end, log.at);
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{FileId, MemoryDisk};
+use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
 use outrigger_wal::{DurabilityEvidence, Error, Lsn, RecoverOptions, RecoveredLog, recover};
 
 use crate::support::*;
@@ -137,7 +137,7 @@ fn new_epoch_cannot_truncate_committed_records() {
 fn first_segment_head_is_never_truncated() {
     let (log, _) = log_to_truncate();
     let mut disk = on_disk(&log);
-    run(&mut disk, outrigger_wal::disk::DiskOp::Remove(FileId::Segment(0)));
+    run(&mut disk, DiskOp::Remove(FileId::Segment(0)));
     let error = refused(&mut disk, &truncate_options(&log, Lsn(SEGMENT)));
     assert!(matches!(error, Error::Recycled { .. }), "{error}");
 }
@@ -225,4 +225,32 @@ fn forgotten_truncation_removes_only_a_suffix() {
 
     assert!(ends.contains(&log.at), "{ends:?}");
     assert!(ends.len() > 2, "{ends:?}");
+}
+
+// R24
+#[test]
+fn an_epoch_is_truncated_right_at_the_commit_lsn_of_a_partly_recycled_log() {
+    let mut log = Sealer::begun_by(HERE);
+    log.pad();
+    log.data(100);
+    log.mark_all_durable();
+    log.begin(2, HERE);
+
+    let mut disk = on_disk(&log);
+    run(&mut disk, DiskOp::Remove(FileId::Segment(0)));
+    let mut options = options(HERE, log.control());
+    options.truncate_at = Some(log.commit);
+
+    let found = recovered(&mut disk, &options);
+    assert_eq!((found.end, found.commit), (log.commit, log.commit));
+    assert_eq!(found.epochs, log.epochs[..1]);
+    assert_eq!(durable_mark(1, log.at).unwrap().valid_up_to(&log.epochs), found.end);
+}
+
+// R24
+#[test]
+fn a_log_without_commits_can_be_truncated_completely() {
+    let log = Sealer::begun_by(HERE);
+    let options = RecoverOptions { truncate_at: Some(Lsn::ZERO), ..options(HERE, log.control()) };
+    assert_eq!(recovered(&mut on_disk(&log), &options).end, Lsn::ZERO);
 }

@@ -207,6 +207,14 @@ impl World {
         self.give(Input::Tick);
     }
 
+    /// Carries out the truncation that the replica has marked in its control file.
+    pub(crate) fn truncate(&mut self) {
+        let options = self.core.control().recover_options(Lsn::ZERO);
+        let recovered = recover(&mut self.disk, &options).unwrap().unwrap();
+        assert!(recovered.truncated.is_some());
+        self.give(Input::LogTruncated(Box::new(Ok(recovered))));
+    }
+
     pub(crate) fn hear(&mut self, link: LinkId, envelope: Envelope, message: Message) {
         self.give(Input::Frame { link, envelope, message, body: Bytes::new() });
     }
