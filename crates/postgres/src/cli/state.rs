@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::group::Group;
 use super::{Verdict, say};
-use crate::log::{Mode, Server};
+use crate::log::{Mode, Refusal, Server};
 use crate::service::{Kind, Report, Request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ impl Check {
 }
 
 /// Merges the reports of all nodes. The best informed one speaks for the group, and the others only
-/// for their own logins, disks and certificates.
+/// for their own logins, disks, certificates and watches.
 pub(super) async fn collect(group: &Group) -> Result<Report> {
     let requests = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
     let mut answers: Vec<_> = group.peers.iter().zip(join_all(requests).await).collect();
@@ -57,9 +57,13 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
 
     for (node, answer) in answers {
         match answer {
-            Ok(Report { mut findings, .. }) => {
+            Ok(Report { mut findings, is_watching, .. }) => {
+                merged.is_watching |= is_watching;
                 findings.retain(|finding| {
-                    matches!(finding.kind, Kind::Login | Kind::Disk | Kind::Certificate)
+                    matches!(
+                        finding.kind,
+                        Kind::Login | Kind::Disk | Kind::Certificate | Kind::Watch
+                    )
                 });
                 merged.findings.extend(findings);
             }
@@ -67,9 +71,14 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
         }
     }
 
+    if merged.promise.is_some() && !merged.is_watching {
+        merged.promise = None;
+        merged.add(Kind::NotProtected, "take-over", Refusal::Unwatched);
+    }
+
     if let Some(unlisted) = merged.nodes.iter().find(|node| !group.peers.contains(&node.address)) {
         let address = unlisted.address.clone();
-        merged.add(Kind::Node, address, "this node is missing in `peers`");
+        merged.add(Kind::Node, address, "add this node to `peers` on the host of this command");
     }
 
     merged.check_certificate("this command", group.tls.as_deref());

@@ -1,0 +1,69 @@
+//! What one node has seen of the servers' settings since it started.
+//!
+//! The replicated promise is only the latest news. That no withdrawal was recorded proves nothing
+//! about a time in which no node ran, or in which the source rejected them all. So `take-over` also
+//! needs a node that has been watching. This is kept in memory on purpose: a restart is such a gap.
+//!
+//! A server that does not answer leaves a sighting as it is, because it looks like a dead one.
+
+use std::collections::BTreeMap;
+
+use super::group_log::{Log, Server};
+use super::promise::Promise;
+use super::refusal::Refusal;
+use crate::rules::Rule;
+
+/// An address, a system id and a timeline. What a server was before its promotion does not count.
+type Key = (String, u64, u32);
+
+/// For each server, the position since which it waits for the group, or why it does not.
+#[derive(Default)]
+pub(crate) struct Sightings(BTreeMap<Key, Result<u64, Promise>>);
+
+fn key(server: &Server) -> Key {
+    (server.address.clone(), server.system.id, server.history.timeline())
+}
+
+impl Sightings {
+    /// Records that a server gave `promise` when its log ended at `flushed`.
+    pub(crate) fn record(&mut self, server: &Server, promise: &Promise, flushed: u64) {
+        let since = match self.0.get(&key(server)) {
+            _ if !promise.is_given() => Err(promise.clone()),
+            Some(Ok(earlier)) => Ok(flushed.min(*earlier)),
+            _ => Ok(flushed),
+        };
+        self.0.insert(key(server), since);
+    }
+
+    /// Records a server that was asked after `log` was read, and returns whether it is the source.
+    /// A backup that was restored at that address is not, if it lacks some of the log.
+    ///
+    /// Patroni restarts a primary as a standby after a power cut. That differs from a rebuilt
+    /// server by the group's slot, which backups leave out. Since a slot can be created again, such
+    /// a standby never improves on what was seen before.
+    pub(crate) fn record_server(&mut self, server: &Server, has_slot: bool, log: &Log) -> bool {
+        let is_rebuilt = server.is_standby && !has_slot;
+        if key(server) != key(&log.source)
+            || is_rebuilt
+            || log.compare_history(server, log.end()).is_err()
+        {
+            return false;
+        }
+
+        if server.is_standby && server.promise.is_given() {
+            self.0.entry(key(server)).or_insert(Ok(server.flushed));
+        } else {
+            self.record(server, &server.promise, server.flushed);
+        }
+        true
+    }
+
+    /// Returns the position since which this node has seen the source wait for the group.
+    pub(crate) fn watched_from(&self, log: &Log) -> Result<u64, Refusal> {
+        match self.0.get(&key(&log.source)) {
+            _ if !Rule::Watched.holds() => Ok(0),
+            Some(since) => since.clone().map_err(Refusal::NoPromise),
+            None => Err(Refusal::Unwatched),
+        }
+    }
+}
