@@ -9,6 +9,7 @@ mod handshake;
 
 mod histories;
 mod hostile;
+mod path_failover;
 mod peers;
 mod samples;
 mod tls;

@@ -25,7 +25,7 @@ use crate::peer_identity::PeerIdentity;
 use crate::shard_config::ConfigVersion;
 use crate::transport::tls::Tls;
 use crate::transport::{
-    Connection, LastReceived, Reader, Writer, connect_to_any, wait_for_path_failover,
+    Connection, LastReceived, Reader, Writer, connect_to_any, first_success, wait_for_path_failover,
 };
 
 /// Time limit for connecting, handshake included.
@@ -70,6 +70,8 @@ pub struct RpcTarget {
 #[derive(Debug)]
 pub struct RpcConnection {
     instance: InstanceId,
+    target: RpcTarget,
+    tls: Option<Tls>,
     shared: Arc<Shared>,
     reader_task: AbortHandle,
     writer_task: AbortHandle,
@@ -142,7 +144,15 @@ impl RpcConnection {
         let writer_task =
             tokio::spawn(write_requests(Arc::clone(&shared), connection.writer, queue, keepalive))
                 .abort_handle();
-        let mut rpc = Self { instance, shared, reader_task, writer_task, path_task: None };
+        let mut rpc = Self {
+            instance,
+            target: target.clone(),
+            tls: tls.cloned(),
+            shared,
+            reader_task,
+            writer_task,
+            path_task: None,
+        };
         let alternatives = target.addresses.iter().filter(|other| **other != address);
         rpc.set_alternatives(alternatives.cloned().collect());
         Ok(rpc)
@@ -159,14 +169,20 @@ impl RpcConnection {
     }
 
     /// Closes the connection if a response is due, the server is silent, and one of these addresses
-    /// answers. They belong to the same server on another network, or to the one that may have
-    /// replaced it. Without any, the connection waits for a silent server.
+    /// completes a handshake. They belong to the same server on another network, or to the one that
+    /// may have replaced it. Without any, the connection waits for a silent server.
     pub fn set_alternatives(&mut self, alternatives: Vec<String>) {
         if let Some(previous) = self.path_task.take() {
             previous.abort();
         }
         if !alternatives.is_empty() {
-            let monitor = monitor_path(Arc::clone(&self.shared), alternatives);
+            let alternatives = RpcTarget {
+                addresses: alternatives,
+                cluster: self.cluster().any_generation(),
+                instance: InstanceId::default(),
+                ..self.target
+            };
+            let monitor = monitor_path(Arc::clone(&self.shared), alternatives, self.tls.clone());
             self.path_task = Some(tokio::spawn(monitor).abort_handle());
         }
     }
@@ -379,7 +395,7 @@ fn check_identity(
 }
 
 /// Closes the connection when its network path is dead.
-async fn monitor_path(shared: Arc<Shared>, alternatives: Vec<String>) {
+async fn monitor_path(shared: Arc<Shared>, alternatives: RpcTarget, tls: Option<Tls>) {
     let options = PathOptions::default();
     let is_waiting = || !shared.pending.lock().responses.is_empty();
     let send_keepalive = || drop(shared.outgoing.send(shared.keepalive.clone()));
@@ -387,15 +403,28 @@ async fn monitor_path(shared: Arc<Shared>, alternatives: Vec<String>) {
         shared.request_sent.notified().await;
         let path_fails = wait_for_path_failover(
             &shared.last_received,
-            &alternatives,
             &options,
             is_waiting,
             send_keepalive,
+            || is_welcome_at_any(&alternatives, tls.as_ref()),
         );
         if path_fails.await {
             return shared.close("the server is silent, and another address answers");
         }
     }
+}
+
+/// An accepted connection would prove too little, because the kernel also accepts it for a server
+/// that is overloaded, and for a standby that refuses clients. A client that gave up for those
+/// would repeat its requests, and so keep a slow server from ever answering.
+async fn is_welcome_at_any(target: &RpcTarget, tls: Option<&Tls>) -> bool {
+    let mut attempts = Vec::new();
+    for address in &target.addresses {
+        let target = RpcTarget { addresses: vec![address.clone()], ..*target };
+        attempts.push(async move { handshake(&target, tls, IDLE_TIMEOUT).await.map_err(drop) });
+    }
+
+    matches!(timeout(HANDSHAKE_TIMEOUT, first_success(attempts, ())).await, Ok(Ok(_)))
 }
 
 async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn Stream>>>) {

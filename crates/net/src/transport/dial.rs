@@ -25,6 +25,9 @@ use super::{OnEvent, PeerEvent, TransportConfig, first_success, happy_eyeballs, 
 use crate::error::Error;
 use crate::path_monitor::PathOptions;
 
+/// Time for one of the other addresses to accept a connection.
+const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Dials until it is dropped, which also closes the connection.
 #[derive(Debug)]
 pub struct Dialer {
@@ -148,8 +151,12 @@ impl DialTask {
         let mut others = self.addresses.clone();
         others.retain(|other| other != address);
         let send_probe = || shared.send_keepalive();
+        // Only the state machine can greet, and it sees one connection at a time.
+        let try_others = || async {
+            happy_eyeballs::connect_to_any(&others, ALTERNATIVES_TIMEOUT).await.is_ok()
+        };
         let failover =
-            wait_for_path_failover(&shared.last_received, &others, &path, || true, send_probe);
+            wait_for_path_failover(&shared.last_received, &path, || true, send_probe, try_others);
 
         tokio::select! {
             ended = running => ended,

@@ -9,11 +9,7 @@ use std::time::Duration;
 use outrigger_wal::Micros;
 use tokio::time::{Instant, sleep};
 
-use super::connect_to_any;
 use crate::path_monitor::{PathAction, PathMonitor, PathOptions};
-
-/// Time for one of the other addresses to answer.
-const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time at which a connection last received something, for observers outside its task. Clones share
 /// it.
@@ -45,24 +41,25 @@ impl LastReceived {
     }
 }
 
-/// Watches a connection whose peer owes an answer and also has the addresses `alternatives`.
+/// Watches a connection whose peer owes an answer and has other addresses too.
 /// Returns `true` if the connection should be abandoned: it is silent although its peer was probed,
 /// and another address answers. Returns `false` when `is_waiting` does.
 ///
 /// `send_probe` sends something that is answered at once, such as a `Keepalive` from the side that
-/// dialled.
+/// dialled. `try_alternatives` finds out, in limited time, whether another address answers.
 ///
 /// # Cancel safety
 /// Dropping the future stops the watch and leaves nothing behind.
-pub(crate) async fn wait_for_path_failover(
+pub(crate) async fn wait_for_path_failover<F: Future<Output = bool>>(
     last_received: &LastReceived,
-    alternatives: &[String],
     options: &PathOptions,
     is_waiting: impl Fn() -> bool,
     send_probe: impl Fn(),
+    try_alternatives: impl Fn() -> F,
 ) -> bool {
     let began = last_received.now();
-    let mut path = PathMonitor::new(began, !alternatives.is_empty());
+    let has_other_addresses = true;
+    let mut path = PathMonitor::new(began, has_other_addresses);
     let mut latest = began;
     while is_waiting() {
         if last_received.last() > latest {
@@ -80,7 +77,7 @@ pub(crate) async fn wait_for_path_failover(
             }
             PathAction::TryAlternative => {
                 path.on_alternative_started();
-                let answers = connect_to_any(alternatives, ALTERNATIVES_TIMEOUT).await.is_ok();
+                let answers = try_alternatives().await;
                 if last_received.last() > latest {
                     latest = last_received.last();
                     path.on_received(latest);
