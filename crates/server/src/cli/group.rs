@@ -44,7 +44,7 @@ enum Verb {
     Init,
     /// Show the role and the progress of each node, and what needs attention
     State,
-    /// Make a mirror the primary, without a failed write
+    /// Make a mirror the primary, after the open writes have committed
     Switchover {
         /// The mirror that takes over [default: one that is in sync]
         #[arg(long, value_name = "HOST:PORT")]
