@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{RecoverMode, Request, Task};
+use outrigger_cluster::admin::{Answer, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{CATALOG, Dbid, DesiredState, ExitCause, Input, ProcessState, Rebuild};
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -621,8 +621,8 @@ fn a_standby_is_added_through_the_voters_and_removed_again() {
     assert!(fleet.state().instances.iter().all(|instance| instance.dbid != Dbid(2)));
 }
 
-/// The standby was in sync, and its host is lost.
-fn with_lost_standby() -> Fleet {
+/// The standby is in sync. Also returns the configuration of the catalog.
+fn with_standby() -> (Fleet, ShardConfig) {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.done(&add_standby_request("smdw"));
     fleet.run(Duration::from_millis(100));
@@ -632,6 +632,26 @@ fn with_lost_standby() -> Fleet {
     let own = next(&fleet.swaps.last().unwrap().1.clone(), |new| new.replicas[1].is_member = true);
     fleet.world.step(Input::CatalogConfig { config: own.clone() });
     fleet.run(Duration::from_secs(1));
+    (fleet, own)
+}
+
+#[test]
+fn a_switchover_to_the_standby_is_answered_before_the_standby_can_act_on_it() {
+    let (mut fleet, _) = with_standby();
+    fleet.applies = false;
+    let op = fleet.begin(&Request::Submit(Task::Switchover(CATALOG)));
+    fleet.world.apply_waiting();
+    let Some(Answer::Submitted(id)) = fleet.world.answer(op) else { panic!("no answer") };
+    assert!(!fleet.operation(id).step.starts_with("switching over"));
+
+    fleet.applies = true;
+    fleet.run(Duration::from_secs(1));
+    assert!(fleet.operation(id).step.starts_with("switching over"));
+}
+
+/// The standby was in sync, and its host is lost.
+fn with_lost_standby() -> Fleet {
+    let (mut fleet, own) = with_standby();
     fleet.lose_host("smdw");
 
     let own = next(&own, |new| new.replicas[1].is_member = false);

@@ -8,7 +8,7 @@ use crate::catalog::{CatalogState, Change};
 use crate::coordinator::change_batches::BatchOrder;
 use crate::coordinator::connections::Requester;
 use crate::coordinator::event::Action;
-use crate::coordinator::{Coordinator, address_changes};
+use crate::coordinator::{CATALOG, Coordinator, address_changes};
 
 /// Limits the operations on replicas, which may wait for a lost host for any time.
 const MAX_RUNNING: usize = 32;
@@ -61,9 +61,17 @@ impl Coordinator {
         administrator: String,
         changes: &mut Vec<Change>,
     ) -> Result<Answer, String> {
-        let Plan { kind, title, steps } = self.plan(state, task)?;
+        let Plan { kind, title, mut steps } = self.plan(state, task)?;
         if steps.is_empty() {
             return Ok(Answer::Done { text: "nothing has to be done".to_owned() });
+        }
+
+        // ORDER: the standby deposes this coordinator as soon as it sees its step. That takes a
+        // later record than the submission, whose answer would otherwise race with the activation.
+        if let Some(Step::Switchover { to, .. }) = steps.first()
+            && state.row_of(*to).is_some_and(|(_, row)| row.shard == CATALOG)
+        {
+            steps.insert(0, Step::AwaitVotes);
         }
 
         let id = state.next_operation_id();
