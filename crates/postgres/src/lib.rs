@@ -22,4 +22,4 @@ mod version;
 
 pub use cli::main;
 #[cfg(any(test, feature = "testing"))]
-pub use testing::{fuzz_client, fuzz_records, fuzz_server};
+pub use testing::{fuzz_client, fuzz_records, fuzz_server, fuzz_state};

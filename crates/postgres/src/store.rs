@@ -401,7 +401,15 @@ fn read_state(path: &Path) -> Result<Committed> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Committed::default()),
         read => read.map_err(|error| StoreError::io(path, "read", &error))?,
     };
+    decode_state(path, &bytes)
+}
 
+#[cfg(any(test, feature = "testing"))]
+pub(crate) fn is_state_file(bytes: &[u8]) -> bool {
+    decode_state(Path::new("state"), bytes).is_ok()
+}
+
+fn decode_state(path: &Path, bytes: &[u8]) -> Result<Committed> {
     // ORDER: the checksum comes first. A corrupt store is rebuilt, while one of another version
     // must be left as it is, and a flipped bit must not pass for that.
     let content = match bytes.split_last_chunk() {

@@ -10,9 +10,12 @@ use bytes::{BufMut, Bytes};
 use crc32c::{crc32c, crc32c_append};
 use outrigger::wal::Lsn;
 
-use crate::log::{Command, Digest, History, Log, Promise, Scanner, Server, State, System};
+use crate::log::{
+    Command, Digest, History, Log, Promise, Receipt, Refusal, Scanner, Server, State, System,
+};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, Socket, Wire, identify};
-use crate::service::{Answer, Next, Request, TlsRequest, answer, negotiate};
+use crate::service::{Answer, Next, Report, Request, TlsRequest, answer, negotiate};
+use crate::store::is_state_file;
 
 pub(crate) const SEGMENT: u64 = 1 << 20;
 pub(crate) const SYSTEM: System = System { id: 7, segment_bytes: SEGMENT };
@@ -240,6 +243,18 @@ pub fn fuzz_server(input: &[u8]) {
         }
     };
     block_on::<Result<()>>(serve).ok();
+}
+
+/// Decodes the input as a node's state file, as replicated commands, and as a node's answers.
+pub fn fuzz_state(input: &[u8]) {
+    is_state_file(input);
+    is_state_file(&[input, &crc32c(input).to_le_bytes()].concat());
+    postcard::from_bytes::<(Vec<Command>, Vec<Result<Receipt, Refusal>>)>(input).ok();
+
+    for line in input.split(|byte| *byte == b'\n') {
+        serde_json::from_slice::<Report>(line).ok();
+        serde_json::from_slice::<(State, String)>(line).ok();
+    }
 }
 
 fn peer(input: &[u8]) -> impl Socket + use<> {

@@ -1,6 +1,6 @@
 //! The versions of what outlives a process or passes between two releases.
 //!
-//! Each has a fixture in `crates/postgres/fixtures`. Once a version is released, a change of its
+//! Each has a fixture in `fuzz/corpus/pg_state`. Once a version is released, a change of its
 //! fixture needs a new version.
 
 /// Of the file `state` in the store, which also travels in snapshots.

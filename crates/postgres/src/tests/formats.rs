@@ -17,7 +17,8 @@ use crate::testing::SEGMENT;
 use crate::version;
 
 fn assert_fixture(name: &str, encoded: &[u8]) {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(name);
+    let fixture =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/pg_state").join(name);
     if fs::read(&fixture).is_ok_and(|bytes| bytes == encoded) {
         return;
     }

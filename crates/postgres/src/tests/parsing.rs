@@ -5,13 +5,20 @@ use crate::config::Config;
 use crate::log::{History, Promise, State};
 use crate::protocol::Endpoint;
 use crate::store::write_file;
-use crate::testing::{SEGMENT, block_on, fuzz_client, fuzz_records, fuzz_server, receive};
+use crate::testing::{
+    SEGMENT, block_on, fuzz_client, fuzz_records, fuzz_server, fuzz_state, receive,
+};
 
 #[test]
 fn no_bytes_from_a_server_or_a_client_cause_a_panic() {
     run_inputs("pg_records", 3_000, 100, fuzz_records);
     run_inputs("pg_client", 10_000, 1_000, fuzz_client);
     run_inputs("pg_server", 10_000, 1_000, fuzz_server);
+}
+
+#[test]
+fn no_bytes_from_a_disk_or_another_node_cause_a_panic() {
+    run_inputs("pg_state", 10_000, 1_000, fuzz_state);
 }
 
 #[test]
