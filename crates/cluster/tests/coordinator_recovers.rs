@@ -640,8 +640,12 @@ fn a_switchover_to_the_standby_is_answered_before_the_standby_can_act_on_it() {
     let (mut fleet, _) = with_standby();
     fleet.applies = false;
     let op = fleet.begin(&Request::Submit(Task::Switchover(CATALOG)));
-    fleet.world.apply_waiting();
-    let Some(Answer::Submitted(id)) = fleet.world.answer(op) else { panic!("no answer") };
+    let answer = (0..20).find_map(|_| {
+        fleet.run(Duration::from_millis(50));
+        fleet.world.apply_waiting();
+        fleet.world.answer(op)
+    });
+    let Some(Answer::Submitted(id)) = answer else { panic!("{answer:?}") };
     assert!(!fleet.operation(id).step.starts_with("switching over"));
 
     fleet.applies = true;
