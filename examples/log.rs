@@ -5,6 +5,7 @@
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::error::Error;
+use std::process::ExitCode;
 use std::thread;
 
 use outrigger::wal::{Lsn, Wal, WalOptions};
@@ -18,7 +19,14 @@ fn write_records(wal: &Wal, writer: u32) -> Result<(), outrigger::wal::Error> {
     Ok(())
 }
 
-fn main() -> Result<(), Box<dyn Error>> {
+#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
+fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let options = WalOptions { create: true, ..WalOptions::default() };
 

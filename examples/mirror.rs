@@ -6,6 +6,7 @@
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,14 @@ use outrigger_wal::format::Record;
 use outrigger_wal::{Lsn, disk};
 use parking_lot::Mutex;
 
-fn main() -> Result<(), Box<dyn Error>> {
+#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
+fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let primary_store = Arc::new(Counter::open(&dir.path().join("store-a"))?);
     let mirror_store = Arc::new(Counter::open(&dir.path().join("store-b"))?);

@@ -3,6 +3,7 @@
 //! README.md in this directory starts three nodes and kills one.
 
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 
 use outrigger::{Node, NodeConfig, StateMachine};
 use serde::{Deserialize, Serialize};
@@ -54,8 +55,15 @@ async fn serve(node: Node<Accounts>, mut client: TcpStream) -> Result<(), Error>
     Ok(())
 }
 
+#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
+fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Error> {
+async fn run() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;

@@ -1,6 +1,7 @@
 //! A queue of jobs with leases and long polls. README.md in this directory shows its commands.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use outrigger::{ApplyContext, Node, NodeConfig, ReadLevel, StateMachine, wal::Lsn};
@@ -110,8 +111,15 @@ async fn serve(node: Node<Queue>, client: TcpStream) -> Result<(), Error> {
     Ok(())
 }
 
+#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
+fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Error> {
+async fn run() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;

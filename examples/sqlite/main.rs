@@ -6,6 +6,7 @@ mod frames;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use outrigger::{Engine, Node, NodeConfig, PrimaryGuard, ReadLevel};
@@ -18,7 +19,14 @@ use self::database::{Database, Error};
 /// A transaction whose client is silent for this long is rolled back, because all others wait.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
 
-fn main() -> Result<(), Error> {
+#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
+fn main() -> ExitCode {
+    let Err(error) = run_server() else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run_server() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?)?;
