@@ -36,7 +36,8 @@ pub struct NodeStatus {
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
     /// The address at which the primary serves clients, if it has told one
-    /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)).
+    /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)). It is this node's own only
+    /// while its role is [`NodeRole::Primary`].
     pub primary_client_address: Option<String>,
     /// The number of the primary's epoch. It grows with each change of primary.
     pub epoch: u64,
@@ -132,18 +133,22 @@ impl NodeCore {
         let primary = config.and_then(|config| config.replica(config.primary)?.addresses.first());
         let is_same_primary = self.status.primary.as_ref() == primary;
 
+        // A recorded primary that does not serve must not redirect its clients to itself.
+        let role = self.role(config);
+        let primary_client_address = if primary == Some(&self.options.address) {
+            self.options.client_address.clone().filter(|_| role == NodeRole::Primary)
+        } else {
+            self.status.primary_client_address.clone().filter(|_| is_same_primary)
+        };
+
         let replica = self.replica();
         let time_ahead = replica.map(|it| it.time_ahead).filter(|lead| *lead > CLOCK_TOLERANCE);
         let status = NodeStatus {
-            role: self.role(config),
+            role,
             group: self.vote.as_ref().map(Acceptor::cluster),
             waiting: self.shown_waiting(),
             primary: primary.cloned(),
-            primary_client_address: self
-                .status
-                .primary_client_address
-                .clone()
-                .filter(|_| is_same_primary),
+            primary_client_address,
             epoch: config.map_or(0, |config| config.epoch.number),
             in_sync: config.map_or(0, |config| self.count_in_sync(config)),
             // The lead shrinks all the time, and each change of the status wakes its watchers.

@@ -184,6 +184,22 @@ fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
 }
 
 #[test]
+fn a_primary_shows_its_own_client_address_only_while_it_serves() {
+    let mut first = Member::open("a", value_with(2));
+    first.core.options.client_address = Some("clients".to_owned());
+    first.replica.role = Role::Primary;
+
+    for is_serving in [false, true, false] {
+        first.replica.is_serving = is_serving;
+        first.step(Input::ReplicaChanged);
+
+        let status = first.core.status();
+        assert_eq!(status.primary.as_deref(), Some("a"));
+        assert_eq!(status.primary_client_address.as_deref(), is_serving.then_some("clients"));
+    }
+}
+
+#[test]
 fn each_founding_tries_again_to_read_a_log_that_the_last_one_could_not() {
     let mut survivors = [Member::open("c", value_with(3))];
     survivors[0].log = Err(ErrorKind::System);
