@@ -82,6 +82,11 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["add-node", &peers[3]]).ok();
     wait_for_roles(["primary", "witness", "mirror"]);
     group(&["remove-node", &peers[1]]).ok();
+    eventually("the removed node is shown as no member", || {
+        let state = run(&["group", "--peers", &peers[1..].join(","), "state", "--json"]);
+        let json: Value = serde_json::from_str(&state.out).unwrap_or_default();
+        json["nodes"][0]["role"] == "no member"
+    });
     second.blocking().shutdown().unwrap();
     assert_eq!(fourth.blocking().write(1), Ok(6));
 

@@ -52,7 +52,14 @@ impl NodeCore {
             }
             EntryStep::Found { first } => Acceptor::create(draws.group, voter, first),
             EntryStep::Accept { group, first } => Acceptor::create(group, voter, first),
-            EntryStep::Join { group, accepted } => Acceptor::join(group, draws.voter, accepted),
+            EntryStep::Join { group, accepted } => {
+                // The earlier reason may ask for this node to be added, which has now happened.
+                if let Some(waiting) = &mut self.waiting {
+                    let reason = format!("this node is joining group {group}");
+                    *waiting = Waiting { on: WaitingFor::Admission, reason };
+                }
+                Acceptor::join(group, draws.voter, accepted)
+            }
         };
 
         match vote {

@@ -108,7 +108,9 @@ pub fn admit_member(
 
     let kind = match (added, kind) {
         (None, None) if !has_vote => {
-            return MemberStep::Refuse("it is no member of the group; add it first");
+            return MemberStep::Refuse(
+                "it is no member of the group; shut it down if it was removed, or else add it",
+            );
         }
         (Some(MemberKind::Witness), Some(_)) => {
             return MemberStep::Refuse("it holds the data; remove it before it becomes a witness");

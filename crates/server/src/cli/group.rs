@@ -296,6 +296,7 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         _ if node.group().is_none() => "empty",
         _ if is_stranger(state, node) && node.is_same_group(&state.newest) => "old generation",
         _ if is_stranger(state, node) => "other group",
+        _ if !state.newest.members.contains(&node.address) => "no member",
         NodeRole::Primary => "primary",
         NodeRole::Mirror => "mirror",
         NodeRole::Learner if state.newest.read_replicas.contains(&node.address) => "read replica",
