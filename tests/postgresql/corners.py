@@ -319,6 +319,8 @@ def a_client_needs_a_certificate_and_only_an_operator_may_fence():
     group.ask("state --tls tls/reader-bob")
     for verb in ["fence", "reset --accept-data-loss"]:
         assert "operator's certificate" in group.ask(f"{verb} --tls tls/reader-bob", 2)
+    run("outrigger cert tls --host db9")
+    assert "rejects this certificate" in group.ask("fence --tls tls/host-db9", 2)
     run("outrigger cert tls --revoke reader-bob")
     until(lambda: identify("tls/reader-bob", "", 2), what="the reader is refused")
     Writers(a).commit()

@@ -18,7 +18,8 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// [`ErrorKind::Config`] without [`NodeConfig::tls`](super::NodeConfig::tls), and
-    /// [`ErrorKind::Refused`] if the client shows no valid certificate for this group.
+    /// [`ErrorKind::Refused`] if the client shows no valid certificate for this group. If that is
+    /// because the connection has closed or failed, a [`std::io::Error`] is among its sources.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. It has no time limit of its own.
@@ -30,8 +31,10 @@ impl<S: ReplicatedState> Node<S> {
         let tls = self.shared.local.tls();
         let tls =
             tls.ok_or_else(|| Error::new(ErrorKind::Config, "this node has no certificate"))?;
-        let (stream, peer) =
-            tls.accept_protocol(io, protocol.as_bytes()).await.map_err(Error::refused)?;
+        let (stream, peer) = tls
+            .accept_protocol(io, protocol.as_bytes())
+            .await
+            .map_err(|error| Error::refused(&error).with_source(error))?;
         let subject = match peer {
             PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
             PeerIdentity::Operator(name) => Subject::Operator(name),

@@ -1,6 +1,7 @@
 //! How a command reaches the nodes, of which any minority may be down or silent.
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use rustls::AlertDescription;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
@@ -91,9 +93,14 @@ impl Group {
         // The PG* variables of the environment are meant for PostgreSQL, so they are left out.
         let conninfo = self.conninfo(&[node.to_owned()])?;
         let endpoint = Endpoint::parse_in(&conninfo, Environment::new())?.remove(0);
-        let mut client = Client::connect(&endpoint, Purpose::Sql)
-            .await
-            .with_context(|| format!("cannot connect to {endpoint}, the port after {node}"))?;
+        let mut client = Client::connect(&endpoint, Purpose::Sql).await.map_err(|error| {
+            let message = if is_certificate_rejected(&error) {
+                format!("{node} rejects this certificate; use a valid operator's, not a host's")
+            } else {
+                format!("cannot connect to {endpoint}, the port after {node}")
+            };
+            error.context(message)
+        })?;
 
         client.timeout = PATIENCE;
         let answer = client.value(&request.to_query()?).await?;
@@ -166,9 +173,46 @@ pub(super) async fn patiently<T>(attempt: impl AsyncFn() -> Result<T>) -> Result
 
         let is_final =
             matches!(SqlError::code_of(&error), Some(code::NOT_AUTHORIZED | code::NOT_SUPPORTED));
-        if is_final || Instant::now() >= deadline {
+        if is_final || is_certificate_rejected(&error) || Instant::now() >= deadline {
             return Err(error);
         }
         sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns whether a node has answered our certificate with a TLS alert.
+fn is_certificate_rejected(error: &anyhow::Error) -> bool {
+    let cause = error.downcast_ref().and_then(io::Error::get_ref);
+    matches!(
+        cause.and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::AlertReceived(
+            AlertDescription::BadCertificate
+                | AlertDescription::CertificateExpired
+                | AlertDescription::CertificateRevoked
+                | AlertDescription::CertificateUnknown
+                | AlertDescription::UnknownCA
+        ))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_is_not_repeated_after_its_certificate_was_rejected() {
+        for (alert, is_repeated) in
+            [(AlertDescription::CertificateUnknown, false), (AlertDescription::InternalError, true)]
+        {
+            let failure = Cell::new(Some(rustls::Error::AlertReceived(alert)));
+            let attempt = async || match failure.take() {
+                Some(error) => Err(io::Error::other(error)).context("cannot connect"),
+                None => Ok(()),
+            };
+
+            assert_eq!(patiently(attempt).await.is_ok(), is_repeated, "{alert:?}");
+        }
     }
 }

@@ -162,7 +162,12 @@ impl Attempt<'_> {
         let outcome = match rehearsed {
             Ok(()) => Rehearsal::Passed,
             // These two say nothing about a failover, so the previous outcome stands.
-            Err(error) if error.is::<Interrupted>() => return Err(error),
+            Err(error) if error.is::<Interrupted>() => {
+                if self.settings.is_none() {
+                    say(format!("the settings of {endpoint} are as they were before the check"));
+                }
+                return Err(error);
+            }
             Err(error) if error.downcast_ref() == Some(&Refusal::HeldBack) => return Err(error),
             Err(ref error) => Rehearsal::Failed { reason: with_causes(error) },
         };

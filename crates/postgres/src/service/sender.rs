@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Chain, Result, bail, ensure};
 use outrigger::ReadLevel;
 use outrigger::tls::Subject;
 use outrigger::wal::Lsn;
@@ -63,7 +63,7 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
                 .node
                 .accept_tls(socket, "postgresql")
                 .await
-                .inspect_err(|error| tracing::warn!("{peer}: {error}"))?;
+                .inspect_err(|error| log_failed_handshake(&peer, error))?;
             let Opening::Startup(startup) = negotiate(&mut socket, TlsRequest::Decline).await?
             else {
                 bail!("the client has asked for TLS twice");
@@ -84,6 +84,16 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
     // In a task of its own, the session is free of the limits on greetings.
     tokio::spawn(session.run());
     Ok(())
+}
+
+/// A command closes its other connections as soon as one node has answered, so a client that merely
+/// leaves deserves no warning.
+fn log_failed_handshake(peer: &str, error: &outrigger::Error) {
+    if Chain::new(error).any(<dyn std::error::Error>::is::<std::io::Error>) {
+        tracing::debug!("{peer}: {error}");
+    } else {
+        tracing::warn!("{peer}: {error}");
+    }
 }
 
 /// The answer to a client that asks for TLS.
