@@ -36,8 +36,8 @@ pub struct NodeStatus {
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
     /// The address at which the primary serves clients, if it has told one
-    /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)). It is this node's own only
-    /// while its role is [`NodeRole::Primary`].
+    /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)). It is this node's own
+    /// only while its role is [`NodeRole::Primary`].
     pub primary_client_address: Option<String>,
     /// The number of the primary's epoch. It grows with each change of primary.
     pub epoch: u64,
