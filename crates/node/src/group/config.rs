@@ -76,7 +76,9 @@ pub struct NodeConfig {
     #[serde(default = "max_apply_lag_bytes")]
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be silent before another node takes over, or unable to work before
-    /// it steps down. A process that has exited is noticed at once. Default 700 ms.
+    /// it steps down. A process that has exited is noticed at once, by its closed connections.
+    /// Connections also close after 10 s of silence, or when a vote takes more than 1.5 s, so no
+    /// value rules a failover out. Default 700 ms.
     #[serde(default = "takeover", with = "humantime_serde")]
     pub takeover: Duration,
     /// How long a write, a read or a change of the members may take. Default 10 s.

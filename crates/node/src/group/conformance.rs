@@ -1,7 +1,11 @@
 //! Tests an engine on real nodes, above all for the WAL rule.
 //!
-//! The group is a pair that commits only on both replicas, and a witness. So once the mirror is
-//! shut down, the primary goes on executing transactions that cannot commit.
+//! The group is a pair that commits only on both replicas. So once the mirror is shut down, the
+//! primary goes on executing transactions that cannot commit.
+//!
+//! The whole check has to run in one epoch, so the pair has no witness: a takeover then needs the
+//! primary's own vote. A long `takeover` would not be enough, because connections time out on a busy
+//! machine, and a closed connection counts as a primary that has exited.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -14,6 +18,7 @@ use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
 
 use super::{Node, NodeConfig, PrimaryGuard};
 use crate::engine::Engine;
+use crate::settings::DAY;
 use crate::state_machine::copy_files;
 
 type Verdict = Result<(), Box<dyn Error + Send + Sync>>;
@@ -21,14 +26,14 @@ type Verdict = Result<(), Box<dyn Error + Send + Sync>>;
 const BEFORE_SNAPSHOT: Range<u64> = 0..10;
 const AFTER_SNAPSHOT: Range<u64> = 10..20;
 const UNCOMMITTED: Range<u64> = 20..40;
-/// Long enough that a busy machine causes no failover.
+/// How long a step may take on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Checks that a mirror replays what the primary has executed, and that a store which
 /// [runs ahead](StateStore::runs_ahead) keeps uncommitted changes out of its checkpoints, snapshots
 /// and fingerprints. It blocks for a few seconds, and cuts no power, so it finds no missing sync.
 ///
-/// - `dir` is an empty directory, and `peers` are three free loopback addresses.
+/// - `dir` is an empty directory, and `peers` are two free loopback addresses.
 /// - `execute` runs a transaction that leaves a trace of its number in the store. It must not wait
 ///   for the commit.
 /// - `observe` returns the content of a store, with the changes that are not committed yet.
@@ -39,22 +44,20 @@ const PATIENCE: Duration = Duration::from_secs(120);
 pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
     engine: &Engine<S>,
     dir: &Path,
-    peers: &[String; 3],
+    peers: &[String; 2],
     execute: impl Fn(&PrimaryGuard<Engine<S>>, u64) -> Result<(), Box<dyn Error + Send + Sync>>,
     observe: impl Fn(&S) -> T,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let open = |name: &str, address: &String| {
         let config = NodeConfig::new(dir.join(name), address, peers)
             .with_init(true)
-            .with_replicas(2)
             .with_min_in_sync(2)
-            .with_takeover(PATIENCE)
+            .with_takeover(DAY)
             .with_write_timeout(PATIENCE);
         Node::<Engine<S>>::open_with_blocking(config, engine.clone())
     };
     let primary = open("primary", &peers[0])?;
     let mirror = open("mirror", &peers[1])?;
-    let witness = open("witness", &peers[2])?;
 
     let guard = primary.blocking().primary()?;
     let store = guard.store()?;
@@ -105,7 +108,6 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
         primary.blocking().shutdown()?;
         saved.map_err(|_| "a snapshot waits for the mirror, which may be waiting for a snapshot")?
     })?;
-    witness.blocking().shutdown()?;
 
     let closed = dir.join("primary/store");
     let crashed = dir.join("crashed");

@@ -125,7 +125,7 @@ async fn a_change_that_is_not_committed_is_never_read_and_is_gone_after_a_failov
 #[test]
 fn the_conformance_test_catches_each_breach_of_the_wal_rule() {
     let check = |leak| {
-        let group = Group::new(3);
+        let group = Group::new(2);
         let peers = group.peers.clone().try_into().unwrap();
         let execute = |guard: &_, number: u64| {
             drop(Ledger::execute(guard, number.to_le_bytes())?);
