@@ -33,7 +33,7 @@ use outrigger_wal::format::Record;
 ///   [`BatchContinues`](outrigger_wal::format::RecordFlag::BatchContinues). A reader, a
 ///   [`snapshot`](Self::snapshot) and a restart see the whole batch or nothing of it.
 /// - *Idempotence.* The store ignores records that end at or before [`applied`](Self::applied), so
-///   that replay may start earlier.
+///   that replay may start earlier. A `Node` filters them out for the store of an `Engine`.
 /// - *Checkpoints.* After a crash at any moment the store has the state of its latest checkpoint.
 ///   [`applied`](Self::applied) and [`checkpointed`](Self::checkpointed) then return that LSN. A
 ///   store may make checkpoints on its own. If replaying a record twice is harmless, a checkpoint may
@@ -63,6 +63,9 @@ pub trait StateStore: Send + Sync {
     /// Makes everything applied so far durable and returns its LSN. A later crash falls back to
     /// this state or a newer one. Records are applied concurrently, so slow work here must not
     /// block `apply`. A call on request may overlap with one that the growth of the log has caused.
+    ///
+    /// A store for which the moment is bad may return the LSN of its previous checkpoint, and the
+    /// log from there on is kept.
     ///
     /// # Durability
     /// Files and directories are synced before this returns.
