@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use outrigger::{Node, NodeConfig, NodeRole, ReadLevel, StateMachine};
+use futures_util::future::{BoxFuture, select_all};
+use outrigger::{Node, NodeConfig, ReadLevel, StateMachine};
 use tokio::time::timeout;
 
 use crate::accounts::{Accounts, Transfer};
@@ -35,17 +35,17 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
         nodes.push(Node::open(config).await?);
     }
 
-    let mut primary = None;
-    for (number, node) in nodes.iter().enumerate() {
+    // The replicas count as in sync a moment before one of them serves.
+    let serving = select_all(nodes.iter().map(|node| Box::pin(node.primary())));
+    let (guard, primary, _) = timeout(Duration::from_secs(60), serving).await?;
+    guard?;
+
+    for node in &nodes {
         let mut status = node.status();
         let in_sync = status.wait_for(|status| status.in_sync == replicas);
-        let status = timeout(Duration::from_secs(60), in_sync).await??;
-        if status.role == NodeRole::Primary {
-            primary = Some(number);
-        }
+        timeout(Duration::from_secs(60), in_sync).await??;
     }
 
-    let primary = primary.ok_or("no node is the primary")?;
     Ok(Box::new(Nodes { nodes, primary }))
 }
 
