@@ -76,6 +76,24 @@ async fn frames_arrive_in_order_with_their_blocks() {
     assert_eq!(accepted.queued_bytes(), 0);
 }
 
+#[tokio::test]
+async fn a_client_that_never_pauses_leaves_the_thread_to_others() {
+    let (_outbox, mut events, mut raw) = half(&TransportConfig::default(), 1 << 20).await;
+    let request = head(&Message::Request { op: 1, service: Service::Rows, body: Bytes::new() });
+    raw.write_all(&request.repeat(1000)).await.unwrap();
+
+    let other_task = tokio::spawn(async move {
+        let mut received = 0;
+        while received < 1000 {
+            events.next().await;
+            let in_one_turn = 1 + std::iter::from_fn(|| events.try_next()).count();
+            assert!(in_one_turn <= 16, "{in_one_turn} requests came before this task's turn");
+            received += in_one_turn;
+        }
+    });
+    other_task.await.unwrap();
+}
+
 /// Large blocks arrive page-aligned and padded with zeros, ready for direct I/O. Small blocks would
 /// waste their pages.
 #[tokio::test]

@@ -23,6 +23,10 @@ use crate::message::Message;
 
 /// Largest number of queued bytes in one batch of writes.
 const BATCH_BYTES: u64 = 256 * 1024;
+/// Number of requests after which the other connections of the thread get their turn. Tokio would
+/// allow 128, and a new client needs about ten turns until its first answer. A few dozen clients
+/// that never pause could then make handshakes and heartbeats miss their deadlines.
+const REQUESTS_PER_TURN: u64 = 8;
 /// Limits on time and bytes for reading from a connection that this side has closed.
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES: usize = 64 * 1024;
@@ -199,6 +203,8 @@ impl<W: ConnectionObserver> Task<'_, W> {
         let limits = limits.await.map_err(|_| timed_out("this side's answer", deadline))?;
         reader.open(limits);
         self.observer.on_opened();
+
+        let mut requests: u64 = 0;
         while let Some(frame) = reader.next().await? {
             // Only the first greeting was checked against the certificate, and an owner that has
             // forgotten this connection would take another one at its word.
@@ -212,7 +218,15 @@ impl<W: ConnectionObserver> Task<'_, W> {
             if self.side == Side::Accepted && matches!(frame.message, Message::Keepalive) {
                 self.shared.send_keepalive();
             }
+
+            let is_request = matches!(frame.message, Message::Request { .. });
             self.deliver(frame, &window).await;
+            if is_request {
+                requests += 1;
+                if requests.is_multiple_of(REQUESTS_PER_TURN) {
+                    tokio::task::yield_now().await;
+                }
+            }
         }
         Ok(())
     }
