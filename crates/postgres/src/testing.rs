@@ -189,9 +189,14 @@ pub fn fuzz_records(input: &[u8]) {
     assert!(scanner.whole() == SEGMENT || log.ends.contains(&scanner.whole()));
 }
 
-/// Logs in to a server that sends the input, and streams from it into a state.
+/// Logs in to a server that sends the input, and streams from it into a state. Also judges the input
+/// as that server's `synchronous_standby_names`.
 pub fn fuzz_client(input: &[u8]) {
     block_on(receive(input, &mut State::default())).ok();
+
+    let names = String::from_utf8_lossy(input);
+    let promise = Promise::of(&names, "g", &["b".to_owned()], 2);
+    assert!(!promise.is_given() || names.contains(['g', 'G']));
 }
 
 pub(crate) async fn receive(input: &[u8], state: &mut State) -> Result<()> {
@@ -254,6 +259,8 @@ pub fn fuzz_state(input: &[u8]) {
     for line in input.split(|byte| *byte == b'\n') {
         serde_json::from_slice::<Report>(line).ok();
         serde_json::from_slice::<(State, String)>(line).ok();
+        serde_json::from_slice::<Result<Receipt, Refusal>>(line).ok();
+        serde_json::from_slice::<Result<u64, Refusal>>(line).ok();
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
+use outrigger_replica::format_check::samples;
 
 use super::first;
 use super::retention::{retain, with_archive};
@@ -117,6 +118,19 @@ fn the_commands_and_their_replies_equal_their_fixture() {
     let decoded: Exchange = postcard::from_bytes(&bytes).unwrap();
     assert_eq!(format!("{decoded:?}"), format!("{exchange:?}"));
     assert_fixture(&format!("commands-{}", version::COMMANDS), &bytes);
+}
+
+#[test]
+fn every_refusal_equals_its_fixture() {
+    let mut text = String::new();
+    for (_, answer) in samples::<Result<u64, Refusal>>() {
+        let for_commands = serde_json::to_string(&answer).unwrap();
+        let for_nodes = postcard::to_stdvec(&answer).unwrap();
+        text += &format!("{for_commands}\n{}\n", for_nodes.escape_ascii());
+    }
+
+    let name = format!("refusals-{}-{}", version::COMMANDS, version::REQUESTS);
+    assert_fixture(&name, text.as_bytes());
 }
 
 #[test]
