@@ -32,6 +32,10 @@ def a_check_finds_what_would_fail_and_leaves_no_trace():
     b.sql("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
     group.shows("must be repeated: the standby has no free slot")
 
+    run("chmod 500 b/pg_replslot")
+    assert "cannot create a slot" in group.take_over(b, "--check", 2)
+    run("chmod 700 b/pg_replslot")
+
     run("chmod 400 b/postgresql.auto.conf")
     assert "ALTER SYSTEM fails" in group.take_over(b, "--check", 1)
     group.shows("ALTER SYSTEM fails")

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use postgres_protocol::escape::escape_literal;
 use tokio::time::sleep;
 
@@ -197,6 +197,19 @@ impl Standby {
              where {name} not in (select slot_name from pg_replication_slots)"
         );
         Ok(!self.client.query(&query).await?.is_empty())
+    }
+
+    /// Shows that [`Self::create_slot`] would work. The slot has another name, so that a failover
+    /// never relies on it, and is temporary, so that it cannot be left behind.
+    pub(super) async fn try_slot(&mut self, name: &str) -> Result<()> {
+        let query = format!(
+            "select pg_drop_replication_slot(
+                 (pg_create_physical_replication_slot('outrigger_pg_check', true, true)).slot_name)
+             where {} not in (select slot_name from pg_replication_slots)",
+            escape_literal(name)
+        );
+        self.client.query(&query).await.context("the standby cannot create a slot")?;
+        Ok(())
     }
 
     pub(super) async fn drop_slot(&mut self, name: &str) -> Result<()> {

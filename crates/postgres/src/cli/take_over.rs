@@ -183,6 +183,7 @@ impl Attempt<'_> {
     async fn rehearse(&mut self, view: &View) -> Result<()> {
         self.prepare(view).await?;
         self.standby.check_not_redirected().await?;
+        self.standby.try_slot(&view.name).await?;
         let settings = self.standby.save_settings().await??;
 
         // Such a standby would connect only after it has replayed what it is meant to hold back.

@@ -99,7 +99,7 @@ pub(crate) struct State {
     pub(crate) mode: Option<Mode>,
     /// The id of the group, which changes when the survivors of a lost majority found a generation.
     pub(crate) generation: u128,
-    /// The latest outcome for each address of a server.
+    /// The latest outcome for each address of a server, since that was last the source.
     pub(crate) rehearsals: Arc<BTreeMap<String, Rehearsal>>,
     /// The number of resets. Each log has a directory of its own.
     pub(crate) resets: u32,
@@ -163,6 +163,9 @@ impl State {
         log.set_source(server);
         self.uncompared = if tail.is_none() { Some(log.end()) } else { None };
         self.session += 1;
+
+        // It becomes a standby again by a rewind or a backup, which replace its settings.
+        Arc::make_mut(&mut self.rehearsals).remove(&server.address);
         Ok(())
     }
 
@@ -245,6 +248,7 @@ impl State {
                 }
                 self.resets += 1;
                 self.log = None;
+                self.rehearsals = Arc::default();
             }
         }
         Ok(())

@@ -1,7 +1,9 @@
 //! When the state allows a promotion, and what a failed one may take back.
 
 use super::{first, holding, stream};
-use crate::log::{CatchUp, Command, Order, Promise, Receipt, Refusal, Server, Sightings, State};
+use crate::log::{
+    CatchUp, Command, Order, Promise, Receipt, Refusal, Rehearsal, Server, Sightings, State,
+};
 use crate::rules::Rule;
 
 fn sighting(state: &State, promise: Promise) -> Command {
@@ -17,6 +19,21 @@ fn survivor() -> State {
     let mut state = holding(&first());
     state.apply(&Command::Generation(2)).unwrap();
     state
+}
+
+#[test]
+fn a_passed_check_counts_until_its_server_is_promoted_or_the_log_is_reset() {
+    let mut state = holding(&first());
+    let promoted = first().promote();
+    for server in [promoted.server().address, "other".to_owned()] {
+        state.apply(&Command::Rehearsed { server, outcome: Rehearsal::Passed }).unwrap();
+    }
+
+    state.apply(&promoted.connect(&state)).unwrap();
+    assert_eq!(Vec::from_iter(state.rehearsals.keys()), ["other"]);
+
+    state.apply(&Command::Order(Order::Reset { resets: 0 })).unwrap();
+    assert!(state.rehearsals.is_empty());
 }
 
 #[test]
