@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_sim::{SimDisk, SimDiskOptions};
+use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
 use outrigger_wal::{DurabilityEvidence, Error, Lsn, RecoverOptions, RecoveredLog, recover};
 
@@ -71,6 +71,35 @@ fn truncation_removes_and_saves_everything_after_it() {
     let mut known = options(HERE, log.control());
     known.evidence.durable = durable_mark(2, truncate_at);
     assert_eq!(recovered(&mut disk, &known).end, truncate_at);
+}
+
+// R24
+#[test]
+fn truncated_segments_stay_away_after_failed_syncs_and_a_power_cut() {
+    let (log, truncate_at) = log_to_truncate();
+    let mut original = SimDisk::new(SimDiskOptions::immediate(0));
+    for (file, bytes) in snapshot(&mut on_disk(&log)) {
+        original.set_file(file, &bytes);
+    }
+    recovered(&mut original, &options(HERE, log.control()));
+
+    let pending = truncate_options(&log, truncate_at);
+    for seed in 0..32 {
+        let disk = original.duplicate(seed);
+
+        // The second failure hits the recovery that cleans up after the first.
+        for nth in [1 + seed % 4, 1] {
+            disk.fail_nth(OpKind::Sync, nth);
+            recover(&mut disk.reopen(), &pending).ok();
+            disk.kill();
+        }
+        let truncated = (0..3).find_map(|_| recover(&mut disk.reopen(), &pending).ok());
+        assert_truncated(&truncated.flatten().unwrap(), &log, truncate_at);
+
+        disk.power_cut();
+        let found = recovered(&mut disk.reopen(), &options(HERE, log.control()));
+        assert_eq!(found.end, truncate_at, "seed {seed}");
+    }
 }
 
 // R24

@@ -68,7 +68,7 @@ pub enum FileId {
     /// A zero-filled file that becomes a segment by a rename: `prepared-{:04x}.tmp`.
     Prepared(u32),
     /// The rewritten version of a segment, before it replaces the segment by a rename:
-    /// `{:016x}.fresh`.
+    /// `{:016x}.fresh`. A segment that recovery is removing has this name, too.
     RewrittenSegment(u64),
     /// The clean-close mark: `clean`.
     CleanMark,

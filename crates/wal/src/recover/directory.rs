@@ -45,7 +45,7 @@ pub(crate) struct LogDirectory {
     pub(crate) segments: BTreeMap<u64, u64>,
     /// Numbers of the files that were to become segments.
     pub(crate) prepared: Vec<u32>,
-    /// Numbers of the segments whose rewrite was interrupted.
+    /// Numbers of the segments whose rewrite or removal was interrupted.
     pub(crate) partial_rewrites: Vec<u64>,
     pub(crate) clean_mark: CleanMarkState,
     /// Names that do not belong to a log.

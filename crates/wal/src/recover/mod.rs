@@ -317,6 +317,9 @@ fn remove_obsolete_files(
     // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
     // names may lead to one file, and emptying the rewrite would empty the segment too.
     for number in &directory.partial_rewrites {
+        if directory.segments.keys().all(|segment| segment < number) {
+            apply_plan::repeat_removal(disk, *number)?;
+        }
         disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
     }
 
