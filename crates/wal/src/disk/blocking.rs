@@ -152,8 +152,9 @@ impl BlockingDisk<'_> {
     pub fn remove_clean_mark(&mut self) -> Result<(), DiskError> {
         // ORDER: the mark is durably empty before its name is removed. After a failed directory
         // sync, the next one can succeed without making the removal durable. A power cut would then
-        // restore the mark, and recovery would take everything after it for corruption.
-        if self.len(FileId::CleanMark)?.is_some_and(|len| len > 0) {
+        // restore the mark, and recovery would take everything after it for corruption. A mark that
+        // looks empty is emptied again, because the sync of an earlier attempt may have failed.
+        if self.len(FileId::CleanMark)?.is_some() {
             self.run(DiskOp::Create(FileId::CleanMark))?;
             self.run(DiskOp::Sync(FileId::CleanMark))?;
         }

@@ -71,15 +71,21 @@ impl RecoveryPlan {
             disk.remove_clean_mark()?;
         }
 
+        // Making room adds segments to the list that are already gone.
+        let to_remove = self.remove.clone();
+        let first_empty = self.save.map_or(0, |(_, to)| to.0.div_ceil(bytes.segment_bytes()));
+
         // ORDER: the saved bytes are durable before the originals are removed.
         let saved = match self.save {
-            Some((from, to)) => Some(self.with_room(disk, |disk| save(disk, bytes, from, to))?),
+            Some((from, to)) => {
+                Some(self.with_room(disk, first_empty, |disk| save(disk, bytes, from, to))?)
+            }
             None => None,
         };
 
         // ORDER: from the last segment down, each durably, so that a crash never leaves a gap.
-        for number in self.remove.iter().rev() {
-            remove_segment(disk, *number)?;
+        for number in to_remove.into_iter().rev() {
+            remove_segment(disk, number)?;
         }
 
         let zero_ranges = std::mem::take(&mut self.zero_ranges);
@@ -89,7 +95,9 @@ impl RecoveryPlan {
                 None => false,
             };
             if !is_durable {
-                self.with_room(disk, |disk| rewrite(disk, bytes, segment, &zero_ranges))?;
+                self.with_room(disk, first_empty, |disk| {
+                    rewrite(disk, bytes, segment, &zero_ranges)
+                })?;
             }
         }
 
@@ -100,10 +108,12 @@ impl RecoveryPlan {
         Ok(saved)
     }
 
-    /// Runs a step, and repeats it without the last empty segment if the disk is full.
+    /// Runs a step, and repeats it without the last empty segment if the disk is full. Segments
+    /// before `first_empty` stay, because they have bytes to be saved, or precede such a segment.
     fn with_room<T>(
         &mut self,
         disk: &mut BlockingDisk<'_>,
+        first_empty: u64,
         mut step: impl FnMut(&mut BlockingDisk<'_>) -> Result<T, DiskError>,
     ) -> Result<T, DiskError> {
         loop {
@@ -111,8 +121,11 @@ impl RecoveryPlan {
             if !matches!(done, Err(DiskError::NoSpace { .. })) {
                 return done;
             }
-            let Some(number) = self.relink.pop() else { return done };
-            remove_segment(disk, number)?;
+            let Some(number) = self.relink.pop_if(|number| *number >= first_empty) else {
+                return done;
+            };
+            // Unlike a rename, this needs no space. An empty segment does no harm if it returns.
+            disk.remove(FileId::Segment(number))?;
             self.remove.push(number);
         }
     }

@@ -126,8 +126,10 @@ impl Planner<'_> {
         let has_dirty_padding =
             self.dirty_padding.iter().any(|(from, _)| self.bytes.segment(*from) == number);
 
-        // A name that is not durable may lead to the old file again, with its torn tail.
-        let has_unsynced_name = is_last && self.directory.has_unsynced_names();
+        // A name that is not durable may lead to the old file again, with its torn tail. Beside a
+        // clean-close mark, the marker is only left over from a recovery that has succeeded.
+        let has_unsynced_name =
+            is_last && !self.has_clean_mark && self.directory.has_unsynced_names();
 
         // The first segment must not get lost, so it is rewritten to make its name durable.
         let is_empty_log = self.verdict.end == Lsn::ZERO && !self.has_clean_mark;
