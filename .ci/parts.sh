@@ -208,7 +208,7 @@ host=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
 # no sanitizer, which stable Rust lacks.
 fuzz_build() {
   local coverage=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
-  RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${coverage[*]}" limit 2400 cargo build --locked \
+  RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${coverage[*]}" limit 3600 cargo build --locked \
     --manifest-path fuzz/Cargo.toml --target "$host" --target-dir "$fuzzers" "$@"
 }
 
