@@ -161,6 +161,25 @@ impl BlockingDisk<'_> {
         self.remove(FileId::CleanMark)
     }
 
+    /// Removes the last segment durably.
+    pub(crate) fn remove_last_segment(&mut self, number: u64) -> Result<(), DiskError> {
+        // ORDER: the file keeps a temporary name until the segment's name is durably gone. If the
+        // sync fails, no later one covers the removal, and a power cut would bring the blocks back.
+        // The temporary name tells the next recovery to call `repeat_removal`.
+        let temporary = FileId::RewrittenSegment(number);
+        self.run(DiskOp::Rename(FileId::Segment(number), temporary))?;
+        self.run(DiskOp::SyncDir(Dir::Log))?;
+        self.run(DiskOp::Remove(temporary))?;
+        Ok(())
+    }
+
+    /// Makes the absence of a segment after the last one durable. A sync writes only names that
+    /// have changed, so the name is created first.
+    pub(crate) fn repeat_removal(&mut self, number: u64) -> Result<(), DiskError> {
+        self.run(DiskOp::Create(FileId::Segment(number)))?;
+        self.remove(FileId::Segment(number))
+    }
+
     /// Removes a file durably: removes the name and syncs the directory. Succeeds if there is none.
     ///
     /// # Errors

@@ -85,7 +85,7 @@ impl RecoveryPlan {
 
         // ORDER: from the last segment down, each durably, so that a crash never leaves a gap.
         for number in to_remove.into_iter().rev() {
-            remove_segment(disk, number)?;
+            disk.remove_last_segment(number)?;
         }
 
         let zero_ranges = std::mem::take(&mut self.zero_ranges);
@@ -129,25 +129,6 @@ impl RecoveryPlan {
             self.remove.push(number);
         }
     }
-}
-
-/// Removes the last segment durably.
-fn remove_segment(disk: &mut BlockingDisk<'_>, number: u64) -> Result<(), DiskError> {
-    // ORDER: the file keeps a temporary name until the segment's name is durably gone. If the sync
-    // fails, no later one covers the removal, and a power cut would bring the blocks back. The
-    // temporary name tells the next recovery to call `repeat_removal`.
-    let temporary = FileId::RewrittenSegment(number);
-    disk.run(DiskOp::Rename(FileId::Segment(number), temporary))?;
-    disk.run(DiskOp::SyncDir(Dir::Log))?;
-    disk.run(DiskOp::Remove(temporary))?;
-    Ok(())
-}
-
-/// Makes the absence of a segment after the last one durable. A sync writes only names that have
-/// changed, so the name is created first.
-pub(super) fn repeat_removal(disk: &mut BlockingDisk<'_>, number: u64) -> Result<(), DiskError> {
-    disk.run(DiskOp::Create(FileId::Segment(number)))?;
-    disk.remove(FileId::Segment(number))
 }
 
 /// Saves the bytes from `from` to `to` in a separate file.

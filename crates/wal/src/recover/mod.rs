@@ -318,7 +318,7 @@ fn remove_obsolete_files(
     // names may lead to one file, and emptying the rewrite would empty the segment too.
     for number in &directory.partial_rewrites {
         if directory.segments.keys().all(|segment| segment < number) {
-            apply_plan::repeat_removal(disk, *number)?;
+            disk.repeat_removal(*number)?;
         }
         disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
     }
