@@ -117,6 +117,7 @@ impl GroupSim {
         sealed.remove(&node);
         sealed.extend(is_read.then_some(node));
         self.step_node(node, Input::LogRead(report));
+        self.interrupt_founding(node);
     }
 
     fn admit(&mut self, node: usize, from: &[String]) -> Result<(), Error> {

@@ -193,6 +193,20 @@ impl GroupSim {
         self.request(node, Request::ForcePrimary(request), Caller::Founder(nonce));
     }
 
+    /// Sometimes kills a node soon after its seal. A founding is so short that the faults which
+    /// come at random times seldom hit one.
+    pub(super) fn interrupt_founding(&mut self, sealed: usize) {
+        let Some(id) = self.running(sealed) else { return };
+        if self.happens(200) {
+            let delay = self.faults.micros(0..30_000);
+            self.after_in_node(delay, id, move |world| {
+                if !world.healed {
+                    world.kill(sealed);
+                }
+            });
+        }
+    }
+
     pub(super) fn on_force_answered(&mut self, nonce: u128, response: Option<Response>) {
         self.trace(|| format!("a node answers the founding: {response:?}"));
         let founder = &mut self.control.founder;
