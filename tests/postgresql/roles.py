@@ -40,6 +40,22 @@ def a_node_with_an_old_password_loses_the_role():
     group.shows(f"from node {sick.address}: password authentication failed")
 
 
+def init_names_a_failed_login_while_it_still_waits():
+    group, a = protected(1, size=1)
+    with_own_passwords(group)
+    run("chmod 644 node0.pass")
+    a.stop()
+    a.start()
+    group.shows("run chmod 600 on it")
+
+    # The command can succeed only if its advice is followed before it gives up.
+    output = run("""outrigger-pg --config node0.toml init | while read -r line; do
+        echo "$line"
+        case $line in *"run chmod 600"*) chmod 600 node0.pass; esac
+    done""")
+    assert "ready for synchronous_standby_names" in output, output
+
+
 def one_node_that_can_log_in_keeps_the_promise_in_force():
     group, a, b = protected(takeover="2s")
     with_own_passwords(group)

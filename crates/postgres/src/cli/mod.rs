@@ -6,6 +6,8 @@ mod standby;
 mod state;
 mod take_over;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{Write, stderr, stdout};
 use std::path::PathBuf;
@@ -171,18 +173,24 @@ async fn init(group: &Group, first_mode: Mode) -> Result<String> {
 async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
     group.submit(Order::SetMode(mode)).await?;
 
-    let report = patiently(async || {
+    let warnings = RefCell::new(BTreeSet::new());
+    patiently(async || {
         let report = state::collect(group).await?;
+
+        // A failed login is the usual reason for a long wait, so it is shown at once.
+        for finding in report.findings.iter().filter(|finding| finding.kind == Kind::Login) {
+            let warning = format!("cannot log in to {} {}", finding.subject, finding.message);
+            if warnings.borrow_mut().insert(warning.clone()) {
+                say(format!("warning: {warning}"));
+            }
+        }
+
         if report.findings.iter().any(|finding| finding.kind == Kind::NotStreaming) {
             bail!("the group is {}", state::describe(&report));
         }
-        Ok(report)
+        Ok(())
     })
     .await?;
-
-    for finding in report.findings.iter().filter(|finding| finding.kind == Kind::Login) {
-        say(format!("warning: cannot log in to {} {}", finding.subject, finding.message));
-    }
 
     let name = group.view().await?.name;
     Ok(match mode {
