@@ -197,7 +197,7 @@ impl GroupSim {
     /// come at random times seldom hit one.
     pub(super) fn interrupt_founding(&mut self, sealed: usize) {
         let Some(id) = self.running(sealed) else { return };
-        if self.happens(200) {
+        if self.happens(400) {
             let delay = self.faults.micros(0..30_000);
             self.after_in_node(delay, id, move |world| {
                 if !world.healed {
