@@ -84,7 +84,7 @@ pub use shard_config::{
 pub use transport::tls::{Credentials, SecureStream, Tls, certificate_uri};
 pub use transport::{
     Backoff, Connection, ConnectionId, Dialer, ExpectedPeers, LastReceived, Listener, OnEvent,
-    Outbox, OutboxFull, PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions,
+    Outbox, OutboxFull, PathFailover, PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions,
     TransportConfig, TransportCounters, Writer, connect_to_any, connect_to_any_with, dial,
     first_success, join_address, redial_delay, run_connection, run_tcp_connection, split_address,
 };

@@ -1,11 +1,15 @@
-//! When a client gives up a silent server for another address.
+//! When a client or a dialer gives up a silent server for another address.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget, Service};
-use outrigger_net::{Message, Role};
+use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget, Service, path_failover};
+use outrigger_net::{Dialer, Message, PathOptions, PeerEvent, Role, TransportConfig, dial};
 use outrigger_wal::InstanceId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::peers::{head, welcome};
 use crate::samples::envelope;
@@ -66,4 +70,57 @@ async fn a_silent_server_is_given_up_for_an_address_that_welcomes_the_client() {
 
     let (_stream, outcome) = tokio::join!(welcome_client(&other), response.wait());
     assert_eq!(outcome.unwrap_err().0, "the server is silent, and another address answers");
+}
+
+/// Dials two addresses, and returns the listener of the one that the dialer has not chosen. No
+/// deadline ends the connection, so only a path failover can.
+async fn dial_silent_server() -> (Dialer, TcpStream, TcpListener, UnboundedReceiver<PeerEvent>) {
+    let (first, first_address) = listen().await;
+    let (second, second_address) = listen().await;
+    let rule = path_failover(PathOptions::default(), envelope().cluster, envelope().shard, None);
+    let settings = TransportConfig {
+        answer_timeout: Duration::from_secs(3_600),
+        idle_timeout: Duration::from_secs(3_600),
+        path_failover: Some(rule),
+        ..TransportConfig::default()
+    };
+
+    let (sender, mut events) = unbounded_channel();
+    let on_event = Arc::new(move |event| drop(sender.send(event)));
+    let dialer = dial(vec![first_address.clone(), second_address], settings, on_event);
+    let Some(PeerEvent::Connected { remote, .. }) = events.recv().await else {
+        panic!("the dialer has not connected");
+    };
+
+    let (chosen, other) = if remote == first_address { (first, second) } else { (second, first) };
+    (dialer, chosen.accept().await.unwrap().0, other, events)
+}
+
+#[tokio::test]
+async fn a_dialer_finishes_a_slow_handshake_beside_an_address_that_only_accepts_connections() {
+    let (_dialer, mut server, standby, mut events) = dial_silent_server().await;
+
+    tokio::spawn(async move {
+        for _ in 0..3 {
+            standby.accept().await.unwrap();
+        }
+        server.write_all(&head(&welcome())).await.unwrap();
+        std::future::pending::<()>().await;
+    });
+
+    assert!(matches!(events.recv().await, Some(PeerEvent::Frame { .. })));
+}
+
+#[tokio::test]
+async fn a_dialer_gives_up_a_silent_server_for_an_address_that_welcomes_clients() {
+    let (_dialer, _server, other, mut events) = dial_silent_server().await;
+
+    tokio::spawn(async move {
+        loop {
+            let mut stream = welcome_client(&other).await;
+            tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+        }
+    });
+
+    assert!(matches!(events.recv().await, Some(PeerEvent::Closed { .. })));
 }

@@ -7,7 +7,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use outrigger_net::rpc::{Encoding, Service};
+use outrigger_net::rpc::{Encoding, Service, path_failover};
 use outrigger_net::{
     Capabilities, ConfigVersion, Dialer, Envelope, FrameLimits, History, LocalIdentity, Message,
     Outbox, PathOptions, PeerEvent, RefusalReason, Role, SessionId, ShardConfig, Tls,
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::daemon::heartbeat_responder::HeartbeatAnswers;
 use crate::failover::detect::DiskVerdict;
+use crate::placement::CATALOG;
 
 /// A connection that delivers nothing for this long is abandoned. An idle coordinator sends a
 /// keepalive every second.
@@ -29,7 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// When an address is given up in favour of another one. The coordinator keeps a connection to each
 /// instance and must answer on all of them. Half a second of silence and two round trips suffice if
-/// another address answers.
+/// a serving coordinator answers at another address.
 const PATH_OPTIONS: PathOptions = PathOptions {
     quiet: Duration::from_millis(200),
     probe_timeout: Duration::from_millis(300),
@@ -109,11 +110,12 @@ impl CoordinatorClient {
 
         // A coordinator that is cut off is abandoned long before TCP would notice, so that the
         // instance soon hears from the next one.
+        let failover = path_failover(PATH_OPTIONS, self.identity.cluster, CATALOG, tls.cloned());
         let settings = TransportConfig {
             idle_timeout: IDLE_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
             tls: tls.cloned(),
-            path_failover: Some(PATH_OPTIONS),
+            path_failover: Some(failover),
             ..TransportConfig::default()
         };
         dial(coordinators, settings, on_event)

@@ -25,7 +25,8 @@ use crate::peer_identity::PeerIdentity;
 use crate::shard_config::ConfigVersion;
 use crate::transport::tls::Tls;
 use crate::transport::{
-    Connection, LastReceived, Reader, Writer, connect_to_any, first_success, wait_for_path_failover,
+    Connection, LastReceived, PathFailover, Reader, Writer, connect_to_any, first_success,
+    wait_for_path_failover,
 };
 
 /// Time limit for connecting, handshake included.
@@ -411,6 +412,26 @@ async fn monitor_path(shared: Arc<Shared>, alternatives: RpcTarget, tls: Option<
         if path_fails.await {
             return shared.close("the server is silent, and another address answers");
         }
+    }
+}
+
+/// Returns the rule by which a dialer gives up a silent connection: only for an address that
+/// welcomes a client of this cluster and shard.
+#[must_use]
+pub fn path_failover(
+    options: PathOptions,
+    cluster: ClusterId,
+    shard: ShardId,
+    tls: Option<Tls>,
+) -> PathFailover {
+    PathFailover {
+        options,
+        try_addresses: Arc::new(move |addresses| {
+            let instance = InstanceId::default();
+            let target = RpcTarget { addresses, cluster, shard, instance, role: Role::Client };
+            let tls = tls.clone();
+            Box::pin(async move { is_welcome_at_any(&target, tls.as_ref()).await })
+        }),
     }
 }
 

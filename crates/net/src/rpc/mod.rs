@@ -13,7 +13,9 @@ mod server;
 use bytes::Bytes;
 
 pub use self::client::RpcClient;
-pub use self::connection::{PendingResponse, RpcConnection, RpcError, RpcTarget, hello};
+pub use self::connection::{
+    PendingResponse, RpcConnection, RpcError, RpcTarget, hello, path_failover,
+};
 pub use self::encoding::{Codec, Encoding, VERSION, addresses, decode, encode};
 pub use self::server::{
     ClientHandle, ConnectionHandle, ConnectionHandler, Reply, RequestHandler, Services,

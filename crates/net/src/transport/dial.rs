@@ -6,7 +6,7 @@
 //! connected, so the state machine sees one connection at a time. It greets at `Connected`.
 //!
 //! With [`TransportConfig::path_failover`], a silent connection is given up if another address
-//! answers.
+//! completes a handshake.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,9 +24,6 @@ use super::path_failover::wait_for_path_failover;
 use super::{OnEvent, PeerEvent, TransportConfig, first_success, happy_eyeballs, redial_delay};
 use crate::error::Error;
 use crate::path_monitor::PathOptions;
-
-/// Time for one of the other addresses to accept a connection.
-const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Dials until it is dropped, which also closes the connection.
 #[derive(Debug)]
@@ -143,18 +140,15 @@ impl DialTask {
             Arc::clone(&shared),
             &opened,
         );
-        let Some(path) = self.settings.path_failover else {
+        let Some(rule) = &self.settings.path_failover else {
             return running.await;
         };
 
-        let path = extend_probe_timeout(path, connect_time);
+        let path = extend_probe_timeout(rule.options, connect_time);
         let mut others = self.addresses.clone();
         others.retain(|other| other != address);
         let send_probe = || shared.send_keepalive();
-        // Only the state machine can greet, and it sees one connection at a time.
-        let try_others = || async {
-            happy_eyeballs::connect_to_any(&others, ALTERNATIVES_TIMEOUT).await.is_ok()
-        };
+        let try_others = || (rule.try_addresses)(others.clone());
         let failover =
             wait_for_path_failover(&shared.last_received, &path, || true, send_probe, try_others);
 

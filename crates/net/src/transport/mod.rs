@@ -42,14 +42,13 @@ pub use dial::{Dialer, dial};
 pub use happy_eyeballs::{connect_to_any, connect_to_any_with, first_success};
 pub use listener::{Listener, TransportCounters};
 pub use outbox::{Outbox, OutboxFull};
-pub use path_failover::LastReceived;
 pub(crate) use path_failover::wait_for_path_failover;
+pub use path_failover::{LastReceived, PathFailover};
 pub use resolver::{Resolver, join_address, split_address};
 pub use tcp::{TcpOptions, run_tcp_connection};
 
 use crate::error::Error;
 use crate::frame::Frame;
-use crate::path_monitor::PathOptions;
 
 /// Id of a connection within this process; never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -73,7 +72,7 @@ pub struct TransportConfig {
     pub connect_timeout: Duration,
     /// For a [`Dialer`] with several addresses: when a silent connection fails over to another
     /// address that answers. Default `None`: a silent connection is closed after `idle_timeout`.
-    pub path_failover: Option<PathOptions>,
+    pub path_failover: Option<PathFailover>,
     /// Options of TCP sockets.
     pub tcp: TcpOptions,
     /// Capacity of an outbox in bytes. Default 4 MiB.

@@ -2,6 +2,8 @@
 //!
 //! [`PathMonitor`] makes the decision. A connection whose peer owes nothing costs nothing.
 
+use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,6 +12,24 @@ use outrigger_wal::Micros;
 use tokio::time::{Instant, sleep};
 
 use crate::path_monitor::{PathAction, PathMonitor, PathOptions};
+
+type Attempt = Pin<Box<dyn Future<Output = bool> + Send>>;
+
+/// When a [`Dialer`](crate::Dialer) gives up a silent connection for another of its addresses.
+/// [`rpc::path_failover`](crate::rpc::path_failover) creates one.
+#[derive(Clone)]
+pub struct PathFailover {
+    pub(crate) options: PathOptions,
+    /// Finds out, in limited time, whether one of these addresses completes a handshake. The
+    /// dialer's state machine cannot do that, because it sees one connection at a time.
+    pub(crate) try_addresses: Arc<dyn Fn(Vec<String>) -> Attempt + Send + Sync>,
+}
+
+impl fmt::Debug for PathFailover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PathFailover").field("options", &self.options).finish_non_exhaustive()
+    }
+}
 
 /// Time at which a connection last received something, for observers outside its task. Clones share
 /// it.
