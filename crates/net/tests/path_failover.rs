@@ -27,7 +27,7 @@ async fn welcome_client(listener: &TcpListener) -> TcpStream {
 }
 
 /// Sends a request to a server that answers nothing by itself. Returns both ends of the connection.
-async fn ask_silent_server(alternative: String) -> (RpcConnection, TcpStream, PendingResponse) {
+async fn ask_silent_server(others: Vec<String>) -> (RpcConnection, TcpStream, PendingResponse) {
     let (listener, address) = listen().await;
     let target = RpcTarget {
         addresses: vec![address],
@@ -40,7 +40,7 @@ async fn ask_silent_server(alternative: String) -> (RpcConnection, TcpStream, Pe
         tokio::join!(RpcConnection::connect(&target, None), welcome_client(&listener));
 
     let mut client = client.unwrap();
-    client.set_alternatives(vec![alternative]);
+    client.set_alternatives(others);
     let response = client.request(Service::Rows, Bytes::new()).unwrap();
     (client, server, response)
 }
@@ -48,7 +48,7 @@ async fn ask_silent_server(alternative: String) -> (RpcConnection, TcpStream, Pe
 #[tokio::test]
 async fn a_slow_server_is_not_given_up_for_an_address_that_only_accepts_connections() {
     let (standby, address) = listen().await;
-    let (_client, mut server, response) = ask_silent_server(address).await;
+    let (_client, mut server, response) = ask_silent_server(vec![address]).await;
 
     tokio::spawn(async move {
         // The second attempt shows that the client has judged the first.
@@ -66,9 +66,28 @@ async fn a_slow_server_is_not_given_up_for_an_address_that_only_accepts_connecti
 #[tokio::test]
 async fn a_silent_server_is_given_up_for_an_address_that_welcomes_the_client() {
     let (other, address) = listen().await;
-    let (_client, _server, response) = ask_silent_server(address).await;
+    let (_client, _server, response) = ask_silent_server(vec![address]).await;
 
     let (_stream, outcome) = tokio::join!(welcome_client(&other), response.wait());
+    assert_eq!(outcome.unwrap_err().0, "the server is silent, and another address answers");
+}
+
+#[tokio::test]
+async fn an_address_that_hangs_does_not_keep_a_standby_from_being_asked_again() {
+    let (_hanging, hanging_address) = listen().await;
+    let (standby, address) = listen().await;
+    let (_client, _server, response) = ask_silent_server(vec![hanging_address, address]).await;
+
+    // If each attempt waited for the hanging one, the connection would end by its idle timeout.
+    tokio::spawn(async move {
+        for _ in 0..4 {
+            standby.accept().await.unwrap();
+        }
+        let _stream = welcome_client(&standby).await;
+        std::future::pending::<()>().await;
+    });
+
+    let outcome = response.wait().await;
     assert_eq!(outcome.unwrap_err().0, "the server is silent, and another address answers");
 }
 

@@ -442,10 +442,16 @@ async fn is_welcome_at_any(target: &RpcTarget, tls: Option<&Tls>) -> bool {
     let mut attempts = Vec::new();
     for address in &target.addresses {
         let target = RpcTarget { addresses: vec![address.clone()], ..*target };
-        attempts.push(async move { handshake(&target, tls, IDLE_TIMEOUT).await.map_err(drop) });
+        // A standby may take over while another address hangs, so each one is repeated by itself.
+        attempts.push(async move {
+            while handshake(&target, tls, IDLE_TIMEOUT).await.is_err() {
+                tokio::time::sleep(PathOptions::default().retry_delay).await;
+            }
+            Ok(())
+        });
     }
 
-    matches!(timeout(HANDSHAKE_TIMEOUT, first_success(attempts, ())).await, Ok(Ok(_)))
+    matches!(timeout(HANDSHAKE_TIMEOUT, first_success(attempts, ())).await, Ok(Ok(())))
 }
 
 async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn Stream>>>) {

@@ -71,7 +71,7 @@ pub struct TransportConfig {
     /// Time for connecting. Default 3 s.
     pub connect_timeout: Duration,
     /// For a [`Dialer`] with several addresses: when a silent connection fails over to another
-    /// address that answers. Default `None`: a silent connection is closed after `idle_timeout`.
+    /// address that serves. Default `None`: a silent connection is closed after `idle_timeout`.
     pub path_failover: Option<PathFailover>,
     /// Options of TCP sockets.
     pub tcp: TcpOptions,

@@ -97,7 +97,17 @@ pub(crate) async fn wait_for_path_failover<F: Future<Output = bool>>(
             }
             PathAction::TryAlternative => {
                 path.on_alternative_started();
-                let answers = try_alternatives().await;
+                let silence_ends = async {
+                    while last_received.last() <= latest {
+                        sleep(options.retry_delay.max(Duration::from_millis(1))).await;
+                    }
+                };
+                let answers = tokio::select! {
+                    biased;
+                    () = silence_ends => false,
+                    answers = try_alternatives() => answers,
+                };
+
                 if last_received.last() > latest {
                     latest = last_received.last();
                     path.on_received(latest);
