@@ -3,6 +3,7 @@
 //! [`PathMonitor`] makes the decision. A connection whose peer owes nothing costs nothing.
 
 use std::fmt;
+use std::panic::RefUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,10 @@ use crate::path_monitor::{PathAction, PathMonitor, PathOptions};
 
 type Attempt = Pin<Box<dyn Future<Output = bool> + Send>>;
 
+/// A trait object has only the auto traits that it names, and the public configuration that holds
+/// this one would lose the others.
+type TryAddresses = dyn Fn(Vec<String>) -> Attempt + Send + Sync + RefUnwindSafe;
+
 /// When a [`Dialer`](crate::Dialer) gives up a silent connection for another of its addresses.
 /// [`rpc::path_failover`](crate::rpc::path_failover) creates one.
 #[derive(Clone)]
@@ -22,7 +27,7 @@ pub struct PathFailover {
     pub(crate) options: PathOptions,
     /// Finds out, in limited time, whether one of these addresses completes a handshake. The
     /// dialer's state machine cannot do that, because it sees one connection at a time.
-    pub(crate) try_addresses: Arc<dyn Fn(Vec<String>) -> Attempt + Send + Sync>,
+    pub(crate) try_addresses: Arc<TryAddresses>,
 }
 
 impl fmt::Debug for PathFailover {
