@@ -1,7 +1,8 @@
 //! What a server sees of its group: time, reads, changes, the primary's guard, and limits.
 
+use std::os::unix::fs::FileExt;
 use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -12,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::tests::{Group, founding_config, wait_for_status};
-use super::{Node, NodeConfig, WriteError, WriteOptions, Written};
-use crate::ErrorKind;
+use super::{ChangeFeed, Node, NodeConfig, WriteError, WriteOptions, Written};
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::{ApplyContext, ReplicatedState, StateMachine};
+use crate::{Error, ErrorKind};
 
 const LONG: Duration = Duration::from_secs(120);
 const INLINE: WriteOptions = WriteOptions::new().inline();
@@ -156,6 +157,79 @@ async fn a_feed_has_each_command_once_through_a_failover_and_a_restart() {
     }
     let (next, _) = tokio::join!(feed.recv(), third.shutdown());
     assert_eq!(next.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+/// Receives a command that is applied already, and lets `event` happen after the feed has chosen
+/// its replica, but before it reads the log.
+async fn recv_overtaken_by(
+    mut feed: ChangeFeed<Journal>,
+    event: impl Future<Output = ()>,
+) -> Result<(Lsn, Bytes), Error> {
+    // The read has to wait for the only blocking thread of this runtime.
+    let readers =
+        tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+    let (release, released) = std::sync::mpsc::channel();
+    readers.spawn_blocking(move || released.recv());
+    {
+        let _within = readers.enter();
+        assert!(pin!(feed.recv()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+
+    event.await;
+    release.send(()).unwrap();
+
+    let received = timeout(LONG, feed.recv()).await;
+    readers.shutdown_background();
+    received.unwrap()
+}
+
+#[tokio::test]
+async fn a_feed_that_reads_during_a_shutdown_reports_no_corruption() {
+    let group = Group::new(1);
+    let node = open(config(&group, 0)).await;
+    node.write(EMPTY).await.unwrap();
+    node.changed(Lsn::ZERO).await.unwrap();
+
+    let feed = node.subscribe(Lsn::ZERO);
+    let received = recv_overtaken_by(feed, async { node.shutdown().await.unwrap() }).await;
+
+    let error = received.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
+}
+
+#[tokio::test]
+async fn a_feed_that_reads_during_a_rebuild_goes_on_with_the_new_replica() {
+    let group = Group::new(3);
+    let [first, _second, third] = start(&group, |it| it).await;
+    let (lsn, ..) = first.write(EMPTY).await.unwrap();
+    let old = replica(&third);
+    old.applied(Lsn(lsn)).await.unwrap();
+
+    let close_for_rebuild = async move {
+        old.mark_store_corrupt("a test says so".to_owned());
+        timeout(LONG, old.applied(Lsn(u64::MAX))).await.unwrap().unwrap_err();
+    };
+    let received = recv_overtaken_by(third.subscribe(Lsn::ZERO), close_for_rebuild).await;
+
+    // The new replica may begin with a snapshot that includes the command.
+    match received {
+        Ok(command) => assert_eq!(command, (Lsn(lsn), EMPTY)),
+        Err(error) => assert_eq!(error.kind(), ErrorKind::NotRetained, "{error}"),
+    }
+}
+
+#[tokio::test]
+async fn a_feed_reports_a_corrupt_block_of_an_open_log() {
+    let group = Group::new(1);
+    let node = open(config(&group, 0)).await;
+    let (lsn, ..) = node.write(vec![7; 1_000].into()).await.unwrap();
+
+    let path = config(&group, 0).data_dir.join("wal/0000000000000000.seg");
+    let segment = std::fs::File::options().write(true).open(path).unwrap();
+    segment.write_all_at(&[8], lsn - 500).unwrap();
+
+    let error = timeout(LONG, node.subscribe(Lsn::ZERO).recv()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::CorruptLog, "{error}");
 }
 
 #[tokio::test]

@@ -127,8 +127,19 @@ async fn next_batch<S: ReplicatedState>(
             changed = node.changed(from.seen) => changed?,
             error = staleness(&node) => return Err(error),
         };
-        if let Some(running) = node.shared.running() {
-            return blocking_task(move || read_batch(&running, from)).await;
+        let Some(running) = node.shared.running() else { continue };
+
+        // A strong reference in a feed that nobody polls would keep the store from being rebuilt.
+        let source = Arc::downgrade(&running);
+        let batch = blocking_task(move || read_batch(&running, from)).await;
+
+        // A node closes its replica without waiting for feeds, so an error from one that it no
+        // longer has says nothing about its log. `changed` then waits for the next replica, or
+        // says why there will be none.
+        let current = node.shared.running();
+        let is_current = current.is_some_and(|current| Arc::as_ptr(&current) == source.as_ptr());
+        if batch.is_ok() || is_current {
+            return batch;
         }
     }
 }

@@ -157,7 +157,8 @@ impl Drop for LastHandle {
 struct Shared<S: ReplicatedState> {
     local: Arc<LocalNode>,
     options: Arc<S::Options>,
-    /// `None` while the node is empty, is being rebuilt, or is closed.
+    /// `None` while the node is empty, is being rebuilt, or is closed. A replica is taken out
+    /// before it is closed, so that a feed can tell a closed log from a corrupt one.
     running: RwLock<Option<Arc<Running<S>>>>,
     /// Listens while no replica does.
     port: Mutex<Option<RequestPort>>,
