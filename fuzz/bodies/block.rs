@@ -6,12 +6,12 @@
 //!
 //! The first byte selects which checksums are corrected, because no fuzzer guesses one. Bit 0
 //! corrects magic, version and header length, bit 1 the payload's length and checksum, bit 2 the
-//! header's checksum.
+//! checksum of the header, or of a clean-close mark.
 
 use bytes::Bytes;
 use outrigger_wal::format::{
-    Block, BlockBuilder, BlockHeader, CleanMark, CompressingSealer, EpochEntry, HEADER_BYTES, Kind,
-    MAGIC, Seal, SegmentHead,
+    Block, BlockBuilder, BlockHeader, CLEAN_MARK_BYTES, CleanMark, CompressingSealer, EpochEntry,
+    HEADER_BYTES, Kind, MAGIC, Seal, SegmentHead,
 };
 use outrigger_wal::{LogId, Lsn};
 
@@ -102,6 +102,12 @@ fn seal_of(block: &Block) -> Seal {
 }
 
 fn correct_checksums(mode: u8, mut bytes: Vec<u8>) -> Vec<u8> {
+    if mode & 4 != 0 && bytes.len() == CLEAN_MARK_BYTES {
+        bytes[12..16].fill(0);
+        let checksum = crc32fast::hash(&bytes);
+        bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
+    }
+
     if bytes.len() < HEADER_BYTES {
         return bytes;
     }

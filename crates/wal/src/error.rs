@@ -96,12 +96,12 @@ pub enum Error {
         /// Newest version that this program can read.
         known: u16,
     },
-    /// A block uses a feature that this program does not know.
+    /// A block or the clean-close mark uses a feature that this program does not know.
     #[error(
         "{file} at LSN {lsn}: {cause}; it was written by a newer release; upgrade this program"
     )]
     UnknownFeature {
-        /// Segment file.
+        /// Segment file or clean-close mark.
         file: FileId,
         /// Start of the block.
         lsn: Lsn,

@@ -1,8 +1,8 @@
 //! Corruption of bytes that were durable: recovery refuses the log with position and cause, and
 //! changes nothing. The row ids are those of docs/design/recovery.md.
 
-use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::{Block, HEADER_BYTES};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk};
+use outrigger_wal::format::{Block, CleanMark, HEADER_BYTES};
 use outrigger_wal::{DurabilityEvidence, Error, Lsn, recover};
 
 use crate::support::*;
@@ -345,6 +345,29 @@ fn newer_format_is_refused_at_and_after_the_end() {
                 "{error}"
             );
             assert!(error.to_string().contains("upgrade"), "{error}");
+        }
+    }
+}
+
+// R22
+#[test]
+fn a_clean_close_mark_of_a_newer_release_is_refused() {
+    // These are the bytes of the version, and all reserved ones.
+    for offset in (8..12).chain(56..64) {
+        let (log, mut disk, control) = durable_log();
+        let mut mark = CleanMark { log: LOG, end: log.at, hash: log.seal().hash_before }.encode();
+        mark[offset] = 2;
+        mark[12..16].fill(0);
+        let checksum = crc32fast::hash(&mark);
+        mark[12..16].copy_from_slice(&checksum.to_le_bytes());
+
+        let mark = mark.to_vec().into();
+        disk.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, mark).unwrap();
+
+        match refused(&mut disk, &options(HERE, control)) {
+            Error::NewerFormat { file: FileId::CleanMark, .. } if offset < 10 => {}
+            Error::UnknownFeature { file: FileId::CleanMark, .. } if offset >= 10 => {}
+            error => panic!("byte {offset}: {error}"),
         }
     }
 }

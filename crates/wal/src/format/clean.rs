@@ -50,6 +50,9 @@ pub enum CleanMarkError {
         /// The version found.
         found: u16,
     },
+    /// A reserved byte is not zero, so the mark says something that this release cannot read.
+    #[error("the clean-close mark uses bytes that are reserved in this release")]
+    Reserved,
 }
 
 impl CleanMark {
@@ -76,7 +79,8 @@ impl CleanMark {
     /// Decodes the mark from the bytes of its file.
     ///
     /// # Errors
-    /// The reason why it is not valid. With [`CleanMarkError::Version`], the checksum was right.
+    /// The reason why it is not valid. With [`CleanMarkError::Version`] and
+    /// [`CleanMarkError::Reserved`], the checksum was right.
     pub fn decode(bytes: &[u8]) -> Result<Self, CleanMarkError> {
         let Ok(whole) = <&[u8; CLEAN_MARK_BYTES]>::try_from(bytes) else {
             return Err(CleanMarkError::Length { found: bytes.len() });
@@ -88,7 +92,7 @@ impl CleanMark {
         }
 
         let version = from.get_u16_le();
-        from.advance(2);
+        let reserved_after_version = from.get_u16_le();
         if from.get_u32_le() != checksum(whole) {
             return Err(CleanMarkError::Checksum);
         }
@@ -96,11 +100,17 @@ impl CleanMark {
             return Err(CleanMarkError::Version { found: version });
         }
 
-        Ok(Self {
+        let mark = Self {
             log: LogId(from.get_u128_le()),
             end: Lsn(from.get_u64_le()),
             hash: RunningHash(from.get_u128_le()),
-        })
+        };
+        let reserved_at_end = from.get_u64_le();
+        if reserved_after_version != 0 || reserved_at_end != 0 {
+            return Err(CleanMarkError::Reserved);
+        }
+
+        Ok(mark)
     }
 }
 

@@ -182,6 +182,10 @@ fn read_mark(disk: &mut BlockingDisk<'_>) -> Result<CleanMarkState, Error> {
         Err(CleanMarkError::Version { found }) => {
             Err(Error::NewerFormat { file, lsn: Lsn::ZERO, found, known: VERSION })
         }
+        // The mark is intact. Recovering as after a crash would discard its proof of the log's end.
+        Err(cause @ CleanMarkError::Reserved) => {
+            Err(Error::UnknownFeature { file, lsn: Lsn::ZERO, cause: cause.to_string() })
+        }
         Err(cause) => Ok(CleanMarkState::Unreadable(cause.to_string())),
     }
 }
