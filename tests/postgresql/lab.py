@@ -267,8 +267,8 @@ class Group:
     def protect(self, server, names=NAMES):
         server.configure(synchronous_standby_names=names)
         until(lambda: (it := self.state())["promise"] and all(
-            node["is_in_sync"] or node["role"] == "Witness" for node in it["nodes"]),
-              what="the promise is in force, and all nodes are in sync")
+            node["readiness"] == "Ready" for node in it["nodes"]),
+              what="the promise is in force, and all nodes are ready")
         return self
 
     def primary(self):

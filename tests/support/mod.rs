@@ -101,8 +101,9 @@ impl Group {
         eventually("all nodes are in sync", || {
             let state = runtime.block_on(GroupState::read(&self.peers, None)).ok()?;
             let ready = state.reports().filter(|node| {
-                let in_sync = node.replicas.values().filter(|in_sync| **in_sync).count();
-                node.epoch == state.newest.epoch && node.waiting.is_none() && in_sync == NODES
+                node.epoch == state.newest.epoch
+                    && node.readiness.is_ready()
+                    && state.newest.is_in_sync(&node.address) == Some(true)
             });
             if ready.count() != NODES {
                 return None;

@@ -224,7 +224,7 @@ async fn open_group(dir: &Path) -> Result<Vec<Node<Accounts>>, Error> {
         nodes.push(Node::<Accounts>::open(config).await?);
     }
 
-    wait_for(&nodes[0], |status| status.in_sync == 2).await?;
+    wait_for(&nodes[0], |status| status.in_sync == Some(2)).await?;
     Ok(nodes)
 }
 
@@ -281,7 +281,7 @@ async fn open_three(
         nodes.push(Node::<Accounts>::open(config).await?);
     }
 
-    wait_for(&nodes[0], |status| status.role == Primary && status.in_sync == 3).await?;
+    wait_for(&nodes[0], |status| status.role == Primary && status.in_sync == Some(3)).await?;
     Ok(nodes)
 }
 
@@ -510,7 +510,7 @@ impl ProcessGroup {
         let primary = self.places[if role == Primary { 0 } else { 2 }].address.clone();
         let began = Instant::now();
         while began.elapsed() < MAX_WAIT {
-            let status = wait_for(&self.node, |status| status.in_sync == 3).await?;
+            let status = wait_for(&self.node, |status| status.readiness.is_ready()).await?;
             if status.primary.as_ref() != Some(&primary) {
                 // A switchover that fails is repeated by this loop.
                 self.node.switch_over(&primary).await.ok();
@@ -519,7 +519,9 @@ impl ProcessGroup {
             tokio::time::sleep(ROUND / 2).await;
             self.write().await?;
             let status = self.node.status().borrow().clone();
-            if status.in_sync == 3 && status.primary.as_ref() == Some(&primary) {
+            let members = self.node.members().await;
+            let are_in_sync = members.iter().all(|member| member.is_in_sync == Some(true));
+            if are_in_sync && status.primary.as_ref() == Some(&primary) {
                 return Ok(());
             }
         }

@@ -116,7 +116,7 @@ async fn join(primary: &FileNode, new: &FileNode, members: &[String]) -> Result<
     let joined = async {
         primary.add_node(members.last().ok_or("no members")?, MemberKind::Replica).await?;
         let mut status = new.status();
-        status.wait_for(|it| it.role == NodeRole::Mirror && it.in_sync == members.len()).await?;
+        status.wait_for(|it| it.role == NodeRole::Mirror && it.readiness.is_ready()).await?;
         Ok(())
     };
 

@@ -166,7 +166,7 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     let node = Node::<S>::open(config).await?;
     let _second = Process::start(map.node_command(dir, &peers[..2])?, &dir.join("second.log"))?;
     node.add_node(&peers[1], MemberKind::Replica).await?;
-    node.status().wait_for(|status| status.in_sync == 2).await?;
+    node.status().wait_for(|status| status.in_sync == Some(2)).await?;
 
     for _ in 0..WARM_UP_MIB * 16 {
         node.write(Overwrite { rows: 0..0, padding: "p".repeat(64 << 10) }).await?;
@@ -189,7 +189,7 @@ async fn serve<S: StateMachine<Command = Overwrite>>(options: &NodeOptions) -> R
     reset_peak()?;
     let (longest_pause, time) = under_writes(&node, rows, async {
         node.add_node(last, MemberKind::Replica).await?;
-        node.status().wait_for(|status| status.in_sync == 3).await?;
+        node.status().wait_for(|status| status.in_sync == Some(3)).await?;
         Ok(())
     })
     .await?;

@@ -90,7 +90,7 @@ pub enum ErrorKind {
     NotPrimary,
     /// The node has not caught up with its group since it started, so it serves no reads yet.
     CatchingUp,
-    /// The node is cut off or lags, so its change feed cannot tell whether there are new commands.
+    /// The node has not been ready for a while, so its change feed may be missing commands.
     Stale,
     /// The commands that a change feed needs next are no longer on this node.
     NotRetained,

@@ -21,13 +21,14 @@ use outrigger_replica::{
     ConfigSink, ConfigStore, Denial, DurableReport, Identity, Initiator, Rules,
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
-use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-/// Time limit of one answer from a voter, including the connection.
-const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time limit of one answer from a voter, and by default also of opening the connection.
+pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a request waits for another one to open the connection, before it tries too.
+const CONNECT_STAGGER: Duration = Duration::from_millis(200);
 /// Longest time between two steps of the quorum client.
 const MAX_IDLE: Duration = Duration::from_millis(500);
 
@@ -316,7 +317,7 @@ impl VoterTask {
             let request = VoterRequest { cluster, voter, from, op: 0, request: PaxosRequest::Read };
             let commands = self.commands.clone();
             tokio::spawn(async move {
-                let reply = connection.ask_in_time(&request).await;
+                let reply = connection.ask(&request, VOTE_TIMEOUT).await;
                 if let Some(reply) = reply.filter(|reply| reply.cluster == cluster) {
                     drop(commands.send(TaskCommand::Found(reply.voter, address)));
                 }
@@ -348,7 +349,7 @@ impl VoterTask {
         let connection = self.connection(request.voter);
         let commands = self.commands.clone();
         tokio::spawn(async move {
-            let reply = connection.ask_in_time(&request).await;
+            let reply = connection.ask(&request, VOTE_TIMEOUT).await;
             // If the task is gone, nobody waits for the reply.
             drop(commands.send(TaskCommand::VoterResponse(reply.ok_or(request.voter))));
         });
@@ -391,7 +392,7 @@ pub struct VoterConnection {
     identity: Identity,
     tls: Option<Tls>,
     addresses: Vec<String>,
-    connection: Mutex<Option<Arc<RpcConnection>>>,
+    connection: watch::Sender<Option<Arc<RpcConnection>>>,
     connecting: tokio::sync::Mutex<()>,
 }
 
@@ -402,7 +403,7 @@ impl VoterConnection {
             identity,
             tls,
             addresses,
-            connection: Mutex::default(),
+            connection: watch::Sender::default(),
             connecting: tokio::sync::Mutex::default(),
         }
     }
@@ -411,19 +412,19 @@ impl VoterConnection {
         &self.addresses
     }
 
-    pub(crate) async fn ask_in_time(&self, request: &VoterRequest) -> Option<VoterReply> {
-        match timeout(VOTE_TIMEOUT, self.ask(request)).await {
-            Ok(reply) => reply,
-            Err(_) => {
-                self.disconnect();
-                None
-            }
-        }
-    }
+    /// Returns the voter's reply; `None` if it refuses, or does not connect or answer in time.
+    pub(crate) async fn ask(
+        &self,
+        request: &VoterRequest,
+        connect_limit: Duration,
+    ) -> Option<VoterReply> {
+        let connection = timeout(connect_limit, self.connected()).await.ok()??;
+        let Ok(answer) = timeout(VOTE_TIMEOUT, connection.call(request)).await else {
+            self.disconnect(&connection);
+            return None;
+        };
 
-    async fn ask(&self, request: &VoterRequest) -> Option<VoterReply> {
-        let connection = self.connect().await?;
-        match connection.call(request).await {
+        match answer {
             Ok(Ok(reply)) => Some(reply),
             Err(error) => {
                 tracing::debug!(%error, addresses = ?self.addresses, "a voter did not answer");
@@ -437,14 +438,21 @@ impl VoterConnection {
     }
 
     /// Returns the open connection, or opens one.
-    async fn connect(&self) -> Option<Arc<RpcConnection>> {
-        let _one_at_a_time = self.connecting.lock().await;
-        let current = self.connection.lock().clone();
-        if let Some(connection) = current
-            && !connection.is_closed()
-        {
-            return Some(connection);
+    async fn connected(&self) -> Option<Arc<RpcConnection>> {
+        let mut current = self.connection.subscribe();
+        tokio::select! {
+            biased;
+            open = current.wait_for(|it| it.as_ref().is_some_and(|it| !it.is_closed())) => {
+                open.ok()?.clone()
+            }
+            opened = self.connect() => opened,
         }
+    }
+
+    async fn connect(&self) -> Option<Arc<RpcConnection>> {
+        // Requests pile up while a voter is silent. If each waited for all earlier attempts, none
+        // would have enough of its time left to connect to a distant voter that has returned.
+        let _turn = timeout(CONNECT_STAGGER, self.connecting.lock()).await;
 
         let target = RpcTarget {
             addresses: self.addresses.clone(),
@@ -461,13 +469,20 @@ impl VoterConnection {
                 return None;
             }
         };
-        *self.connection.lock() = Some(Arc::clone(&connection));
-        Some(connection)
+
+        // The first connection stays, because a voter takes a closed one for its primary's exit.
+        self.connection.send_modify(|current| {
+            current.take_if(|current| current.is_closed());
+            current.get_or_insert(connection);
+        });
+        self.connection.borrow().clone()
     }
 
     /// Drops the connection to a voter that did not answer in time. The next request opens another
     /// one, on whichever network answers.
-    fn disconnect(&self) {
-        self.connection.lock().take();
+    fn disconnect(&self, silent: &Arc<RpcConnection>) {
+        self.connection.send_modify(|current| {
+            current.take_if(|current| Arc::ptr_eq(current, silent));
+        });
     }
 }

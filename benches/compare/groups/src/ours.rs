@@ -42,8 +42,8 @@ pub(crate) async fn start(dir: PathBuf, replicas: usize) -> Result<Box<dyn Group
 
     for node in &nodes {
         let mut status = node.status();
-        let in_sync = status.wait_for(|status| status.in_sync == replicas);
-        timeout(Duration::from_secs(60), in_sync).await??;
+        let ready = status.wait_for(|status| status.readiness.is_ready());
+        timeout(Duration::from_secs(60), ready).await??;
     }
 
     Ok(Box::new(Nodes { nodes, primary }))

@@ -77,7 +77,7 @@ impl Layout {
 
         wait_until("the first node leads two mirrors", interrupts, || {
             if primary.try_primary().is_some() {
-                return primary.status().borrow().in_sync == COPIES;
+                return primary.status().borrow().in_sync == Some(COPIES);
             }
             // This is refused until the group is founded.
             drop(primary.blocking().switch_over(&self.peers[0]));

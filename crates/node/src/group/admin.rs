@@ -132,7 +132,7 @@ impl GroupState {
     #[must_use]
     pub fn mirror_in_sync(&self) -> Option<&str> {
         let mirrors = self.reports().filter(|node| {
-            node.role == NodeRole::Mirror && self.newest.replicas.get(&node.address) == Some(&true)
+            node.role == NodeRole::Mirror && self.newest.is_in_sync(&node.address) == Some(true)
         });
         mirrors.min_by_key(|node| std::cmp::Reverse(node.applied)).map(|node| node.address.as_str())
     }

@@ -53,7 +53,7 @@ async fn start(group: &Group, change: impl Fn(NodeConfig) -> NodeConfig) -> [Nod
     let open = |at| open(change(config(group, at)));
     let nodes = [open(0).await, open(1).await, open(2).await];
     for node in &nodes {
-        wait_for_status(node, |status| status.in_sync == 3).await;
+        wait_for_status(node, |status| status.readiness.is_ready()).await;
     }
     timeout(LONG, nodes[0].primary()).await.unwrap().unwrap();
     nodes

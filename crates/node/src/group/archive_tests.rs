@@ -53,7 +53,7 @@ async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone
     let open = |at| Node::<Counters>::open(config(&new, at).with_restore(restore.clone()));
     let (first, second, third) = tokio::try_join!(open(0), open(1), open(2)).unwrap();
     eventually_async("all nodes are in sync", async || {
-        [&first, &second, &third].iter().all(|it| it.status().borrow().in_sync == 3)
+        [&first, &second, &third].iter().all(|it| it.status().borrow().readiness.is_ready())
     })
     .await;
     first.shutdown().await.unwrap();

@@ -79,6 +79,9 @@ pub struct NodeConfig {
     /// it steps down. A process that has exited is noticed at once, by its closed connections.
     /// Connections also close after 10 s of silence, or when a vote takes more than 1.5 s, so no
     /// value rules a failover out. Default 700 ms.
+    ///
+    /// Set it to at least five times the longest round trip between two nodes. The time limits for
+    /// connecting and for a silent mirror grow with it, up to three times their defaults.
     #[serde(default = "takeover", with = "humantime_serde")]
     pub takeover: Duration,
     /// How long a write, a read or a change of the members may take. Default 10 s.
@@ -159,7 +162,7 @@ const fn max_apply_lag_bytes() -> u64 {
 }
 
 const fn takeover() -> Duration {
-    Duration::from_millis(700)
+    crate::node_core::DEFAULT_TAKEOVER
 }
 
 const fn write_timeout() -> Duration {

@@ -19,7 +19,8 @@ use super::local_node::LocalNode;
 use super::protocol::{NodeRequest, NodeResponse, ask_within};
 use crate::error::{Error, ErrorKind};
 use crate::node_core::{
-    Action, Failure, FileJob, Input, NodeCore, NodeStatus, Question, RequestId, Response,
+    Action, Failure, FileJob, Input, NodeCore, NodeStatus, Question, Readiness, RequestId,
+    Response, Timeouts,
 };
 use crate::voter_client::{VoterConnection, log_voters_event};
 
@@ -179,8 +180,9 @@ impl Control {
         };
 
         let inbox = local.inbox.clone();
+        let connect_limit = Timeouts::new(local.config.takeover).voter_connection;
         tokio::spawn(async move {
-            let reply = connection.ask_in_time(&request).await;
+            let reply = connection.ask(&request, connect_limit).await;
             inbox.send(voter_input(request.voter, reply));
         });
     }
@@ -203,7 +205,10 @@ impl Drop for Control {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let error = Error::new(ErrorKind::Closed, "the control task of the node has panicked");
-            self.local.status.send_modify(|status| status.failed = Some(Failure::System(error)));
+            self.local.status.send_modify(|status| {
+                status.readiness = Readiness::Stopped;
+                status.failed = Some(Failure::System(error));
+            });
         }
     }
 }

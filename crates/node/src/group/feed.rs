@@ -15,9 +15,11 @@ use futures_core::Stream;
 use outrigger_replica::{BlockRange, ReplicaSource, TransferResponse, read_blocks};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, BlockError, RecordFlag};
+use tokio::time::{Instant, timeout};
 
 use super::running::Running;
 use super::{Node, blocking_task};
+use crate::node_core::Timeouts;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
 
@@ -69,8 +71,9 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     /// Waits for the next command, without a time limit.
     ///
     /// # Errors
-    /// - [`ErrorKind::Stale`] if no command arrives while the node is cut off or lags
-    ///   ([`NodeStatus::stale`](crate::NodeStatus::stale)), so that another node may have newer ones
+    /// - [`ErrorKind::Stale`] if no command arrives while the node is
+    ///   [stale](crate::NodeStatus::stale), or is not [ready](crate::Readiness) for as long as it
+    ///   takes to become stale. Another node may have newer commands then
     /// - [`ErrorKind::NotRetained`] if this node no longer has the command
     /// - [`ErrorKind::CorruptLog`] if it cannot be read
     /// - an error of [`Node::changed`]
@@ -144,15 +147,24 @@ async fn next_batch<S: ReplicatedState>(
     }
 }
 
-/// Waits until the node is not up to date, and returns the error that says so.
+/// Waits until the node is stale, or has not been ready for longer than a failover takes, and
+/// returns the error for the subscriber.
 async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
+    let limit = Timeouts::new(node.shared.local.config.takeover).stale;
     let mut status = node.status();
     loop {
         // The sender lives as long as the node.
-        status.wait_for(|status| status.stale.is_some()).await.ok();
-        tokio::time::sleep(STALE_PAUSE).await;
+        status.wait_for(|status| !status.readiness.is_ready()).await.ok();
+        let since = Instant::now();
 
-        if let Some(reason) = status.borrow().stale {
+        while timeout(STALE_PAUSE, status.wait_for(|it| it.readiness.is_ready())).await.is_err() {
+            let status = status.borrow();
+            let reason = match (status.stale, &status.waiting) {
+                (Some(staleness), _) => staleness.to_string(),
+                _ if since.elapsed() < limit => continue,
+                (None, Some(waiting)) => waiting.to_string(),
+                (None, None) => status.readiness.to_string(),
+            };
             return Error::new(ErrorKind::Stale, format!("this node may miss commands: {reason}"))
                 .with_advice("subscribe on another node, or try again later");
         }

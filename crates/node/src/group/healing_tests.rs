@@ -32,7 +32,7 @@ async fn assert_outvoted_node_is_rebuilt(odd: usize) {
     .await;
 
     for (at, node) in nodes.iter().enumerate() {
-        wait_for_status(node, |it| it.in_sync == 3 && it.diverged.is_none()).await;
+        wait_for_status(node, |it| it.readiness.is_ready() && it.diverged.is_none()).await;
         assert_eq!(data_dir(&group, at).join("set-aside/store").exists(), at == odd);
     }
 }
@@ -85,7 +85,7 @@ async fn assert_heals(group: &Group, config: impl Fn(usize) -> NodeConfig, damag
 
     let open = async |at| Node::<Counters>::open(config(at)).await.unwrap();
     let (first, _second, _third) = tokio::join!(open(0), open(1), open(2));
-    wait_for_status(&first, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+    wait_for_status(&first, |it| it.readiness.is_ready()).await;
     assert_eq!(first.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(3));
     assert!(data_dir(group, 0).join("set-aside").exists());
 }

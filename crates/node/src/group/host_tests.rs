@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::admin::GroupState;
 use super::protocol::{NodeRequest, NodeResponse, ask};
-use super::tests::{Counters, Group, add, founding_config, wait_for_role};
+use super::tests::{Counters, Group, add, founding_config, wait_for_ready, wait_for_role};
 use super::{Node, NodeRole};
 use crate::node_core::{Failure, target};
 use crate::state_machine::StateMachine;
@@ -21,10 +21,10 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     let group = Group::new(3);
     let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
     assert_eq!(first.write(add("a")).await, Ok(1));
-    first.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    first.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
     // The first node is left without a successor, so that it starts again as the primary.
     second.shutdown().await.unwrap();
-    first.status().wait_for(|status| status.in_sync == 1).await.unwrap();
+    first.status().wait_for(|status| status.in_sync == Some(1)).await.unwrap();
     first.shutdown().await.unwrap();
     // No probe can be written while a directory has its name.
     let dir = group.dir.path().join("0");
@@ -51,7 +51,7 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
 
     std::fs::remove_dir(&probe).unwrap();
     wait_for_role(&first, NodeRole::Mirror).await;
-    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    second.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
     assert_eq!(first.status().borrow().failed, None);
 }
 
@@ -60,8 +60,8 @@ async fn a_witness_whose_vote_waits_for_the_disk_answers_after_the_primary_has_l
     let group = Group::new(3);
     let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
     assert_eq!(third.write(add("a")).await, Ok(1));
-    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
-    third.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    wait_for_ready(&second).await;
+    wait_for_ready(&third).await;
     // A sync of the vote holds its lock, and here it never returns.
     let local = Arc::clone(&third.shared.local);
     let (locked, is_locked) = std::sync::mpsc::channel();
@@ -85,7 +85,7 @@ async fn a_witness_whose_vote_waits_for_the_disk_answers_after_the_primary_has_l
 async fn a_node_whose_vote_cannot_be_saved_fails_and_is_replaced() {
     let group = Group::new(3);
     let (first, second, _third) = tokio::join!(group.open(0), group.open(1), group.open(2));
-    second.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    wait_for_ready(&second).await;
 
     let votes = group.dir.path().join("0").join(super::directory::VOTE_DIR);
     std::fs::rename(votes, group.dir.path().join("lost")).unwrap();
@@ -154,7 +154,7 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
     };
     let (first, second) = tokio::join!(open(0), open(1));
     assert_eq!(second.write(add("a")).await, Ok(1));
-    first.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    first.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
 
     let read = async |dir, kind| {
         let certificates = Certificates::load(Some(dir), kind).unwrap();
@@ -189,7 +189,7 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
         state.switch_over(address, limit).await.unwrap();
         let mut status = node.status();
         let serves = |it: &super::NodeStatus| {
-            it.role == NodeRole::Primary && it.epoch > epoch && it.in_sync == 2
+            it.role == NodeRole::Primary && it.epoch > epoch && it.in_sync == Some(2)
         };
         let now = status.wait_for(serves).await.unwrap().epoch;
         epoch = now;

@@ -39,7 +39,7 @@ async fn found<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S
     let open = async |at| Node::open(config(at)).await.unwrap();
     let nodes = [open(0).await, open(1).await, open(2).await];
     nodes[0].init().await.unwrap();
-    wait_for_status(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == 3).await;
+    wait_for_status(&nodes[0], |it| it.role == NodeRole::Primary && it.in_sync == Some(3)).await;
     nodes
 }
 
@@ -121,7 +121,8 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
     })
     .await;
     assert_eq!(learner.role, Some(NodeRole::Learner));
-    assert!(!learner.is_in_sync);
+    assert_eq!(learner.is_in_sync, Some(false));
+    wait_for_status(&second, |it| it.readiness.is_ready()).await;
 
     first.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
     wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
@@ -153,12 +154,12 @@ async fn a_member_that_is_down_is_not_in_sync_and_writes_still_need_two_disks() 
     third.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
 
-    wait_for_status(&first, |it| it.in_sync == 2).await;
+    wait_for_status(&first, |it| it.in_sync == Some(2)).await;
     assert_eq!(first.status().borrow().min_in_sync, 2);
     assert_eq!(first.shared.local.shard_config().unwrap().members().count(), 3);
 
     let members = first.members().await;
-    assert!(members.iter().all(|it| it.is_in_sync == (it.address != group.peers[2])));
+    assert!(members.iter().all(|it| it.is_in_sync == Some(it.address != group.peers[2])));
 }
 
 #[tokio::test]
@@ -335,7 +336,7 @@ async fn writers_wait_for_the_apply_of_a_pair_which_accepts_no_third_replica() {
     let open = async |at| Node::<Hanging>::open(config(at)).await.unwrap();
     let [first, second, _witness] = [open(0).await, open(1).await, open(2).await];
     first.init().await.unwrap();
-    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == 2).await;
+    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == Some(2)).await;
 
     let second_hangs = hang(&second).await;
     let mut write = std::pin::pin!(first.write(()));

@@ -75,6 +75,7 @@ impl Member {
         let view = ReplicaView {
             position: (&status).into(),
             mirrors_in_sync: status.mirrors_in_sync,
+            has_caught_up: status.has_caught_up,
             role: status.role,
             epoch: status.epoch,
             is_serving: status.serving_epoch.is_some(),

@@ -9,7 +9,7 @@ use super::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome}
 use super::report::reports;
 use super::{Node, NodeRole, RETRY_INTERVAL, Shared, WriteError, no_replica};
 use crate::error::{Error, ErrorKind};
-use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Request, target};
+use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
 use crate::state_machine::ReplicatedState;
 
 /// How much longer a node waits for a change of the members than the primary does.
@@ -23,8 +23,11 @@ pub struct MemberStatus {
     pub address: String,
     /// Its role; `None` if it does not answer.
     pub role: Option<NodeRole>,
-    /// Whether it has caught up with the primary, so that it can take over.
-    pub is_in_sync: bool,
+    /// Whether it does its full part in the group; `None` if it does not answer.
+    pub readiness: Option<Readiness>,
+    /// Whether it is in the recorded set and its log has caught up, so that it can take over;
+    /// `None` if that is unknown, because no primary answers.
+    pub is_in_sync: Option<bool>,
     /// How much less it has applied than the member that has applied most, in bytes of log space;
     /// `None` if it holds no data or does not answer.
     pub lag_bytes: Option<u64>,
@@ -37,7 +40,8 @@ pub struct MemberStatus {
 
 impl<S: ReplicatedState> Node<S> {
     /// Asks every member of the group for its status, and returns them in the order of their
-    /// addresses. A member has two seconds to answer. An empty node knows no members.
+    /// addresses. A member has three seconds to accept the connection, and then two to answer. An
+    /// empty node knows no members.
     pub async fn members(&self) -> Vec<MemberStatus> {
         let local = &self.shared.local;
         let (members, group) = (local.members(), local.group().map(|group| group.0));
@@ -50,11 +54,12 @@ impl<S: ReplicatedState> Node<S> {
         let status = |address: String| {
             let at_address = replicas.iter().filter(|it| it.addresses.contains(&address));
             let node = nodes.get(&address).and_then(|node| node.as_ref().ok());
-            let in_sync = newest.and_then(|newest| newest.replicas.get(&address));
+            let replica = newest.and_then(|newest| newest.replicas.get(&address));
             MemberStatus {
                 role: node.map(|node| node.role),
-                is_in_sync: in_sync == Some(&true),
-                lag_bytes: in_sync.and(node).map(|node| applied - node.applied),
+                readiness: node.map(|node| node.readiness),
+                is_in_sync: newest.and_then(|newest| newest.is_in_sync(&address)),
+                lag_bytes: replica.and(node).map(|node| applied - node.applied),
                 command_version: at_address.map(|replica| replica.command_version).min(),
                 trouble: node.and_then(|node| node.trouble.clone().or(node.waiting.clone())),
                 address,

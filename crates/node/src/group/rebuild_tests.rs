@@ -44,7 +44,7 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
     for _ in 0..2 {
         let first = group.open(0).await;
         let mut status = first.status();
-        let settled = status.wait_for(|it| it.failed.is_some() || it.in_sync == 2).await;
+        let settled = status.wait_for(|it| it.failed.is_some() || it.readiness.is_ready()).await;
         let failure = settled.unwrap().failed.clone().expect("the node fails");
         assert!(matches!(failure, Failure::HasOnlyCopy { .. }) && !failure.can_restart_help());
         let reason = failure.to_string();
@@ -194,7 +194,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
         tokio::join!(open(0, "first"), open(1, "second"), open(2, "held"));
     let witnesses = [open(3, "fourth").await, open(4, "fifth").await];
     AT_GATE.notified().await;
-    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == 2).await;
+    wait_for_status(&first, |it| it.role == NodeRole::Primary && it.in_sync == Some(2)).await;
 
     // Without the witnesses, a new primary needs the vote of the node that is being rebuilt.
     for witness in witnesses {
@@ -213,7 +213,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     std::fs::hard_link(fetched, path("fetched")).unwrap();
 
     drop(gate);
-    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.in_sync == 3;
+    let is_ready = |it: &NodeStatus| it.role == NodeRole::Mirror && it.readiness.is_ready();
     third.status().wait_for(is_ready).await.unwrap();
     assert_eq!(path("fetched").metadata().unwrap().nlink(), 2, "the rebuild has not resumed");
     let balance = third.read(ReadLevel::Linearizable, |accounts| accounts.balance(1)).await;

@@ -67,7 +67,7 @@ async fn appends_of_any_size_keep_their_order_through_back_pressure_and_switchov
     for (from, to) in [(0, 1), (1, 0)] {
         assert_eq!(entries(&nodes[from]).await, expected);
         assert_eq!(entries(&nodes[to]).await, expected);
-        wait_for_status(&nodes[from], |status| status.in_sync == 2).await;
+        wait_for_status(&nodes[from], |status| status.in_sync == Some(2)).await;
 
         let guard = nodes[from].primary().await.unwrap();
         let writer = std::thread::spawn(move || {

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use outrigger_net::rpc::{RpcConnection, RpcError};
 use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig, Tls};
-use outrigger_replica::{Fitness, ReadLevel, StreamState};
+use outrigger_replica::{Fitness, ReadLevel, Role, StreamState};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::local_node::LocalNode;
-use super::protocol::{NodeRequest, NodeResponse, ask_within};
-use crate::node_core::{NodeRole, NodeStatus, anybody_at};
+use super::protocol::{NodeRequest, NodeResponse};
+use crate::node_core::{NodeRole, NodeStatus, Readiness, anybody_at};
 use crate::release::Release;
 
-/// Time that a node has for its report.
+/// Time that a node has for its report once it is connected, which takes long at a distance.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of one node, as it sees it.
@@ -27,14 +29,17 @@ pub struct NodeReport {
     pub(super) instance: u128,
     /// Its role.
     pub role: NodeRole,
+    /// Whether it does its full part in its group.
+    pub readiness: Readiness,
     /// The number of the newest epoch that it knows.
     pub epoch: u64,
     /// The LSN up to which it has applied commands.
     pub applied: u64,
     /// The addresses of all nodes of the group; for an empty node, those of its peers.
     pub members: Vec<String>,
-    /// The addresses of the nodes that hold the data, and whether each has caught up.
-    pub replicas: BTreeMap<String, bool>,
+    /// The addresses of the nodes that hold the data, and whether each has caught up as a member.
+    /// Only the primary knows that of a member, so any other node reports `None`.
+    pub replicas: BTreeMap<String, Option<bool>>,
     /// The addresses of the members that vote.
     pub voters: Vec<String>,
     /// The addresses of the replicas that are not meant to be in sync.
@@ -82,6 +87,14 @@ impl NodeReport {
         Self { trouble: report.trouble.or(trouble), ..report }
     }
 
+    /// Returns whether the node at `address` is a member that has caught up; `None` if this node
+    /// cannot know.
+    #[must_use]
+    #[cfg_attr(not(feature = "admin"), expect(unreachable_pub, reason = "`admin` exports it"))]
+    pub fn is_in_sync(&self, address: &str) -> Option<bool> {
+        self.replicas.get(address).copied().unwrap_or(Some(false))
+    }
+
     /// Returns the key by which the best informed of a group's reports is the greatest.
     pub(super) const fn recency(&self) -> (u64, bool) {
         (self.epoch, self.is_primary)
@@ -100,9 +113,14 @@ impl NodeReport {
 
         // Only the primary has streams, and so only it knows whether a member lags.
         let streams = local.member().map(|member| member.replica().streams()).unwrap_or_default();
+        let is_primary = replica.as_ref().is_some_and(|replica| replica.role == Role::Primary);
         let is_caught_up = |replica: &ReplicaInfo| {
+            if !replica.is_member {
+                return Some(false);
+            }
             let stream = streams.iter().find(|stream| stream.replica == replica.instance);
-            replica.is_member && stream.is_none_or(|stream| stream.state == StreamState::InSync)
+            let is_in_sync = stream.is_some_and(|stream| stream.state == StreamState::InSync);
+            is_primary.then_some(is_in_sync || replica.instance == local.instance)
         };
         let replicas =
             replicas.filter_map(|it| Some((it.addresses.first()?.clone(), is_caught_up(it))));
@@ -115,6 +133,7 @@ impl NodeReport {
             group: local.group().map(|group| group.0),
             instance: local.instance.0,
             role: if is_serving { NodeRole::Primary } else { node.role },
+            readiness: node.readiness,
             epoch: replica.as_ref().map_or(0, |it| it.epoch.number).max(node.epoch),
             applied: replica.map_or(0, |it| it.applied.0),
             members: if members.is_empty() { local.config.peers.clone() } else { members },
@@ -123,7 +142,7 @@ impl NodeReport {
             read_replicas: read_replicas.filter_map(|it| it.addresses.first().cloned()).collect(),
             min_in_sync: config.as_ref().map_or(0, |config| config.required_copies()),
             is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
-            is_primary: local.member().is_some_and(|member| member.is_primary()),
+            is_primary,
             trouble: trouble(&node).or_else(|| super::archive::trouble(local)),
             waiting: node.waiting.map(|waiting| waiting.reason),
             snapshot_refused: node.snapshot_refused.map(|error| error.to_string()),
@@ -161,19 +180,21 @@ pub(super) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Report
     for address in addresses {
         let tls = tls.cloned();
         asked.spawn(async move {
-            match ask_within(
-                tls.as_ref(),
-                &anybody_at(&address),
-                &NodeRequest::Report,
-                REPORT_TIMEOUT,
-            )
-            .await
-            {
-                Ok(NodeResponse::Report(report)) => (address, Ok(*report)),
-                Ok(_) => (address, Err("it sent an unexpected answer".to_owned())),
-                Err(cause) => (address, Err(cause)),
-            }
+            let report = ask_for_report(tls.as_ref(), &address).await;
+            (address, report.map_err(|RpcError(cause)| cause))
         });
     }
     asked.join_all().await.into_iter().collect()
+}
+
+async fn ask_for_report(tls: Option<&Tls>, address: &str) -> Result<NodeReport, RpcError> {
+    let connection = RpcConnection::connect(&anybody_at(address), tls).await?;
+    let Ok(answer) = timeout(REPORT_TIMEOUT, connection.call(&NodeRequest::Report)).await else {
+        return Err(RpcError(format!("no answer within {REPORT_TIMEOUT:?}")));
+    };
+
+    match answer? {
+        NodeResponse::Report(report) => Ok(*report),
+        _ => Err(RpcError("it sent an unexpected answer".to_owned())),
+    }
 }

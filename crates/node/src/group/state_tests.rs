@@ -41,7 +41,7 @@ pub(super) async fn open_all<S: ReplicatedState>(
         nodes.push(Node::open_with(config, options).await.unwrap());
     }
     for node in &nodes {
-        wait_for_status(node, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+        wait_for_status(node, |it| it.readiness.is_ready()).await;
     }
     nodes
 }
@@ -263,7 +263,7 @@ async fn a_corrupt_snapshot_is_fetched_again_once_a_primary_serves_and_is_never_
     assert_eq!(std::fs::read(&path).unwrap(), corrupt);
 
     let _others = tokio::join!(open(1), open(2));
-    wait_for_status(&first, |it| it.in_sync == 3 && it.role != NodeRole::Starting).await;
+    wait_for_status(&first, |it| it.readiness.is_ready()).await;
     assert_eq!(first.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
     let kept = group.dir.path().join("0/set-aside/store/snapshot");
     assert_eq!(std::fs::read(kept).unwrap(), corrupt);

@@ -102,8 +102,12 @@ pub(super) async fn wait_for_status<S: ReplicatedState>(
     assert!(is_reached, "the expected status did not come: {node:?}");
 }
 
+pub(super) async fn wait_for_ready<S: ReplicatedState>(node: &Node<S>) {
+    wait_for_status(node, |status| status.readiness.is_ready()).await;
+}
+
 pub(super) async fn wait_for_role(node: &Node<Counters>, role: NodeRole) {
-    wait_for_status(node, |status| status.role == role && status.in_sync >= 1).await;
+    wait_for_status(node, |status| status.role == role).await;
 }
 
 #[tokio::test]
@@ -116,8 +120,7 @@ async fn every_node_accepts_writes_and_a_closed_primary_is_replaced() {
     wait_for_role(&first, NodeRole::Primary).await;
     wait_for_role(&second, NodeRole::Mirror).await;
     wait_for_role(&third, NodeRole::Witness).await;
-    let mut status = second.status();
-    status.wait_for(|status| status.in_sync == 2).await.unwrap();
+    wait_for_ready(&second).await;
     first.shutdown().await.unwrap();
     wait_for_role(&second, NodeRole::Primary).await;
     // Until it knows the new primary, it would send the write to the old one.
@@ -244,13 +247,13 @@ async fn a_state_on_disk_survives_the_loss_of_its_primary() {
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     let (first, second, third) = (first.unwrap(), second.unwrap(), third.unwrap());
     assert_eq!(third.write_once(7, 1, Command::Add(1, 5)).await, Ok(5));
-    let in_sync = |status: &NodeStatus| status.in_sync == 2;
+    let in_sync = |status: &NodeStatus| is_in_sync(status, 2);
     second.status().wait_for(in_sync).await.unwrap();
     first.shutdown().await.unwrap();
     assert_eq!(second.write_once(7, 1, Command::Add(1, 5)).await, Ok(5));
     assert_eq!(second.write(Command::Add(1, 1)).await, Ok(6));
     // The status follows the replica a moment later, so it may still count the first node.
-    second.status().wait_for(|status| status.in_sync == 1).await.unwrap();
+    second.status().wait_for(|status| status.in_sync == Some(1)).await.unwrap();
     // The first node has lost its files, and gets the whole state.
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
     let first = open(0).await.unwrap();
@@ -302,9 +305,13 @@ async fn a_group_serves_again_after_all_nodes_were_closed() {
     assert_eq!(first.write(add("a")).await, Ok(2));
 }
 
-/// Waits until this many replicas are in sync.
+/// Returns whether a primary has this many replicas in sync, or whether any other node is ready.
+fn is_in_sync(status: &NodeStatus, replicas: usize) -> bool {
+    status.in_sync.map_or(status.readiness.is_ready(), |count| count == replicas)
+}
+
 pub(super) async fn wait_for_in_sync(node: &Node<Counters>, replicas: usize) {
-    wait_for_status(node, |status| status.in_sync == replicas).await;
+    wait_for_status(node, |status| is_in_sync(status, replicas)).await;
 }
 
 #[tokio::test]
@@ -396,7 +403,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     // It is closed while it fetches the state, and begins again.
     let rebuild = group.dir.path().join("3/rebuild");
     eventually_async("the new node fetches the state", async || {
-        rebuild.exists() || new.status().borrow().in_sync >= 3
+        rebuild.exists() || new.status().borrow().readiness.is_ready()
     })
     .await;
     new.shutdown().await.unwrap();
@@ -413,7 +420,7 @@ async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     let (first, second, third) =
         tokio::join!(Node::<Counters>::open(config), group.open(1), group.open(2));
     let first = first.unwrap();
-    first.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+    first.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
     wait_for_role(&first, NodeRole::Primary).await;
     // Without the witness, nobody can take the mirror out of the in-sync set.
     third.shutdown().await.unwrap();
@@ -662,7 +669,7 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
         };
         let nodes = <[_; 3]>::from(tokio::try_join!(open(0), open(1), open(2)).unwrap());
         let mut status = nodes[0].status();
-        let is_ready = status.wait_for(|it| it.in_sync == 2 && it.role == NodeRole::Primary);
+        let is_ready = status.wait_for(|it| it.in_sync == Some(2) && it.role == NodeRole::Primary);
         tokio::time::timeout(Duration::from_secs(60), is_ready).await.unwrap().unwrap();
         nodes
     };

@@ -27,15 +27,16 @@ fn config(group: &Group, index: usize) -> NodeConfig {
         .with_write_timeout(TIME_LIMIT)
 }
 
-async fn wait_until_all_are_in_sync<S: StateMachine>(mirror: &Node<S>) {
+async fn wait_until_ready<S: StateMachine>(mirror: &Node<S>) {
     let mut status = mirror.status();
-    let in_sync = status.wait_for(|status| status.role == NodeRole::Mirror && status.in_sync == 3);
-    timeout(TIME_LIMIT, in_sync).await.expect("all nodes are in sync").unwrap();
+    let ready =
+        status.wait_for(|status| status.role == NodeRole::Mirror && status.readiness.is_ready());
+    timeout(TIME_LIMIT, ready).await.expect("the mirror is ready").unwrap();
 }
 
 /// Shuts the third node down and corrupts its snapshot, so that it has to fetch the state.
 async fn lose_state<S: StateMachine>(group: &Group, third: Node<S>) {
-    wait_until_all_are_in_sync(&third).await;
+    wait_until_ready(&third).await;
     third.shutdown().await.unwrap();
 
     std::fs::write(group.dir.path().join("2/store/snapshot"), "corrupt").unwrap();
@@ -73,7 +74,7 @@ async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
 
     lose_state(&group, third).await;
     let third = Node::<Counters>::open(config(&group, 2)).await.unwrap();
-    wait_until_all_are_in_sync(&third).await;
+    wait_until_ready(&third).await;
 }
 
 /// A state whose first copy for another node hangs. Each test has its own entry in [`HANGS`].
@@ -141,7 +142,7 @@ async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
     State::wait_until_copy_hangs().await;
 
     second.switch_over(&group.peers[1]).await.unwrap();
-    wait_until_all_are_in_sync(&third).await;
+    wait_until_ready(&third).await;
 }
 
 /// Returns the options for a new replica of the first node, which fails as soon as it doubts that.
@@ -169,8 +170,8 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
     let open = async |index| Node::<State>::open(config(&group, index)).await.unwrap();
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     first.write(()).await.unwrap();
-    wait_until_all_are_in_sync(&second).await;
-    wait_until_all_are_in_sync(&third).await;
+    wait_until_ready(&second).await;
+    wait_until_ready(&third).await;
 
     let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();

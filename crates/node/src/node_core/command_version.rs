@@ -44,7 +44,7 @@ impl NodeCore {
     }
 
     /// A node in any other phase may be a copy, or is about to be recorded anyway.
-    fn must_announce(&self) -> bool {
+    pub(super) fn must_announce(&self) -> bool {
         let (Phase::Member, Some(value)) = (&self.phase, &self.recorded) else { return false };
         let own = value.config.replica(self.options.instance);
         own.is_some_and(|replica| replica.command_version != self.options.command_version)

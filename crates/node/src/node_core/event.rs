@@ -221,6 +221,8 @@ pub struct ReplicaView {
     pub primary_heard_ago: Option<Duration>,
     /// How many members have caught up with it, if it is the primary.
     pub mirrors_in_sync: usize,
+    /// Whether it has caught up since its primary last connected, if it is a mirror.
+    pub has_caught_up: bool,
     pub rebuild_need: Option<RebuildNeed>,
     pub disk_full: Option<Error>,
     pub snapshot_refused: Option<Error>,

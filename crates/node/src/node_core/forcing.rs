@@ -23,7 +23,7 @@ use super::description::{Description, SHARD, Survey, target};
 use super::event::{Request, RequestId, Response};
 use super::founding::first_voter;
 use super::requests::Pending;
-use super::tasks::{Answers, DESCRIBE_TIMEOUT, RETRY_INTERVAL, Task};
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
 /// What an administrator asks for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -159,7 +159,7 @@ impl NodeCore {
         let others = survivors.values().filter(|node| node.address != own);
         let nodes =
             others.map(|it| target(vec![it.address.clone()], group, InstanceId(it.instance)));
-        self.ask(Task::Forcing, nodes, &request, DESCRIBE_TIMEOUT * 2);
+        self.ask(Task::Forcing, nodes, &request, self.timeouts.describe * 2);
         Next::Answers
     }
 

@@ -11,10 +11,7 @@ use outrigger_wal::{DurableMark, Lsn, Micros};
 use super::NodeOptions;
 use super::conditions::Staleness;
 use super::event::ReplicaView;
-
-/// A node is stale after this long, or after four takeover times if that is longer. An ordinary
-/// failover takes less, so it alarms nobody.
-const STALE_AFTER: Duration = Duration::from_secs(5);
+use super::timeouts::Timeouts;
 
 #[derive(Debug)]
 pub(super) struct Health {
@@ -58,7 +55,7 @@ impl Health {
     }
 
     pub(super) fn observe(&mut self, now: Micros, replica: &ReplicaView, options: &NodeOptions) {
-        let limit = STALE_AFTER.max(options.takeover.saturating_mul(4));
+        let limit = Timeouts::new(options.takeover).stale;
         let is_witness = replica
             .config
             .as_ref()

@@ -11,7 +11,7 @@ use super::description::Survey;
 use super::event::{Action, MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::{Findings, FormationStep, Membership, is_recorded, next_step};
-use super::tasks::{Answers, DESCRIBE_TIMEOUT, PollPause, Task};
+use super::tasks::{Answers, PollPause, Task};
 use super::{NodeCore, Phase};
 
 /// How far a round has come.
@@ -100,7 +100,7 @@ impl NodeCore {
         let witnesses = members.filter_map(|(address, node)| node.target(address));
 
         let request = Request::DescribeAt { address: self.options.address.clone() };
-        self.ask(Task::Phase, witnesses, &request, DESCRIBE_TIMEOUT * 2);
+        self.ask(Task::Phase, witnesses, &request, self.timeouts.describe * 2);
         self.set_round(Round::CheckingAddress(others));
     }
 

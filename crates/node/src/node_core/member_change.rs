@@ -16,7 +16,7 @@ use super::event::{MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::is_rolled_back_founder;
 use super::requests::Pending;
-use super::tasks::{Answers, DESCRIBE_TIMEOUT, RETRY_INTERVAL, Task};
+use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
 #[derive(Debug)]
 pub(super) struct Change {
@@ -110,7 +110,7 @@ impl NodeCore {
         if self.group().zip(node.group()).is_some_and(|(own, its)| own.is_later_than(its)) {
             // It may still work in its old generation, and learns of this one by a look at it.
             let look = Request::DescribeAt { address: self.options.address.clone() };
-            self.ask(Task::Absentee, node.target(&address), &look, DESCRIBE_TIMEOUT * 2);
+            self.ask(Task::Absentee, node.target(&address), &look, self.timeouts.describe * 2);
             return Some(MemberStep::Wait("the node is still of an earlier generation"));
         }
         if node.group.is_some() && node.group() != self.group() {

@@ -33,6 +33,7 @@ mod health;
 mod joining;
 mod member_change;
 mod moves;
+mod readiness;
 mod rebuilding;
 mod requests;
 mod session;
@@ -41,6 +42,7 @@ mod switchover;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,9 +75,11 @@ pub use self::forcing::{ForceRequest, NewGeneration};
 #[cfg(test)]
 pub(crate) use self::founding::{first_voter, tests::first};
 pub use self::generations::standing_at_start;
+pub use self::readiness::Readiness;
 pub use self::session::set_group_times;
 pub use self::status::{NodeRole, NodeStatus, Outlook};
 pub use self::tasks::QuestionId;
+pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
 /// What a node is told at its start.
 #[derive(Clone, Debug)]
@@ -114,6 +118,7 @@ pub struct Draws {
 #[derive(Debug)]
 pub struct NodeCore {
     options: NodeOptions,
+    timeouts: Timeouts,
     now: Micros,
     phase: Phase,
     /// The durable state of the vote; `None` until the node enters a group.
@@ -194,6 +199,7 @@ impl NodeCore {
         };
 
         let mut core = Self {
+            timeouts: Timeouts::new(options.takeover),
             options,
             now,
             phase,

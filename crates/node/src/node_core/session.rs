@@ -19,6 +19,7 @@ use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
 use super::tasks::Task;
+use super::timeouts::Timeouts;
 use super::{NodeCore, Phase};
 use crate::primary_silence::PrimarySilence;
 
@@ -47,6 +48,8 @@ pub(super) struct Session {
     pub(super) round: Round,
     /// Whether the recorded value names the vote or the replica of this node.
     pub(super) is_named: bool,
+    /// Whether a recorded list of voters, with no change pending, has had the vote of this node.
+    pub(super) does_vote_count: bool,
     /// Why the voters keep this replica from taking over, until it has a primary again.
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
@@ -84,6 +87,7 @@ impl Session {
 /// Sets the times in which the replica of a group differs from one that a coordinator watches.
 pub fn set_group_times(replica: &mut CoreOptions, takeover: Duration, disk_timeout: Duration) {
     replica.step_down_after = Some(takeover);
+    replica.silence_timeout = Timeouts::new(takeover).stream_silence;
     replica.keepalive_interval = alive_interval(takeover).min(LONGEST_KEEPALIVE_INTERVAL);
 
     // No coordinator watches the disks of the mirrors, so their primary judges by progress.
@@ -123,6 +127,7 @@ impl NodeCore {
             membership: None,
             round: Round::default(),
             is_named: false,
+            does_vote_count: false,
             rollback: None,
             health: Health::new(self.now),
             judgement: None,
@@ -222,6 +227,7 @@ impl NodeCore {
         self.report_host();
         self.read_if_vote_is_ahead();
         self.watch_membership();
+        self.watch_vote();
         self.watch_command_version();
         self.watch_comparison();
         self.watch_rebuild_need();

@@ -14,6 +14,7 @@ use super::conditions::{Divergence, Staleness, Waiting, WaitingFor};
 use super::description::target;
 use super::failure::Failure;
 use super::formation::Membership;
+use super::readiness::Readiness;
 use super::tasks::{Answers, PollPause, Task};
 use super::{NodeCore, Phase};
 use crate::error::Error;
@@ -26,6 +27,9 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub struct NodeStatus {
+    /// Whether it does its full part in its group. Readiness probes and rolling restarts wait for
+    /// this.
+    pub readiness: Readiness,
     /// Its role.
     pub role: NodeRole,
     /// The random id of its group, with its generation; `None` while the node is empty.
@@ -41,9 +45,9 @@ pub struct NodeStatus {
     pub primary_client_address: Option<String>,
     /// The number of the primary's epoch. It grows with each change of primary.
     pub epoch: u64,
-    /// The number of replicas that have caught up, the primary included. Only the primary knows the
-    /// progress of all. Any other node knows its own, and assumes that the other members keep up.
-    pub in_sync: usize,
+    /// The number of intact members whose logs have caught up, the primary included. Only the
+    /// primary knows that, so it is `None` on any other node.
+    pub in_sync: Option<usize>,
     /// How far the time of the latest command is ahead of this node's clock, if by more than 2 s.
     /// Either the clock of a primary has jumped ahead, or this one is behind.
     pub time_ahead: Option<Duration>,
@@ -143,14 +147,16 @@ impl NodeCore {
 
         let replica = self.replica();
         let time_ahead = replica.map(|it| it.time_ahead).filter(|lead| *lead > CLOCK_TOLERANCE);
-        let status = NodeStatus {
+        let as_primary = replica.filter(|replica| replica.role == Role::Primary);
+        let mut status = NodeStatus {
+            readiness: Readiness::default(),
             role,
             group: self.vote.as_ref().map(Acceptor::cluster),
             waiting: self.shown_waiting(),
             primary: primary.cloned(),
             primary_client_address,
             epoch: config.map_or(0, |config| config.epoch.number),
-            in_sync: config.map_or(0, |config| self.count_in_sync(config)),
+            in_sync: as_primary.map(|primary| primary.mirrors_in_sync + 1),
             // The lead shrinks all the time, and each change of the status wakes its watchers.
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
             min_in_sync: config.map_or(0, ShardConfig::required_copies),
@@ -167,11 +173,13 @@ impl NodeCore {
                 _ => self.status.failed.clone(),
             },
         };
+        status.readiness = self.readiness(&status);
 
         if !is_same_primary {
             self.tasks.sleep_until(Task::ClientAddress, self.now);
         }
-        if (status.role, status.epoch) != (self.status.role, self.status.epoch) {
+        let stage = |status: &NodeStatus| (status.role, status.epoch, status.readiness);
+        if stage(&status) != stage(&self.status) {
             self.expect_changes();
         }
         self.status = status;
@@ -258,23 +266,6 @@ impl NodeCore {
 
         value.voters.addresses(vote.id()).is_some()
             && value.config.replica(self.options.instance).is_none()
-    }
-
-    fn count_in_sync(&self, config: &ShardConfig) -> usize {
-        let replica = self.replica();
-        if let Some(primary) = replica.filter(|replica| replica.role == Role::Primary) {
-            return primary.mirrors_in_sync + 1;
-        }
-
-        let is_stale = self.session.as_ref().is_some_and(|it| it.health.staleness().is_some());
-        let follows = replica.is_some_and(|replica| {
-            replica.primary_heard_ago.is_some()
-                && replica.position.epoch == config.epoch.number
-                && !replica.position.is_lost
-                && replica.rebuild_need.is_none()
-        });
-        let is_caught_up = follows && !is_stale;
-        config.members().filter(|it| *it != self.options.instance || is_caught_up).count()
     }
 
     fn shown_waiting(&self) -> Option<Waiting> {

@@ -21,8 +21,6 @@ use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
 /// Longest pause of writes. The primary continues if the mirror has not caught up by then.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// Time limit of a whole switchover.
-const TIMEOUT: Duration = Duration::from_secs(4);
 /// Mirrors whose lags differ by less are equally good, because they answer at different moments.
 const LAG_STEP_BYTES: u64 = 256 << 10;
 
@@ -56,6 +54,7 @@ impl NodeCore {
 
     /// Repeats the request for a switchover, because messages may be lost.
     pub(super) fn continue_succession(&mut self, id: RequestId) {
+        let limit = self.switchover_limit();
         let holds_data = self.holds_data();
         let is_eligible = self.replica().is_some_and(|replica| {
             let config = replica.config.as_ref();
@@ -78,8 +77,8 @@ impl NodeCore {
             self.sleep(Task::Request(id), RETRY_INTERVAL);
         } else if !succession.is_requested {
             self.respond(id, Response::Refused("it is no mirror that is in sync".to_owned()));
-        } else if elapsed < TIMEOUT {
-            self.sleep(Task::Request(id), TIMEOUT - elapsed);
+        } else if elapsed < limit {
+            self.sleep(Task::Request(id), limit - elapsed);
         } else {
             let reason = "it has not caught up in time, or no majority answers";
             self.respond(id, Response::InDoubt(reason.to_owned()));
@@ -94,7 +93,8 @@ impl NodeCore {
         if is_serving && !succession.is_confirming {
             succession.is_confirming = true;
             succession.is_requested = true;
-            self.actions.push(Action::Replica(ReplicaOrder::ConfirmPrimary { id, limit: TIMEOUT }));
+            let limit = self.switchover_limit();
+            self.actions.push(Action::Replica(ReplicaOrder::ConfirmPrimary { id, limit }));
         }
     }
 
@@ -150,7 +150,7 @@ impl NodeCore {
     /// when this node has closed.
     fn ask_successor(&mut self, mut successors: VecDeque<RpcTarget>) {
         let Some(successor) = successors.pop_front() else { return self.finish_departure() };
-        self.ask(Task::Departure, [successor], &Request::TakeOver, TIMEOUT);
+        self.ask(Task::Departure, [successor], &Request::TakeOver, self.switchover_limit());
         self.departure = Some(Departure::Asking(successors));
     }
 
@@ -178,6 +178,10 @@ impl NodeCore {
 
         let group = self.group().unwrap_or_default();
         mirrors.into_iter().map(|it| target(it.addresses, group, it.instance)).collect()
+    }
+
+    fn switchover_limit(&self) -> Duration {
+        MAX_PAUSE + self.timeouts.succession
     }
 
     /// Returns the other members.

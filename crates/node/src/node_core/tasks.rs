@@ -14,8 +14,6 @@ use super::NodeCore;
 use super::description::{Description, Survey, anybody_at};
 use super::event::{Action, Question, Request, RequestId, Response};
 
-/// Time that a node has to describe itself.
-pub(super) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a request or a proposal is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -173,7 +171,7 @@ impl NodeCore {
     /// Asks whichever nodes are at these addresses to describe themselves.
     pub(super) fn describe_all(&mut self, task: Task, addresses: impl IntoIterator<Item = String>) {
         let nodes = addresses.into_iter().map(|address| anybody_at(&address));
-        self.ask(task, nodes, &Request::Describe, DESCRIBE_TIMEOUT);
+        self.ask(task, nodes, &Request::Describe, self.timeouts.describe);
     }
 
     /// Asks the peers and the members to describe themselves, and then the nodes that they name.
@@ -190,7 +188,7 @@ impl NodeCore {
         asked.remove(&self.options.address);
 
         let nodes = asked.iter().map(|address| anybody_at(address));
-        let open = self.send_questions(nodes, &Request::Describe, DESCRIBE_TIMEOUT);
+        let open = self.send_questions(nodes, &Request::Describe, self.timeouts.describe);
         let inquiry = Inquiry { open, answers: Answers::default(), widen_beyond: Some(asked) };
         self.tasks.waits.insert(task, Wait::Answers(inquiry));
     }
@@ -208,7 +206,7 @@ impl NodeCore {
         named.remove(&self.options.address);
 
         let nodes = named.difference(asked).map(|address| anybody_at(address));
-        let open = self.send_questions(nodes, &Request::Describe, DESCRIBE_TIMEOUT);
+        let open = self.send_questions(nodes, &Request::Describe, self.timeouts.describe);
         self.tasks.waits.insert(task, Wait::Answers(Inquiry { open, answers, widen_beyond: None }));
     }
 

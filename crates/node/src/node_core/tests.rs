@@ -76,6 +76,7 @@ impl Member {
             applied: Lsn::ZERO,
             primary_heard_ago: None,
             mirrors_in_sync: 0,
+            has_caught_up: false,
             rebuild_need: None,
             disk_full: None,
             snapshot_refused: None,

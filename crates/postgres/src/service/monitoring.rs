@@ -1,5 +1,5 @@
-//! `/metrics` for Prometheus, `/health`, and `/primary/HOST:PORT` for a proxy, over plain HTTP.
-//! They show no data and change nothing.
+//! `/metrics` for Prometheus, `/health`, `/ready` for a rolling restart, and `/primary/HOST:PORT`
+//! for a proxy, over plain HTTP. They show no data and change nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
+use outrigger::Readiness;
 
 use super::{Report, Service, accept, listen};
 use crate::log::State;
@@ -38,7 +39,8 @@ pub(super) async fn serve(
         let service = Arc::clone(&shared);
         let metrics = metrics.clone();
         let is_healthy = *health.borrow();
-        async move { respond(socket, metrics, is_healthy, || service.state()).await }
+        let readiness = service.node.status().borrow().readiness;
+        async move { respond(socket, metrics, is_healthy, readiness, || service.state()).await }
     }));
 
     loop {
@@ -71,6 +73,7 @@ async fn respond<F: Future<Output = Result<State>>>(
     socket: impl Socket,
     metrics: PrometheusHandle,
     is_healthy: bool,
+    readiness: Readiness,
     latest_state: impl Fn() -> F,
 ) -> Result<()> {
     let metrics = &metrics;
@@ -82,7 +85,7 @@ async fn respond<F: Future<Output = Result<State>>>(
         } else if let Some(server) = path.strip_prefix("/primary/") {
             primary_page(server, latest_state().await)
         } else {
-            page(path, metrics, is_healthy)
+            page(path, metrics, is_healthy, readiness)
         };
 
         let response = Response::builder()
@@ -112,12 +115,22 @@ fn primary_page(server: &str, state: Result<State>) -> (StatusCode, String) {
     }
 }
 
-fn page(path: &str, metrics: &PrometheusHandle, is_healthy: bool) -> (StatusCode, String) {
+fn page(
+    path: &str,
+    metrics: &PrometheusHandle,
+    is_healthy: bool,
+    readiness: Readiness,
+) -> (StatusCode, String) {
     match path {
         "/metrics" => (StatusCode::OK, metrics.render()),
         "/health" if is_healthy => (StatusCode::OK, "ok\n".into()),
         "/health" => (StatusCode::SERVICE_UNAVAILABLE, "see `outrigger-pg state`\n".into()),
-        _ => (StatusCode::NOT_FOUND, "there are /health, /metrics and /primary/HOST:PORT\n".into()),
+        "/ready" if readiness.is_ready() => (StatusCode::OK, "ok\n".into()),
+        "/ready" => (StatusCode::SERVICE_UNAVAILABLE, format!("{readiness}\n")),
+        _ => (
+            StatusCode::NOT_FOUND,
+            "there are /health, /ready, /metrics and /primary/HOST:PORT\n".into(),
+        ),
     }
 }
 
@@ -136,6 +149,7 @@ mod tests {
         for (request, is_healthy, status) in [
             ("GET /health?a HTTP/1.0\r\n\r\n", true, "200"),
             ("HEAD /health HTTP/1.1\r\n\r\n", false, "503"),
+            ("GET /ready HTTP/1.1\r\n\r\n", true, "503"),
             ("GET /metrics HTTP/1.1\r\n\r\n", false, "200"),
             ("GET /primary/a:5432 HTTP/1.1\r\n\r\n", true, "503"),
             ("GET / HTTP/1.1\r\n\r\n", true, "404"),
@@ -144,7 +158,13 @@ mod tests {
         ] {
             let (mut client, server) = duplex(2 * MAX_REQUEST_BYTES);
             let cut_off = || async { anyhow::bail!("no majority answers") };
-            tokio::spawn(respond(server, metrics.clone(), is_healthy, cut_off));
+            tokio::spawn(respond(
+                server,
+                metrics.clone(),
+                is_healthy,
+                Readiness::CatchingUp,
+                cut_off,
+            ));
             client.write_all(request.as_bytes()).await.unwrap();
 
             let mut response = String::new();

@@ -329,15 +329,25 @@ async fn log_in_and_survey(
     Ok(survey)
 }
 
-fn node_problem(node: &MemberStatus) -> Option<&str> {
-    if node.role.is_none() {
-        Some("the node does not answer; start it, or replace it")
-    } else if let Some(trouble) = &node.trouble {
-        Some(trouble)
-    } else if node.role != Some(NodeRole::Witness) && !node.is_in_sync {
-        Some("the node is not in sync; it catches up by itself")
+fn node_problem(node: &MemberStatus) -> Option<String> {
+    let Some(readiness) = node.readiness else {
+        return Some("the node does not answer; start it, or replace it".into());
+    };
+
+    let is_mirror = node.role == Some(NodeRole::Mirror);
+    if let Some(trouble) = &node.trouble {
+        Some(trouble.clone())
+    } else if !readiness.is_ready() {
+        Some(format!("the node is not ready: {readiness}"))
+    } else if is_mirror && node.is_in_sync.is_none() {
+        Some("it is unknown whether the node is in sync, because no primary answers".into())
+    } else if is_mirror && node.is_in_sync == Some(false) {
+        Some("the node is not in sync; it catches up by itself".into())
     } else if node.command_version.is_some_and(|theirs| theirs != version::COMMANDS) {
-        Some("the node has another version of the group's commands; run one release on all nodes")
+        Some(
+            "the node has another version of the group's commands; run one release on all nodes"
+                .into(),
+        )
     } else {
         None
     }

@@ -50,7 +50,7 @@ fn two_copies_and_a_witness_do_not_go_on_with_one_copy() {
 
         block_on(async {
             primary.primary().await.unwrap();
-            primary.status().wait_for(|status| status.in_sync == 2).await.unwrap();
+            primary.status().wait_for(|status| status.in_sync == Some(2)).await.unwrap();
             mirror.shutdown().await.unwrap();
             primary.write(first().connect(&State::default())).await.is_err()
         })

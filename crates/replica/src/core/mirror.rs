@@ -447,6 +447,17 @@ impl ReplicaCore {
         }
     }
 
+    pub(super) fn observe_catch_up(&mut self) {
+        let Some(stream) = self.phase.stream_mut() else { return };
+        let Some(latest) = self.log.epochs().last() else { return };
+
+        // Until its first block is committed, a primary's commit LSN may lack earlier commits.
+        let commit = self.primary_marks.commit;
+        if latest.epoch == stream.epoch() && commit > latest.start {
+            stream.observe_pace(self.now, self.log.durable(), commit, self.options.silence_timeout);
+        }
+    }
+
     /// Sends a candidate the log that this replica holds after the candidate's end (S5).
     fn poll_tail_request(&mut self, out: &mut Vec<Action>) {
         // Send everything that is in memory at once: no later event would trigger the rest.

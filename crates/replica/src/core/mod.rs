@@ -66,6 +66,7 @@ mod model_check;
 mod op_ids;
 mod options;
 mod output;
+mod pace;
 mod peers;
 mod phase;
 mod primary_stream;
@@ -552,6 +553,7 @@ impl ReplicaCore {
         self.poll_apply(out);
         self.poll_progress(out);
         self.acknowledge(out);
+        self.observe_catch_up();
         self.poll_switchover(out);
         self.poll_forced_step_down(out);
 

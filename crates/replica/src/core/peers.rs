@@ -20,7 +20,6 @@ mod log_streams;
 mod membership;
 #[cfg(feature = "model")]
 mod model_check;
-mod pace;
 mod progress;
 mod quorum;
 mod status;
@@ -41,9 +40,9 @@ use super::event::{Action, LinkId};
 use super::levels::Levels;
 use super::links::Links;
 use super::output::Output;
+use super::pace::Pace;
 use crate::rules::{Rule, Rules};
 use membership::SetChange;
-use pace::Pace;
 
 /// The other replicas of the shard.
 #[derive(Debug)]

@@ -3,15 +3,19 @@
 //! `outrigger_net::receiver` verifies the received blocks. `outrigger_wal::Log::receive` refuses a
 //! block that does not continue the log.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use outrigger_net::{
-    Capabilities, Envelope, Error, History, Message, Receiver, ReceiverStage, SessionId,
+    Capabilities, ConfigVersion, Envelope, Error, History, Message, Receiver, ReceiverStage,
+    SessionId,
 };
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, RunningHash};
 
 use super::event::LinkId;
 use super::output::Output;
+use super::pace::Pace;
 
 /// What the primary has announced about the log.
 #[derive(Clone, Copy, Hash, Debug)]
@@ -52,6 +56,19 @@ pub(super) struct PrimaryStream {
     applied_requested: Lsn,
     /// Rest of the log tail that a candidate requested: (next, end).
     tail_request: Option<(Lsn, Lsn)>,
+    /// The version of the primary's configuration when it connected.
+    version: ConfigVersion,
+    catch_up: CatchUp,
+}
+
+/// How far a mirror has caught up on one stream. Only its status depends on this.
+#[derive(Clone, Copy, Debug)]
+enum CatchUp {
+    /// The primary has not announced its commit LSN yet.
+    Unknown,
+    Behind(Pace),
+    /// The log has caught up, and this much was committed then.
+    Reached(Lsn),
 }
 
 impl PrimaryStream {
@@ -73,6 +90,8 @@ impl PrimaryStream {
             is_ack_due: false,
             applied_requested: Lsn::ZERO,
             tail_request: None,
+            version: envelope.version,
+            catch_up: CatchUp::Unknown,
         }
     }
 
@@ -168,6 +187,7 @@ impl PrimaryStream {
     ) -> Result<Vec<Block>, Error> {
         let blocks = self.receiver.blocks(log, start, lens, body)?;
         self.is_ack_due |= blocks.is_empty();
+        self.on_commit_announced();
         Ok(blocks)
     }
 
@@ -175,6 +195,36 @@ impl PrimaryStream {
     pub(super) fn on_commit(&mut self, commit: Lsn) {
         self.is_ack_due = true;
         self.applied_requested = self.applied_requested.max(commit);
+        self.on_commit_announced();
+    }
+
+    fn on_commit_announced(&mut self) {
+        if matches!(self.catch_up, CatchUp::Unknown) {
+            self.catch_up = CatchUp::Behind(Pace::default());
+        }
+    }
+
+    /// Measures this mirror as its primary does: the log has caught up once it holds what was
+    /// committed at most `max_lag` ago.
+    pub(super) fn observe_pace(
+        &mut self,
+        now: Micros,
+        durable: Lsn,
+        commit: Lsn,
+        max_lag: Duration,
+    ) {
+        let CatchUp::Behind(pace) = &mut self.catch_up else { return };
+        pace.observe(now, durable, commit);
+        if pace.is_caught_up(now, max_lag) {
+            self.catch_up = CatchUp::Reached(commit);
+        }
+    }
+
+    /// Returns whether the log, the store and the configuration have all caught up. An older
+    /// configuration may name this mirror as a member although it has left the set since.
+    pub(super) fn has_caught_up(&self, applied: Lsn, known: ConfigVersion) -> bool {
+        matches!(self.catch_up, CatchUp::Reached(commit) if applied >= commit)
+            && known >= self.version
     }
 
     /// Returns whether the primary waits for records beyond `applied` to be applied.

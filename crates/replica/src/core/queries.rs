@@ -117,6 +117,16 @@ impl ReplicaCore {
         self.phase.stream().map(PrimaryStream::last_received)
     }
 
+    /// Returns whether this mirror has caught up since its primary last connected: it has stored
+    /// and applied what was committed a moment before. It may have fallen behind again.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        let (Some(stream), Some(config)) = (self.phase.stream(), self.config()) else {
+            return false;
+        };
+        stream.has_caught_up(self.applied(), config.version)
+    }
+
     /// Returns the number of the last linearizable read in this epoch for which the other replicas
     /// confirmed this primary.
     #[must_use]

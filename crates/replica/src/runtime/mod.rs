@@ -143,6 +143,8 @@ pub struct Status {
     pub is_lost: bool,
     /// How many members have caught up with it, if it is the primary.
     pub mirrors_in_sync: usize,
+    /// Whether a mirror has caught up, in its log and its store, since its primary last connected.
+    pub has_caught_up: bool,
     /// The epoch in which this replica serves, if it does.
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.

@@ -13,6 +13,7 @@ use crate::{Error, Verdict};
 const COLUMNS: &[Label] = &[
     ("Node", "address"),
     ("Role", "role"),
+    ("Ready", "ready"),
     ("In sync", "in_sync"),
     ("Epoch", "epoch"),
     ("Applied", "applied"),
@@ -214,17 +215,19 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
             members.len()
         ));
     } else if !state.newest.is_primary {
-        warnings
-            .push(format!("no node is the primary; start one that was in sync, or run {force}"));
+        warnings.push(format!(
+            "no node is the primary; if that lasts, start one that was in sync, or run {force}"
+        ));
     }
 
-    let is_in_sync = |node: &NodeReport| state.newest.replicas.get(&node.address) == Some(&true);
-    let copies = state.reports().filter(|node| is_in_sync(node)).count();
+    let may_be_in_sync = |node: &&NodeReport| state.newest.is_in_sync(&node.address) != Some(false);
+    let copies = state.reports().filter(may_be_in_sync).count();
     if is_alone {
         warnings.push("writes need only one disk until another replica has caught up".to_owned());
     } else if copies < min_in_sync {
+        let bound = if state.newest.is_primary { "" } else { "at most " };
         warnings.push(format!(
-            "writes wait, because they need {min_in_sync} replicas in sync and have {copies}"
+            "writes wait, because they need {min_in_sync} replicas in sync and have {bound}{copies}"
         ));
     }
 
@@ -240,7 +243,7 @@ fn problem(
     let is_member = state.newest.members.contains(address);
     let is_read_replica = state.newest.read_replicas.contains(address);
     let is_voter = state.newest.voters.contains(address);
-    let is_out_of_sync = state.newest.replicas.get(address) == Some(&false);
+    let is_out_of_sync = state.newest.replicas.get(address) == Some(&Some(false));
 
     match report {
         Err(cause) if state.newest.group().is_none() => {
@@ -281,6 +284,7 @@ fn problem(
         Ok(_) if is_out_of_sync && !is_read_replica => {
             Some("is not in sync; it catches up by itself".to_owned())
         }
+        Ok(node) if !node.readiness.is_ready() => Some(format!("is not ready: {}", node.readiness)),
         Ok(node) => {
             node.snapshot_refused.as_ref().map(|reason| format!("recycles no log: {reason}"))
         }
@@ -305,11 +309,19 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         _ => "starting",
     });
 
+    let is_ready = report.map(|node| node.readiness.is_ready() && !is_stranger(state, node));
     let report = report.filter(|node| !is_stranger(state, node));
     let is_empty = report.is_some_and(|node| node.group().is_none());
-    let in_sync = state.newest.replicas.get(address).map(|in_sync| *in_sync && !is_empty);
+    let in_sync = state
+        .newest
+        .replicas
+        .get(address)
+        .map(|in_sync| if is_empty { Some(false) } else { *in_sync });
+
+    let flag = |known: Option<bool>| known.map_or(Cell::Missing("unknown"), Cell::from);
     let cells = [
-        in_sync.filter(|_| role != "read replica").map(Cell::from),
+        Some(flag(is_ready)),
+        in_sync.filter(|_| role != "read replica").map(flag),
         report.map(|node| node.epoch.into()),
         report.filter(|_| in_sync.is_some()).map(|node| Cell::Lsn(Lsn(node.applied))),
         report.map(|node| node.version.as_str().into()),

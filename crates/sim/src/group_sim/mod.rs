@@ -18,7 +18,7 @@ mod rollback;
 use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
-use outrigger_node::NodeRole;
+use outrigger_node::Divergence;
 use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request, set_group_times};
 use outrigger_replica::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
 use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
@@ -387,7 +387,8 @@ impl GroupSim {
         let replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
         let lowest_version = replicas.map(|it| self.control.nodes[it].command_version).min();
 
-        let is_well = status.role != NodeRole::Starting
+        let is_outvoted = matches!(status.diverged, Some(Divergence::FromMajority { .. }));
+        let is_well = (status.readiness.is_ready() || is_outvoted)
             && (status.command_version == lowest_version || !self.control.plan.has_upgrades)
             && status.waiting.is_none()
             && status.stale.is_none()

@@ -325,6 +325,7 @@ impl GroupSim {
             applied: core.applied(),
             primary_heard_ago: core.primary_heard_at().map(|at| now.since(at)),
             mirrors_in_sync: core.mirrors_in_sync(),
+            has_caught_up: core.has_caught_up(),
             rebuild_need: process.rebuild_need.clone(),
             disk_full: None,
             snapshot_refused: None,

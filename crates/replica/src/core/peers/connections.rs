@@ -7,13 +7,13 @@ use outrigger_net::{
 };
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::pace::Pace;
 use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
 use crate::core::event::{Action, LinkId};
 use crate::core::levels::Levels;
 use crate::core::links::Links;
 use crate::core::options::CoreOptions;
 use crate::core::output::Output;
+use crate::core::pace::Pace;
 use crate::rules::Rule;
 
 /// Connections that need something from the core.

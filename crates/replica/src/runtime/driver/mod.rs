@@ -668,6 +668,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         unsynced_since: None,
         primary_heard_at: core.primary_heard_at(),
         mirrors_in_sync: core.mirrors_in_sync(),
+        has_caught_up: core.has_caught_up(),
         flapping: core.flapping(),
         free_bytes: core.free_bytes(),
         disk_full: core.log().space_fault().map(ToString::to_string),

@@ -1,0 +1,163 @@
+//! Whether a node does its full part in its group, so that another one may be stopped.
+//!
+//! The absence of trouble proves nothing, because a node that has just started has noticed none
+//! yet. So a node is ready only on evidence that it has gathered since it opened its replica.
+
+use std::fmt::{self, Display, Formatter};
+
+use outrigger_net::ReplicaKind;
+use outrigger_replica::voters::RegisterValue;
+use outrigger_replica::{Fitness, Role};
+use serde::{Deserialize, Serialize};
+
+use super::conditions::Divergence;
+use super::formation::is_recorded;
+use super::status::{NodeRole, NodeStatus};
+use super::{NodeCore, Phase};
+
+/// Whether a node does its full part in its group, or else why not.
+///
+/// With three or more voters and at least two replicas, a rolling restart loses nothing if it stops
+/// one node at a time, and only while all others are ready. That holds even if each node returns
+/// with an empty directory.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Readiness {
+    /// The group has recorded the node, which waits for nothing and is not stale. In addition:
+    ///
+    /// | node | its vote counts | its data |
+    /// |---|---|---|
+    /// | primary | yes | it serves, and enough members for a commit answer it |
+    /// | mirror | yes | it is an intact member, hears its primary, and has caught up |
+    /// | read replica | no | it hears its primary, and has caught up |
+    /// | witness | yes | it has none |
+    Ready,
+    /// It is starting, or the group has yet to record its vote, its replica or its
+    /// [`command_version`](crate::NodeConfig::command_version).
+    #[default]
+    Joining,
+    /// [`NodeStatus::waiting`] has the reason.
+    Waiting,
+    /// It hears no primary, or is a primary that cannot commit. Every failover causes this briefly.
+    NoPrimary,
+    /// It has yet to store or apply committed log, or to enter the recorded set.
+    CatchingUp,
+    /// [`NodeStatus::stale`] has the reason.
+    Stale,
+    /// It runs, but its copy cannot be relied on, as when its disk is full or a majority has
+    /// another state. [`NodeStatus`] has the reason.
+    Impaired,
+    /// It has failed, or was shut down.
+    Stopped,
+}
+
+impl Readiness {
+    /// Returns the answer to a readiness probe.
+    #[must_use]
+    pub const fn is_ready(self) -> bool {
+        matches!(self, Self::Ready)
+    }
+}
+
+impl Display for Readiness {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ready => "it is ready",
+            Self::Joining => "it has not finished joining its group",
+            Self::Waiting => "it is waiting for other nodes or for its files",
+            Self::NoPrimary => "it knows no primary that can commit",
+            Self::CatchingUp => "it is catching up",
+            Self::Stale => "its state is not up to date",
+            Self::Impaired => "its disk or its state needs attention",
+            Self::Stopped => "it has stopped",
+        })
+    }
+}
+
+impl NodeCore {
+    /// Finds out whether the vote of this node counts, with no need for a vote that it replaces.
+    ///
+    /// A read returns a recorded configuration, but not its voters. The node's own vote has those,
+    /// if it holds the same version. Later changes of other voters do not undo the result.
+    pub(super) fn watch_vote(&mut self) {
+        let (Some(session), Some(vote)) = (&mut self.session, &self.vote) else { return };
+        let RegisterValue { config, voters } = vote.accepted();
+
+        if voters.iter().all(|(voter, _)| voter != vote.id()) {
+            session.does_vote_count = false;
+        } else if !voters.is_changing() {
+            session.does_vote_count |=
+                self.recorded.as_ref().is_some_and(|it| it.config == *config);
+        }
+    }
+
+    /// Returns the readiness that goes with the other fields of `status`.
+    pub(super) fn readiness(&self, status: &NodeStatus) -> Readiness {
+        let is_outvoted = matches!(status.diverged, Some(Divergence::FromMajority { .. }));
+
+        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+            Readiness::Stopped
+        } else if status.waiting.is_some() {
+            Readiness::Waiting
+        } else if status.disk_full.is_some() || is_outvoted {
+            Readiness::Impaired
+        } else if status.stale.is_some() {
+            Readiness::Stale
+        } else if !self.has_joined() {
+            Readiness::Joining
+        } else if status.role == NodeRole::Witness {
+            Readiness::Ready
+        } else {
+            self.replica_readiness()
+        }
+    }
+
+    fn has_joined(&self) -> bool {
+        let (Phase::Member, Some(session), Some(vote), Some(value)) =
+            (&self.phase, &self.session, &self.vote, &self.recorded)
+        else {
+            return false;
+        };
+
+        let me = self.options.instance;
+        let is_learner = value.config.kind(me).is_some_and(ReplicaKind::is_learner);
+        is_recorded(value, &self.options.address, me, vote.id())
+            && (session.does_vote_count || is_learner)
+            && !self.must_announce()
+    }
+
+    fn replica_readiness(&self) -> Readiness {
+        let (Some(replica), Some(recorded), Some(newest)) =
+            (self.replica(), &self.recorded, self.newest_value())
+        else {
+            return Readiness::Joining;
+        };
+
+        if replica.epoch.number < newest.config.epoch.number {
+            return Readiness::NoPrimary;
+        }
+        if replica.role == Role::Primary {
+            let can_commit =
+                replica.is_serving && matches!(replica.position.fitness, Fitness::Working(_));
+            return if can_commit { Readiness::Ready } else { Readiness::NoPrimary };
+        }
+
+        // After this silence the primary closes the stream, and a pair may go on without its mirror.
+        let max_silence = self.timeouts.stream_silence;
+        if replica.primary_heard_ago.is_none_or(|silence| silence > max_silence) {
+            return Readiness::NoPrimary;
+        }
+
+        // An entry into the set counts when it is recorded, and an exit as soon as it is proposed.
+        let me = self.options.instance;
+        let has_place = |value: &RegisterValue| {
+            value.config.kind(me) == Some(ReplicaKind::ReadReplica)
+                || (value.config.is_member(me) && !replica.position.is_lost)
+        };
+        if replica.has_caught_up && has_place(recorded) && has_place(newest) {
+            Readiness::Ready
+        } else {
+            Readiness::CatchingUp
+        }
+    }
+}
