@@ -113,6 +113,7 @@ counters! {
     undone_stores [Shard] "reopened stores that had uncommitted changes";
     healed_nodes [Group] "damaged nodes that have healed";
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
+    cancelled_fetches [] "fetches of a state that were cancelled";
     lost_groups [] "groups without any replica that can be read";
 
     generations [Group Cluster] "generations founded";

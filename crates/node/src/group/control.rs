@@ -145,7 +145,13 @@ impl Control {
                     member.obey(order);
                 }
             }
+            Action::CancelFetch => {
+                self.local.is_fetch_cancelled.send_replace(true);
+            }
             Action::Files(job) => {
+                if matches!(job, FileJob::FetchState { .. }) {
+                    self.local.is_fetch_cancelled.send_replace(false);
+                }
                 // The jobs end only with the node.
                 self.jobs.send(job).ok();
             }

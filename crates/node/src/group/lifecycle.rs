@@ -29,7 +29,8 @@ use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
 use crate::{data_dir, generation};
 
-/// How long a primary may refuse or be unreachable before the rebuild fails.
+/// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
+/// this, because a new epoch cancels the fetch.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a node checks whether its old store has no reader left.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
@@ -249,7 +250,7 @@ impl<S: ReplicatedState> Shared<S> {
         .await
     }
 
-    /// Fetches the state of the primary, unless the node is closed meanwhile.
+    /// Fetches the state of the primary, unless the core cancels that or the node is closed.
     fn fetch_state(
         &self,
         primary: Vec<String>,
@@ -278,7 +279,16 @@ impl<S: ReplicatedState> Shared<S> {
             open_store: store_opener::<S>(&self.options),
         };
 
-        let rebuilding = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind);
+        let mut is_cancelled = local.is_fetch_cancelled.subscribe();
+        let rebuilding = async {
+            tokio::select! {
+                biased;
+                _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
+                    Err(Error::new(ErrorKind::NotPrimary, "this node no longer follows the source"))
+                }
+                fetched = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind) => fetched,
+            }
+        };
         let rebuilt = build_runtime()?.block_on(self.unless_closed(rebuilding));
         rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))
     }

@@ -32,6 +32,8 @@ pub(super) struct LocalNode {
     /// Only the control task writes these two.
     pub(super) status: watch::Sender<NodeStatus>,
     pub(super) outlook: RwLock<Outlook>,
+    /// Whether the core has cancelled the last fetch that it has ordered.
+    pub(super) is_fetch_cancelled: watch::Sender<bool>,
     /// Each write that waits on this node has a permit.
     pub(super) write_permits: Semaphore,
     /// When another process last sent a request.
@@ -56,6 +58,7 @@ impl LocalNode {
             inbox,
             status: watch::Sender::default(),
             outlook: RwLock::new(Outlook { group, ..Outlook::default() }),
+            is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),
             lock: Mutex::new(Some(lock)),

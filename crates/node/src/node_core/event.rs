@@ -84,6 +84,8 @@ pub enum Action {
     Replica(ReplicaOrder),
     /// Work on the node's files. Jobs run one at a time, in order.
     Files(FileJob),
+    /// Let the last [`FileJob::FetchState`] fail as soon as it can. What it has fetched is kept.
+    CancelFetch,
 }
 
 #[derive(Debug)]

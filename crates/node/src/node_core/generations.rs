@@ -170,6 +170,7 @@ impl NodeCore {
         if vote.cluster() != self.standing.generation() {
             self.standing = Standing::new(vote.cluster());
             self.recorded = None;
+            self.failed_fetch = None;
             self.moves = Moves::default();
         }
     }

@@ -56,7 +56,7 @@ use self::entry::Entry;
 use self::forcing::Forcing;
 use self::generations::Interim;
 use self::moves::Moves;
-use self::rebuilding::Rebuild;
+use self::rebuilding::{FailedFetch, Rebuild};
 use self::requests::Pending;
 use self::session::Session;
 use self::switchover::Departure;
@@ -135,8 +135,10 @@ pub struct NodeCore {
     /// The pause before the phase asks the other nodes again.
     pause: PollPause,
     waiting: Option<Waiting>,
-    /// No rebuild begins before this time, because the last one has failed.
+    /// No rebuild begins before this time, because the last one has failed in this epoch.
     next_rebuild: Micros,
+    /// Why the last fetch has failed, until the node has the state.
+    failed_fetch: Option<FailedFetch>,
     /// Whether the state was outvoted, and no majority has agreed with its replacement yet.
     was_outvoted: bool,
     requests: BTreeMap<RequestId, Pending>,
@@ -213,6 +215,7 @@ impl NodeCore {
             pause: PollPause::default(),
             waiting: None,
             next_rebuild: now,
+            failed_fetch: None,
             was_outvoted: false,
             requests: BTreeMap::new(),
             departure: None,
@@ -350,7 +353,7 @@ impl NodeCore {
             (FileJob::OpenReplica, Phase::Opening(attempt), result) => {
                 self.on_opened(*attempt, result);
             }
-            (FileJob::FetchState { .. }, Phase::Rebuilding(_), result) => self.on_fetched(&result),
+            (FileJob::FetchState { .. }, Phase::Rebuilding(_), result) => self.on_fetched(result),
             (FileJob::Admit { .. }, Phase::Rebuilding(_), result) => self.on_admitted(result),
             (FileJob::StandDown(standing), _, Ok(())) => self.on_stood_down(standing),
             (FileJob::CloseReplica { .. }, Phase::Rebuilding(_), Ok(())) => self.on_closed(),
@@ -370,6 +373,7 @@ impl NodeCore {
 
     /// Changes the phase, and ends what the old one was waiting for.
     fn enter(&mut self, phase: Phase) {
+        self.cancel_fetch();
         self.phase = phase;
         self.tasks.cancel(Task::Phase);
         self.pause = PollPause::default();

@@ -5,8 +5,13 @@
 //! writes, but it neither answers reads nor becomes primary. Its files stay as they are until a
 //! primary has supplied the replacement, and its vote is never touched.
 //!
+//! A closed replica answers no election, and the next primary may need its answer. So a fetch
+//! belongs to the epoch of its source. When the node's vote accepts a later one, the fetch is
+//! cancelled, the old replica opens if it can, and the next fetch resumes without a pause.
+//!
 //! A replica with commits that the primary lacks is not rebuilt, because it may be their last copy.
 
+use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
 use outrigger_net::RebuildRisk;
@@ -14,22 +19,38 @@ use outrigger_replica::FailureCause;
 use outrigger_wal::Lsn;
 
 use super::conditions::{Divergence, Waiting, WaitingFor};
+use super::description::Survey;
 use super::event::{Action, FileJob, RebuildNeed};
 use super::failure::Failure;
+use super::status::NodeRole;
 use super::tasks::{Answers, Task};
 use super::{Attempt, NodeCore, Phase};
 use crate::error::{Error, ErrorKind};
 
 /// Pause after the replica could not be opened.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed fetch, before the next one.
+/// Pause after a failed fetch, before the next one in the same epoch.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Rebuild {
     cause: Cause,
-    /// The addresses of the primary, once one is found.
-    source: Option<Vec<String>>,
+    /// The primary, once one is found.
+    source: Option<Source>,
+    /// Whether a [`FileJob::FetchState`] is under way, and has not been cancelled.
+    is_fetching: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Source {
+    addresses: Vec<String>,
+    epoch: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct FailedFetch {
+    source: Source,
+    error: Error,
 }
 
 #[derive(Debug)]
@@ -54,6 +75,12 @@ impl Rebuild {
             Cause::Outvoted(at) => Some(Divergence::FromMajority { at }),
             _ => None,
         }
+    }
+}
+
+impl Display for Source {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.addresses.join(", "))
     }
 }
 
@@ -93,31 +120,39 @@ impl NodeCore {
     /// Begins a rebuild if the replica cannot follow the recorded primary.
     pub(super) fn watch_rebuild_need(&mut self) {
         let Some(replica) = self.replica() else { return };
-        let (Some(need), Some(config)) = (&replica.rebuild_need, &replica.config) else { return };
+        let Some(need) = &replica.rebuild_need else { return };
+
+        // A replica learns no configuration until its node has joined, which waits for silent
+        // peers. Commits may be waiting for this rebuild, so the vote suffices if nothing is at risk.
+        let config = match (&replica.config, self.newest_value()) {
+            (Some(config), _) => config,
+            (None, Some(value)) if need.risk == RebuildRisk::None => &value.config,
+            (None, _) => return,
+        };
         let Some(primary) = config.replica(config.primary) else { return };
 
         let is_due = need.epoch == config.epoch && config.may_rebuild(self.options.instance);
-        if !is_due || self.now < self.next_rebuild {
+        if !is_due || need.epoch.number < self.newest_epoch() || self.now < self.next_rebuild {
             return;
         }
 
-        let source = primary.addresses.clone();
+        let source = Source { addresses: primary.addresses.clone(), epoch: need.epoch.number };
         if need.risk == RebuildRisk::LosesCommits {
             let reason = need.reason.clone();
-            self.fail(Failure::HasOnlyCopy { primary: source.join(", "), reason });
+            self.fail(Failure::HasOnlyCopy { primary: source.to_string(), reason });
         } else {
             self.begin_rebuild(Cause::Behind(need.clone()), Some(source));
         }
     }
 
-    pub(super) fn begin_rebuild(&mut self, cause: Cause, source: Option<Vec<String>>) {
+    pub(super) fn begin_rebuild(&mut self, cause: Cause, source: Option<Source>) {
         let outvoted_at = match cause {
             Cause::Outvoted(at) => Some(at),
             _ => None,
         };
 
         self.end_session();
-        self.enter(Phase::Rebuilding(Rebuild { cause, source }));
+        self.enter(Phase::Rebuilding(Rebuild { cause, source, is_fetching: false }));
         self.show_rebuild();
         self.actions.push(Action::Files(FileJob::CloseReplica { outvoted_at }));
     }
@@ -138,9 +173,9 @@ impl NodeCore {
         let Some(answers) = answers else { return self.survey(Task::Phase) };
 
         let has_corrupt_log = matches!(&rebuild.cause, Cause::Damaged(error) if error.kind() == ErrorKind::CorruptLog);
-        match self.primary_in(&answers.into_survey()) {
-            Some(primary) => {
-                self.set_source(Some(primary.addresses));
+        match self.source_in(answers.into_survey()) {
+            Some(source) => {
+                self.set_source(Some(source));
                 self.fetch();
             }
             // Only this node may be able to become the primary. Opening it then repairs its log
@@ -153,35 +188,87 @@ impl NodeCore {
         }
     }
 
-    pub(super) fn on_fetched(&mut self, result: &Result<(), Error>) {
-        let Phase::Rebuilding(rebuild) = &self.phase else { return };
-        if result.is_ok() {
+    pub(super) fn on_fetched(&mut self, result: Result<(), Error>) {
+        let Phase::Rebuilding(rebuild) = &mut self.phase else { return };
+        rebuild.is_fetching = false;
+        let Err(error) = result else {
+            self.failed_fetch = None;
             self.next_rebuild = self.now;
             return self.open(Attempt::Later);
+        };
+
+        match rebuild.source.take() {
+            Some(source) if source.epoch >= self.newest_epoch() => {
+                self.failed_fetch = Some(FailedFetch { source, error });
+                self.retry_rebuild(FAILURE_PAUSE);
+            }
+            _ => self.retry_rebuild(Duration::ZERO),
+        }
+    }
+
+    /// Ends the fetch from an earlier primary, or the pause after its failure.
+    pub(super) fn on_new_epoch(&mut self) {
+        self.next_rebuild = self.now;
+        let Phase::Rebuilding(rebuild) = &self.phase else { return };
+        match &rebuild.source {
+            Some(source) if source.epoch < self.newest_epoch() => self.cancel_fetch(),
+            Some(_) => {}
+            None => self.tasks.wake(Task::Phase),
+        }
+    }
+
+    pub(super) fn cancel_fetch(&mut self) {
+        if let Phase::Rebuilding(rebuild) = &mut self.phase
+            && std::mem::take(&mut rebuild.is_fetching)
+        {
+            self.actions.push(Action::CancelFetch);
+        }
+    }
+
+    /// Forgets a failed fetch if no other will follow, as when the next primary has retained the log
+    /// that this replica lacks.
+    pub(super) fn forget_needless_fetch(&mut self) {
+        let has_state = self.replica().is_some_and(|it| it.has_caught_up || it.is_serving);
+        if has_state || self.status.role == NodeRole::Witness {
+            self.failed_fetch = None;
+        }
+    }
+
+    /// Adds the error of the last fetch to what the node waits for.
+    pub(super) fn with_failed_fetch(&self, waiting: Option<Waiting>) -> Option<Waiting> {
+        let Some(FailedFetch { source, error }) = &self.failed_fetch else { return waiting };
+        if !matches!(
+            self.phase,
+            Phase::Rebuilding(_) | Phase::Opening(_) | Phase::Joining | Phase::Member
+        ) {
+            return waiting;
         }
 
-        self.next_rebuild = self.now.plus(FAILURE_PAUSE);
-        if matches!(rebuild.cause, Cause::Behind(_)) {
-            self.open(Attempt::Later);
-        } else {
-            self.set_source(None);
-            self.show_rebuild();
-            self.sleep(Task::Phase, FAILURE_PAUSE);
-        }
+        let Waiting { on, reason } = waiting.unwrap_or_else(|| Waiting {
+            on: WaitingFor::State,
+            reason: "this node needs the state of a primary".to_owned(),
+        });
+        let reason =
+            format!("{reason}; the last fetch from {source} has failed: {}", error.cause());
+        Some(Waiting { on, reason })
+    }
+
+    pub(super) fn newest_epoch(&self) -> u64 {
+        self.newest_value().map_or(0, |value| value.config.epoch.number)
     }
 
     pub(super) fn on_admitted(&mut self, result: Result<(), Error>) {
         let Phase::Rebuilding(rebuild) = &mut self.phase else { return };
         match result {
             Err(error) if error.kind() == ErrorKind::HasOtherCommits => {
-                let primary = rebuild.source.take().unwrap_or_default().join(", ");
+                let primary = rebuild.source.as_ref().map(Source::to_string).unwrap_or_default();
                 self.fail(Failure::HasOnlyCopy { primary, reason: error.cause().to_owned() });
             }
             Err(error) if !matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::System) => {
                 rebuild.cause = Cause::Damaged(error);
                 self.fetch();
             }
-            result => self.on_fetched(&result),
+            result => self.on_fetched(result),
         }
     }
 
@@ -196,11 +283,40 @@ impl NodeCore {
         }
     }
 
+    fn retry_rebuild(&mut self, pause: Duration) {
+        self.next_rebuild = self.now.plus(pause);
+        self.set_source(None);
+        self.show_rebuild();
+
+        if matches!(self.phase, Phase::Rebuilding(Rebuild { cause: Cause::Behind(_), .. })) {
+            self.open(Attempt::Later);
+        } else {
+            self.sleep(Task::Phase, pause);
+        }
+    }
+
+    /// Returns the primary among these nodes, unless it is known to be deposed.
+    fn source_in(&self, others: Survey) -> Option<Source> {
+        let primaries =
+            others.into_iter().filter(|(_, node)| node.is_primary && node.group() == self.group());
+        let sources = primaries.filter_map(|(address, node)| {
+            Some(Source { addresses: vec![address], epoch: node.accepted()?.config.epoch.number })
+        });
+        sources.max_by_key(|source| source.epoch).filter(|it| it.epoch >= self.newest_epoch())
+    }
+
     fn fetch(&mut self) {
-        let Phase::Rebuilding(Rebuild { cause, source: Some(source) }) = &self.phase else {
+        let newest_epoch = self.newest_epoch();
+        let Phase::Rebuilding(Rebuild { cause, source: Some(source), is_fetching }) =
+            &mut self.phase
+        else {
             return;
         };
-        let from = source.clone();
+        if source.epoch < newest_epoch {
+            return self.retry_rebuild(Duration::ZERO);
+        }
+
+        let from = source.addresses.clone();
         let risk = match cause {
             Cause::OtherGeneration => {
                 self.actions.push(Action::Files(FileJob::Admit { from }));
@@ -213,20 +329,21 @@ impl NodeCore {
         let is_only_behind = risk == RebuildRisk::None
             && matches!(cause, Cause::Behind(need) if !need.is_store_corrupt);
 
+        *is_fetching = true;
         self.actions.push(Action::Files(FileJob::FetchState { from, risk, is_only_behind }));
         self.show_rebuild();
     }
 
-    fn set_source(&mut self, source: Option<Vec<String>>) {
+    fn set_source(&mut self, source: Option<Source>) {
         if let Phase::Rebuilding(rebuild) = &mut self.phase {
             rebuild.source = source;
         }
     }
 
     fn show_rebuild(&mut self) {
-        let Phase::Rebuilding(Rebuild { cause, source }) = &self.phase else { return };
+        let Phase::Rebuilding(Rebuild { cause, source, .. }) = &self.phase else { return };
         let activity = match source {
-            Some(source) => format!("fetches the state from {}", source.join(", ")),
+            Some(source) => format!("fetches the state from {source}"),
             None => "needs the state of a primary".to_owned(),
         };
 

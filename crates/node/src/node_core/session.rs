@@ -192,7 +192,12 @@ impl NodeCore {
 
     pub(super) fn on_vote_changed(&mut self, vote: Acceptor) {
         self.follow_generation_of(&vote);
+        let known_epoch = self.newest_epoch();
         self.vote = Some(vote);
+        if self.newest_epoch() > known_epoch {
+            self.on_new_epoch();
+        }
+
         if let Some(session) = &mut self.session {
             session.next_read = self.now;
         }
@@ -231,6 +236,7 @@ impl NodeCore {
         self.watch_command_version();
         self.watch_comparison();
         self.watch_rebuild_need();
+        self.forget_needless_fetch();
 
         let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
         if replica.is_serving || replica.primary_heard_ago.is_some() {

@@ -152,7 +152,7 @@ impl NodeCore {
             readiness: Readiness::default(),
             role,
             group: self.vote.as_ref().map(Acceptor::cluster),
-            waiting: self.shown_waiting(),
+            waiting: self.with_failed_fetch(self.shown_waiting()),
             primary: primary.cloned(),
             primary_client_address,
             epoch: config.map_or(0, |config| config.epoch.number),

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::ReplicaKind;
+use outrigger_net::{RebuildRisk, ReplicaKind};
 use outrigger_replica::generation::{ReplicaReport, SealedLog, Standing};
-use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition};
+use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition, VoterChange, VoterId};
 use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
@@ -15,7 +15,7 @@ use super::founding::tests::empty;
 use super::founding::{first_value, first_voter};
 use super::{
     Action, Attempt, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
-    Question, ReplicaView, Request, RequestId, Response,
+    Question, Readiness, RebuildNeed, ReplicaView, Request, RequestId, Response,
 };
 use crate::error::{Error, ErrorKind};
 
@@ -109,6 +109,39 @@ impl Member {
         actions
     }
 
+    /// Lets the node's vote accept a value.
+    fn accept(&mut self, value: RegisterValue) -> Vec<Action> {
+        let vote = Acceptor::join(ClusterId(GROUP), self.core.options.draws.voter, value).unwrap();
+        self.step(Input::VoteChanged(Box::new(vote)))
+    }
+
+    /// Lets the node learn that a value is recorded, and returns its readiness.
+    fn record(&mut self, value: &RegisterValue) -> Readiness {
+        self.core.recorded = Some(value.clone());
+        self.replica.config = Some(Arc::new(value.config.clone()));
+        self.step(Input::ReplicaChanged);
+        self.core.status().readiness
+    }
+
+    /// Lets the primary of `value` demand a rebuild. Returns the fetch, if the node begins one.
+    fn demand_rebuild(&mut self, value: &RegisterValue) -> Option<FileJob> {
+        self.replica.config = None;
+        self.replica.rebuild_need = Some(RebuildNeed {
+            epoch: value.config.epoch,
+            reason: "its log is too old".to_owned(),
+            risk: RebuildRisk::None,
+            is_store_corrupt: false,
+        });
+        let close = next_job(self.step(Input::ReplicaChanged));
+        self.replica.rebuild_need = None;
+        self.finish(close?, Ok(()))
+    }
+
+    /// Reports the end of a job, and returns the next one.
+    fn finish(&mut self, job: FileJob, result: Result<(), Error>) -> Option<FileJob> {
+        next_job(self.step(Input::FilesDone { job, result }))
+    }
+
     fn stand_down(&mut self, standing: Standing) {
         self.log_reads += 1;
         let generation = standing.sealed_label(self.core.options.instance, self.replica_generation);
@@ -123,6 +156,22 @@ impl Member {
         let job = FileJob::StandDown(standing);
         self.inputs.extend([Input::LogRead(report), Input::FilesDone { job, result: Ok(()) }]);
     }
+}
+
+fn next_job(actions: Vec<Action>) -> Option<FileJob> {
+    actions.into_iter().find_map(|action| match action {
+        Action::Files(job) => Some(job),
+        _ => None,
+    })
+}
+
+/// Returns the value with which the second of three replicas takes over.
+fn after_takeover() -> RegisterValue {
+    let mut value = value_with(3);
+    value.config.epoch.number += 1;
+    value.config.version.0 += 1;
+    value.config.primary = value.config.replicas[1].instance;
+    value
 }
 
 /// Lets the first survivor force a primary without the other nodes. Returns the first value of the
@@ -182,6 +231,86 @@ fn a_node_is_a_witness_only_if_the_value_that_has_its_vote_lacks_its_replica() {
 
         assert_eq!(third.core.status().role, role);
     }
+}
+
+#[test]
+fn a_mirror_is_ready_only_as_an_intact_member_that_has_caught_up() {
+    let value = value_with(3);
+    let mut third = Member::open("c", value.clone());
+    third.replica.role = Role::Mirror;
+    assert_eq!(third.core.status().readiness, Readiness::Joining);
+    assert_eq!(third.record(&value), Readiness::NoPrimary);
+
+    third.replica.primary_heard_ago = Some(Duration::ZERO);
+    assert_eq!(third.record(&value), Readiness::CatchingUp);
+
+    third.replica.has_caught_up = true;
+    third.replica.position.is_lost = true;
+    assert_eq!(third.record(&value), Readiness::Waiting);
+
+    third.replica.position.is_lost = false;
+    assert_eq!(third.record(&value), Readiness::Ready);
+    assert_eq!(third.core.status().in_sync, None);
+
+    let mut exit = value;
+    exit.config.version.0 += 1;
+    exit.config.replicas[2].is_member = false;
+    third.accept(exit);
+    assert_eq!(third.core.status().readiness, Readiness::CatchingUp);
+}
+
+#[test]
+fn a_witness_is_ready_only_when_the_change_of_the_voters_is_recorded_as_finished() {
+    let finished = value_with(2);
+    let voters = finished.voters.iter().map(|(voter, at)| (voter, at.to_vec()));
+    let (own, mut earlier): (Vec<_>, Vec<_>) = voters.partition(|(_, at)| at == &["c"]);
+    earlier.push((VoterId(7), vec!["c".to_owned()]));
+
+    let mut joint = RegisterValue { voters: earlier.into_iter().collect(), ..finished.clone() };
+    let change = VoterChange { remove: Some(VoterId(7)), add: own.into_iter().next() };
+    joint.voters = joint.voters.change(change).unwrap();
+    joint.config.version.0 -= 1;
+
+    let mut third = Member::open("c", joint.clone());
+    assert_eq!(third.record(&joint), Readiness::Joining);
+    third.accept(finished.clone());
+    assert_eq!(third.record(&joint), Readiness::Joining);
+    assert_eq!(third.record(&finished), Readiness::Ready);
+}
+
+#[test]
+fn a_new_epoch_cancels_a_fetch_and_the_next_one_begins_without_a_pause() {
+    let mut third = Member::open("c", value_with(3));
+    let fetch = third.demand_rebuild(&value_with(3)).unwrap();
+
+    let actions = third.accept(after_takeover());
+    assert!(actions.iter().any(|action| matches!(action, Action::CancelFetch)));
+    let open = third.finish(fetch, Err(Error::new(ErrorKind::NotPrimary, "cancelled")));
+    assert!(matches!(open, Some(FileJob::OpenReplica)), "{open:?}");
+    third.finish(FileJob::OpenReplica, Ok(()));
+
+    let fetch = third.demand_rebuild(&after_takeover());
+    assert!(matches!(fetch, Some(FileJob::FetchState { from, .. }) if from == ["b"]));
+}
+
+#[test]
+fn a_failed_fetch_shows_its_source_and_its_error_until_one_succeeds() {
+    let shows_error = |member: &Member| {
+        let waiting = member.core.status().waiting.as_ref();
+        waiting.is_some_and(|it| it.reason.contains("from a has failed: no snapshot"))
+    };
+    let mut third = Member::open("c", value_with(3));
+    let fetch = third.demand_rebuild(&value_with(3)).unwrap();
+    third.finish(fetch, Err(Error::new(ErrorKind::System, "no snapshot")));
+    third.finish(FileJob::OpenReplica, Ok(()));
+    assert!(third.demand_rebuild(&value_with(3)).is_none(), "the same source gets a pause");
+    assert!(shows_error(&third));
+
+    third.accept(after_takeover());
+    let fetch = third.demand_rebuild(&after_takeover()).unwrap();
+    assert!(shows_error(&third));
+    third.finish(fetch, Ok(()));
+    assert!(!shows_error(&third));
 }
 
 #[test]

@@ -19,6 +19,9 @@ impl GroupSim {
     pub(super) fn queue_job(&mut self, node: usize, job: FileJob) {
         self.trace(|| format!("n{node} node -> {job:?}"));
         let Some(process) = &mut self.control.nodes[node].process else { return };
+        if matches!(job, FileJob::FetchState { .. }) {
+            process.is_fetch_cancelled = false;
+        }
         process.jobs.push_back(job);
         if process.jobs.len() == 1 {
             self.schedule_job(node);
@@ -174,6 +177,12 @@ impl GroupSim {
 
     /// Replaces the files of a replica once the primary grants that.
     fn fetch(&mut self, node: usize, from: Vec<String>, is_only_behind: bool, attempts_left: u32) {
+        if self.control.nodes[node].process.as_ref().is_some_and(|it| it.is_fetch_cancelled) {
+            self.stats.cancelled_fetches += 1;
+            return self
+                .finish_job(node, Err(Error::new(ErrorKind::NotPrimary, "it is cancelled")));
+        }
+
         let source = self.source_at(node, &from);
         let generation = self.generation_of(node).unwrap_or_default();
         if self.label_of(node) != Some(generation) {

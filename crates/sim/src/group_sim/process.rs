@@ -59,6 +59,7 @@ pub(super) struct NodeProcess {
     pub(super) open_questions: Vec<QuestionId>,
     /// The first one is being carried out.
     pub(super) jobs: VecDeque<FileJob>,
+    pub(super) is_fetch_cancelled: bool,
     pub(super) rebuild_need: Option<RebuildNeed>,
     pub(super) was_outvoted: bool,
     has_failed: bool,
@@ -120,6 +121,7 @@ impl GroupSim {
             last_request: 0,
             open_questions: Vec::new(),
             jobs: VecDeque::new(),
+            is_fetch_cancelled: false,
             rebuild_need: None,
             was_outvoted: false,
             has_failed: false,
@@ -368,6 +370,11 @@ impl GroupSim {
                 self.after_if_alive(THREAD_HOP, replica, move |world| world.obey(node, order));
             }
             Action::Files(job) => self.queue_job(node, job),
+            Action::CancelFetch => {
+                if let Some(process) = &mut self.control.nodes[node].process {
+                    process.is_fetch_cancelled = true;
+                }
+            }
         }
     }
 
