@@ -99,6 +99,11 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     let unconfirmed = run(&force[..6]);
     assert!(unconfirmed.code == Some(2));
     assert!(unconfirmed.out.contains("1 of 2 nodes answer"));
+    let state = run(&["group", "--peers", &peers[3], "state", "--json"]);
+    let json: Value = serde_json::from_str(&state.out).unwrap();
+    assert_eq!(json["nodes"][0]["ready"], Value::Null, "a node that is down is unknown");
+    assert_eq!(json["nodes"][1]["ready"], false);
+    assert_eq!(json["nodes"][1]["in_sync"], Value::Null, "only a primary knows");
     let forced = run(&force);
     assert!(forced.out.contains("no write is lost"), "{}", forced.out);
     assert_eq!(fourth.blocking().write(1), Ok(7));

@@ -8,9 +8,9 @@ use outrigger_wal::Lsn;
 
 use super::admin::GroupState;
 use super::state_tests::{config, open_all};
-use super::tests::{Counters, Group, add, wait_for_status};
+use super::tests::{Counters, Group, add, wait_for_ready, wait_for_status};
 use super::{Node, NodeRole, WriteError};
-use crate::{ErrorKind, Staleness};
+use crate::{ErrorKind, Readiness, Staleness};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -33,6 +33,7 @@ async fn assert_reported(group: &Group, nodes: &[Node<Counters>], staleness: Sta
     let state = GroupState::read(&group.peers, None).await.unwrap();
     let report = state.nodes[&group.peers[2]].as_ref().unwrap();
     assert_eq!(report.trouble, Some(staleness.to_string()));
+    assert_eq!(report.readiness, Readiness::Stale);
 }
 
 #[tokio::test]
@@ -62,6 +63,42 @@ async fn a_mirror_that_hears_no_primary_says_so_in_its_status_its_feed_and_its_r
     nodes[0].shared.local.vote.close();
     nodes.remove(0).shutdown().await.unwrap();
     assert_reported(&group, &nodes, Staleness::CutOff).await;
+
+    let members = nodes[0].members().await;
+    assert!(members.iter().all(|member| member.is_in_sync.is_none()), "{members:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_feed_of_a_node_without_a_replica_reports_what_the_node_waits_for() {
+    let group = Group::new(3);
+    let node = Node::<Counters>::open(config(&group, 0)).await.unwrap();
+    wait_for_status(&node, |status| status.readiness == Readiness::Waiting).await;
+
+    let mut feed = node.subscribe(Lsn::ZERO);
+    let error = tokio::time::timeout(LONG, feed.recv()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Stale);
+    assert!(error.to_string().contains(&group.peers[1]), "{error}");
+}
+
+#[tokio::test]
+async fn a_rolling_restart_onto_empty_disks_that_waits_for_readiness_loses_nothing() {
+    for replicas in [2, 3] {
+        let group = Group::new(3);
+        let config = |at| config(&group, at).with_replicas(replicas);
+        let mut nodes = open_all::<Counters>(|at| (config(at), ())).await;
+        assert_eq!(nodes[0].write_once(1, 1, add("a")).await, Ok(1));
+
+        for at in (0..3).rev() {
+            nodes[at].clone().shutdown().await.unwrap();
+            assert_eq!(nodes[at].status().borrow().readiness, Readiness::Stopped);
+            std::fs::remove_dir_all(config(at).data_dir).unwrap();
+
+            nodes[at] = Node::open(config(at).with_init(false)).await.unwrap();
+            wait_for_ready(&nodes[at]).await;
+        }
+        assert_eq!(nodes[0].write_once(1, 2, add("a")).await, Ok(2));
+    }
 }
 
 #[tokio::test]

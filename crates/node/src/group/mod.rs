@@ -35,6 +35,9 @@ mod config;
 pub(crate) mod conformance;
 mod control;
 mod directory;
+#[cfg(test)]
+#[cfg(feature = "tls")]
+mod distance_tests;
 mod divergence;
 pub(crate) mod divergence_file;
 mod feed;
