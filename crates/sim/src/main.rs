@@ -44,6 +44,9 @@ struct Arguments {
     /// Simulate a group of nodes that governs itself, and whose members change.
     #[arg(long, conflicts_with_all = ["kills_only", "cluster"])]
     group: bool,
+    /// Simulate a group that meets only ordinary events, such as rolling restarts, one at a time.
+    #[arg(long, conflicts_with_all = ["kills_only", "cluster", "group", "archive"])]
+    ordinary: bool,
     /// Simulate a whole cluster: coordinator, standby, voting agents and several shards.
     #[arg(long)]
     cluster: bool,
@@ -63,6 +66,7 @@ impl Arguments {
         let suite = match (self.cluster, self.group) {
             (true, _) => Suite::Cluster,
             (_, true) => Suite::Group,
+            _ if self.ordinary => Suite::Ordinary,
             _ => Suite::Shard,
         };
 
@@ -80,6 +84,7 @@ impl Arguments {
         let flags = [
             (self.kills_only, " --kills-only"),
             (self.group, " --group"),
+            (self.ordinary, " --ordinary"),
             (self.cluster, " --cluster"),
             (self.archive, " --archive"),
         ];

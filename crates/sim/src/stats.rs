@@ -8,6 +8,8 @@ pub enum Suite {
     Shard,
     /// One shard whose nodes vote on their configuration.
     Group,
+    /// A group that meets only ordinary events, one at a time, and has no administrator.
+    Ordinary,
     /// Hosts with agents, the production coordinator and its standby, and several shards.
     Cluster,
 }
@@ -113,8 +115,12 @@ counters! {
     undone_stores [Shard] "reopened stores that had uncommitted changes";
     healed_nodes [Group] "damaged nodes that have healed";
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
-    cancelled_fetches [] "fetches of a state that were cancelled";
+    cancelled_fetches [Ordinary] "fetches of a state that were cancelled";
     lost_groups [] "groups without any replica that can be read";
+
+    rolled_nodes [Ordinary] "nodes restarted with their files in a rolling restart";
+    emptied_nodes [Ordinary] "nodes restarted onto empty disks";
+    isolated_nodes [Ordinary] "nodes without the network for a short time";
 
     generations [Group Cluster] "generations founded";
     interrupted_foundings [Group Cluster] "foundings of a generation that ended after a seal";

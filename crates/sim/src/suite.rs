@@ -3,7 +3,7 @@
 use outrigger_replica::Rules;
 
 use crate::cluster_sim::{Bug, ClusterPlan, run_cluster};
-use crate::group_sim::{GroupPlan, run_group};
+use crate::group_sim::{GroupPlan, run_group, run_ordinary};
 use crate::shard_sim::ShardSim;
 use crate::stats::{Counter, Stats, Suite};
 use crate::world::{Outcome, Plan};
@@ -55,6 +55,10 @@ impl Runner {
             Suite::Group => {
                 let plan = GroupPlan::swarm(seed);
                 run_group(GroupPlan { world: adjust(plan.world), ..plan })
+            }
+            Suite::Ordinary => {
+                let plan = GroupPlan::ordinary(seed);
+                run_ordinary(GroupPlan { world: adjust(plan.world), ..plan })
             }
             Suite::Cluster => {
                 let plan = ClusterPlan::swarm(seed);

@@ -114,6 +114,16 @@ fn a_group_keeps_its_commits_and_serves_again_while_its_members_change() {
 
 #[test]
 #[ignore = "slow"]
+fn ordinary_events_leave_a_group_with_full_redundancy_and_every_commit() {
+    let runner = Runner::new(Suite::Ordinary);
+    let summary = runner.run_seeds(0..40, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+    let missing = runner.rare_events(&summary.stats, 1);
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_takeover_that_never_finishes_is_detected() {
     assert_detected(Suite::Group, Rule::S8OwnEpoch, 200);
 }

@@ -183,7 +183,9 @@ impl GroupSim {
                 .finish_job(node, Err(Error::new(ErrorKind::NotPrimary, "it is cancelled")));
         }
 
-        let source = self.source_at(node, &from);
+        let elapsed = FETCH_PAUSE * (FETCH_ATTEMPTS - attempts_left);
+        let source =
+            self.source_at(node, &from).filter(|_| elapsed >= self.control.plan.transfer_time);
         let generation = self.generation_of(node).unwrap_or_default();
         if self.label_of(node) != Some(generation) {
             // The files of another generation are set aside.

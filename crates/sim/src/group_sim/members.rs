@@ -102,12 +102,12 @@ impl GroupSim {
         }
     }
 
-    fn lose_node(&mut self, node: usize) {
+    pub(super) fn lose_node(&mut self, node: usize) {
         self.kill(node);
         self.nodes[node].state = NodeState::Absent;
     }
 
-    fn start_empty_node(&mut self, address: String) -> usize {
+    pub(super) fn start_empty_node(&mut self, address: String) -> usize {
         let node = self.control.nodes.len();
         self.control.nodes.push(GroupNode::empty(address));
         self.nodes[node].state = NodeState::Down;

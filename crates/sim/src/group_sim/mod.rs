@@ -10,7 +10,9 @@ mod distant_failover;
 mod files;
 mod generations;
 mod lasting_faults;
+mod lost_source;
 mod members;
+mod ordinary;
 mod process;
 mod questions;
 mod rollback;
@@ -34,6 +36,8 @@ use crate::world::{
     config_order, instance, quorum_input,
 };
 
+pub(crate) use self::ordinary::run_ordinary;
+
 /// The time in which nodes have to found their group once the faults have ended.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of nodes that can be added to a group in one run.
@@ -52,13 +56,17 @@ pub(crate) struct GroupPlan {
 }
 
 /// The parameters of the nodes. Probabilities are in a thousand.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct NodesPlan {
     /// The number of nodes at the beginning. [`Plan::replicas`] of them hold the data.
     founders: usize,
+    /// The number of empty nodes that can be started later.
+    spares: usize,
     min_in_sync: Option<u8>,
     /// The silence of a primary after which a mirror takes over.
     takeover: Duration,
+    /// How long the transfer of a state takes.
+    transfer_time: Duration,
     /// That the members change, for each 50 ms.
     change_per_mille: u32,
     /// That a question or a job on the files fails, for each one.
@@ -108,11 +116,14 @@ impl GroupPlan {
             min_in_sync = None;
         }
 
+        let change_per_mille = [0, 30, 100, 400][rng.index(4)];
         let nodes = NodesPlan {
             founders,
+            spares: if change_per_mille > 0 { SPARE_NODES } else { 0 },
             min_in_sync,
             takeover,
-            change_per_mille: [0, 30, 100, 400][rng.index(4)],
+            transfer_time: Duration::ZERO,
+            change_per_mille,
             has_rollback: rng.chance_per_mille(200),
             io_error_per_mille: rng.rate(400, 10..150),
             vote_error_per_mille: rng.rate(400, 5..30),
@@ -306,8 +317,7 @@ impl Voters for Group {
 impl GroupSim {
     /// Creates empty nodes. The spare ones are absent.
     fn new(GroupPlan { world, nodes: plan }: GroupPlan) -> Self {
-        let spares = if plan.change_per_mille > 0 { SPARE_NODES } else { 0 };
-        let all_nodes = plan.founders + spares;
+        let all_nodes = plan.founders + plan.spares;
         let nodes = (0..plan.founders).map(|node| GroupNode::empty(first_address(node))).collect();
         let founder = Founder::default();
         let group = Group { nodes, change: None, founder, plan, compared_at: Lsn::ZERO };

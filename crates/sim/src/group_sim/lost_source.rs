@@ -1,0 +1,50 @@
+//! The loss of the primary while a member fetches its state, against the clock.
+//!
+//! In a group of three, the next primary needs that member for its election and for every commit.
+//! A fetch that waits for its dead source ends by a timeout, which only a short time limit notices.
+
+use std::time::Duration;
+
+use outrigger_node::node_core::FileJob;
+
+use super::GroupSim;
+
+/// The time in which writes have to resume, apart from the transfer itself.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which an emptied node has to begin its fetch, if it needs one.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl GroupSim {
+    /// Empties a mirror of a group of nearby nodes, and loses the primary during its rebuild.
+    pub(super) fn survive_lost_source(&mut self) {
+        let Some(mirror) = self.pick_node(Self::is_member_mirror) else { return };
+        if self.plan.replicas < 3 || self.plan.terrain.remote_hosts != 0 {
+            return;
+        }
+
+        let node = self.replace_disk(mirror);
+        let is_fetching = |sim: &Self| {
+            let job = sim.control.nodes[node].process.as_ref().and_then(|it| it.jobs.front());
+            sim.is_member(node) && matches!(job, Some(FileJob::FetchState { .. }))
+        };
+        self.run_while(JOIN_TIMEOUT, |sim| !is_fetching(sim) && !sim.is_ready(node));
+        let Some(primary) = self.primary(0).filter(|_| is_fetching(self)) else { return };
+
+        self.trace(|| format!("the primary n{primary} is lost while n{node} fetches its state"));
+        let limit = FAILOVER_TIMEOUT + self.control.plan.transfer_time;
+        if self.faults.chance_per_mille(500) {
+            self.isolate(primary, limit);
+        } else {
+            self.dead.insert(primary);
+            self.kill(primary);
+        }
+
+        let is_replaced =
+            |sim: &Self| sim.primary(0).is_some_and(|new| new != primary && sim.is_serving(new));
+        if !self.run_while(limit, |sim| !is_replaced(sim)) {
+            self.record_violation("the transfer of a state delays a failover");
+        }
+        self.dead.clear();
+        self.restart(primary);
+    }
+}
