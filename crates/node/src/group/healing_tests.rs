@@ -8,7 +8,7 @@ use outrigger_wal::Lsn;
 
 use super::state_tests::{config, open_all};
 use super::tests::{Counters, Group, add, wait_for_status};
-use super::{Node, NodeConfig, NodeRole};
+use super::{Node, NodeConfig};
 use crate::state_machine::OnDisk;
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
 use crate::{ErrorKind, WaitingFor};
