@@ -56,8 +56,8 @@ pub use identity::{Certificates, ProcessKind, check_exposure};
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, credentials};
 pub use node_core::{
-    Divergence, Failure, NewGeneration, NodeRole, NodeStatus, Readiness, Staleness, Waiting,
-    WaitingFor,
+    Divergence, Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness,
+    Waiting, WaitingFor,
 };
 pub use ownership::{
     OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,

@@ -77,7 +77,12 @@ pub fn stored() -> Vec<Format> {
         .in_slot(),
         Format::exact(
             "mark",
-            || numbered([Mark::Request, Mark::Result { at: sample("at"), fingerprint: 7 }]),
+            || {
+                numbered([
+                    Mark::Request,
+                    Mark::Result { at: sample("at"), fingerprint: sample("result") },
+                ])
+            },
             |mark| Ok(mark.encode().into()),
             |body| Ok(Mark::decode(body).ok_or("it is no mark")?),
         )

@@ -100,10 +100,10 @@ pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
 pub use rules::{Rule, Rules};
 pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
 pub use runtime::{
-    AcceptedVersion, BaseBackupNeed, ClientService, CommitOutcome, ConfigSink, ConfigStore,
-    Fingerprint, FingerprintRound, InvalidToken, Join, LogReport, PendingCommit, ReadLevel,
-    ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status,
-    UnrepairedRange,
+    AcceptedVersion, AnnouncedFingerprint, BaseBackupNeed, ClientService, CommitOutcome,
+    ConfigSink, ConfigStore, Fingerprint, FingerprintRound, InvalidToken, Join, LogReport,
+    PendingCommit, ReadLevel, ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics,
+    ReplicaOptions, RequestPort, Status, UnrepairedRange,
 };
 pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]

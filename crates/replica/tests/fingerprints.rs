@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::{Fingerprint, LocalCluster, PairStore, Replica, StateStore};
+use outrigger_replica::{
+    AnnouncedFingerprint, Fingerprint, LocalCluster, PairStore, Replica, StateStore,
+};
 use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 
@@ -44,9 +46,10 @@ fn a_mirror_that_lags_hashes_the_state_at_the_mark_and_learns_the_primarys_resul
     assert_eq!(fingerprint_at(&primary, at), Fingerprint::Taken(expected));
     assert_eq!(fingerprint_at(&mirror, at), Fingerprint::Taken(expected));
 
-    primary.announce_fingerprint(at, expected).unwrap();
+    let result = AnnouncedFingerprint { value: expected, build: 7 };
+    primary.announce_fingerprint(at, result).unwrap();
     let rounds = mirror.fingerprint_rounds();
-    eventually("the mirror has the result", || rounds.borrow().announced == Some(expected));
+    eventually("the mirror has the result", || rounds.borrow().announced == Some(result));
 }
 
 #[test]

@@ -100,6 +100,12 @@ pub struct NodeConfig {
     /// [`WriteOptions::require_version`](super::WriteOptions::require_version). Default 0.
     #[serde(default)]
     pub command_version: u32,
+    /// The name of this build of your program, such as its commit id. States are compared only
+    /// between nodes of the same build. Set it if one release has several executables, as on mixed
+    /// architectures, or if your code is in a shared library. It must then change with every
+    /// release. Default: a hash of the executable.
+    #[serde(default)]
+    pub build: Option<String>,
     /// The settings of its replica. In a file, their keys stand beside the others.
     #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
     pub settings: ReplicaSettings,
@@ -224,6 +230,7 @@ impl NodeConfig {
             max_pending_writes: max_pending_writes(),
             max_command_bytes: max_command_bytes(),
             command_version: 0,
+            build: None,
             settings: ReplicaSettings::default(),
             client_address: None,
             tls: None,
@@ -262,6 +269,7 @@ impl NodeConfig {
         with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
         with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
         with_command_version(command_version: u32) => command_version;
+        with_build(build: impl Into<String>) => Some(build.into());
         with_settings(settings: ReplicaSettings) => settings;
         with_sync_level(sync_level: SyncLevel) => sync_level;
         with_segment_bytes(segment_bytes: u64) => segment_bytes;

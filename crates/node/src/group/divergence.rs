@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_replica::{Fingerprint, FingerprintRound};
+use outrigger_replica::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -24,13 +24,17 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn watch(member: &Arc<Member>, tasks: &Handle) {
     let inbox = member.local.inbox.clone();
+    let build = member.local.build;
     let divergence = Arc::clone(&member.divergence);
     let mut rounds = member.replica().fingerprint_rounds();
     tasks.spawn(async move {
         while rounds.changed().await.is_ok() {
             let round = rounds.borrow_and_update().clone();
             let divergence = Arc::clone(&divergence);
-            let record = move || divergence.update(|findings| findings.on_round(round));
+            let record = move || {
+                let build = build.value();
+                divergence.update(|findings| findings.on_round(round, build));
+            };
             if spawn_blocking(record).await.is_ok() {
                 inbox.send(Input::ReplicaChanged);
             }
@@ -79,8 +83,10 @@ async fn lead_round(
     timeout(BEGIN_LIMIT, rounds.wait_for(|round| round.at >= at)).await.ok()?.ok()?;
     let round = rounds.wait_for(is_over).await.ok()?.clone();
 
-    if let Some(fingerprint) = round.own.value() {
-        replica()?.announce_fingerprint(round.at, fingerprint).ok()?;
+    if let Some(value) = round.own.value() {
+        let build = member.upgrade()?.local.build;
+        let build = spawn_blocking(move || build.value()).await.ok()?;
+        replica()?.announce_fingerprint(round.at, AnnouncedFingerprint { value, build }).ok()?;
     }
     Some(round.cost)
 }

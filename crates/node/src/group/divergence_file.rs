@@ -64,6 +64,8 @@ impl DivergenceFile {
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     pub(super) round: FingerprintRound,
+    /// The build of this program, once it has taken part in a round.
+    pub(super) build: u64,
     /// Where the last complete round has found a difference from the primary's state.
     pub(super) differs_at: Option<Lsn>,
     /// Whether a majority has another state there. No later round changes that.
@@ -79,8 +81,9 @@ impl Findings {
         Self { differs_at: Some(Lsn(at)), is_outvoted, ..Self::default() }
     }
 
-    pub(super) fn on_round(&mut self, round: FingerprintRound) {
+    pub(super) fn on_round(&mut self, round: FingerprintRound, build: u64) {
         self.round = round;
+        self.build = build;
         self.judge();
     }
 
@@ -101,8 +104,9 @@ impl Findings {
         if !self.is_outvoted
             && let Some(own) = self.round.own.value()
             && let Some(announced) = self.round.announced
+            && announced.build == self.build
         {
-            let is_right = own == announced || self.upheld_at == Some(at);
+            let is_right = own == announced.value || self.upheld_at == Some(at);
             self.differs_at = if is_right { None } else { Some(at) };
         }
     }

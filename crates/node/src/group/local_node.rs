@@ -15,6 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
+use super::build_id::BuildId;
 use super::config::NodeConfig;
 use super::directory::NodeFiles;
 use super::inbox::Inbox;
@@ -27,6 +28,7 @@ use crate::node_core::{NodeStatus, Outlook};
 pub(super) struct LocalNode {
     pub(super) config: NodeConfig,
     pub(super) instance: InstanceId,
+    pub(super) build: BuildId,
     pub(super) inbox: Inbox,
     pub(super) vote: LocalVote,
     /// Only the control task writes these two.
@@ -52,6 +54,7 @@ impl LocalNode {
         Ok(Self {
             certificates: Certificates::load(config.tls.as_deref(), kind)?,
             write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
+            build: BuildId::new(config.build.as_deref()),
             config,
             instance,
             vote: LocalVote::new(vote, inbox.clone()),

@@ -68,7 +68,7 @@ impl Member {
     /// Returns what the replica shows, and why it has failed if it has.
     pub(super) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
-        let Findings { round, differs_at, .. } = self.divergence.findings();
+        let Findings { round, build, differs_at, .. } = self.divergence.findings();
         let lead =
             (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
 
@@ -97,7 +97,7 @@ impl Member {
             asked_ago: self.local.asked_at.lock().elapsed(),
             is_store_busy: self.host.store().is_some_and(|store| store.is_busy()),
             time_ahead: lead.unwrap_or_default(),
-            state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash }),
+            state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash, build }),
             differs_at,
         };
 

@@ -27,6 +27,7 @@ mod archive_tests;
 #[cfg(feature = "clap")]
 mod arguments;
 mod blocking;
+mod build_id;
 #[cfg(feature = "tls")]
 mod client_tls;
 mod command_parts;

@@ -56,6 +56,8 @@ pub struct NodeReport {
     pub waiting: Option<String>,
     /// Why its latest snapshot could not be read back, so that its log grows.
     pub snapshot_refused: Option<String>,
+    /// Why the latest comparison could not check its state. That is no fault.
+    pub not_compared: Option<String>,
     /// The version of Outrigger in its program.
     pub version: String,
 }
@@ -146,6 +148,7 @@ impl NodeReport {
             trouble: trouble(&node).or_else(|| super::archive::trouble(local)),
             waiting: node.waiting.map(|waiting| waiting.reason),
             snapshot_refused: node.snapshot_refused.map(|error| error.to_string()),
+            not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,
         }
     }

@@ -26,7 +26,7 @@ pub(super) fn config(group: &Group, at: usize) -> NodeConfig {
 }
 
 /// The first node stays the primary, even if the machine stalls.
-fn without_failover(group: &Group, at: usize) -> NodeConfig {
+pub(super) fn without_failover(group: &Group, at: usize) -> NodeConfig {
     let mut config = config(group, at).with_takeover(LIMIT);
     config.settings.disk_probe_timeout = LIMIT;
     config

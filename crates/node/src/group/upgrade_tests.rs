@@ -1,11 +1,17 @@
 //! Groups whose nodes run different releases of the embedder's program.
 //!
-//! One new command through an upgraded primary once stopped both of its mirrors.
+//! One new command through an upgraded primary once stopped both of its mirrors. And a
+//! comparison once outvoted the last old node, which then read a renamed field as empty.
 
-use outrigger_testkit::TIMEOUT;
+use outrigger_replica::ReadLevel;
+use outrigger_testkit::{TIMEOUT, eventually_async};
+use serde::{Deserialize, Serialize};
 
+use super::admin::GroupState;
+use super::state_tests::without_failover;
 use super::tests::{Counters, Group, add, founding_config, wait_for_status};
 use super::{MemberKind, Node, WriteError, WriteOptions};
+use crate::StateMachine;
 
 const SECOND_VERSION: WriteOptions = WriteOptions::new().require_version(2);
 const REFUSED: Result<u64, WriteError> = Err(WriteError::OlderReplica { required: 2, lowest: 1 });
@@ -97,4 +103,62 @@ async fn a_primary_records_its_own_upgrade() {
     let new = open(2).await.unwrap();
     wait_for_version(&new, 2).await;
     assert_eq!(write_new_command(&new).await, Ok(1));
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Old {
+    #[serde(default)]
+    value: u64,
+}
+
+impl StateMachine for Old {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, value: u64) {
+        self.value = value;
+    }
+}
+
+/// [`Old`] would decode its snapshot without an error, and find zero.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Renamed {
+    #[serde(default, alias = "value")]
+    balance: u64,
+}
+
+impl StateMachine for Renamed {
+    type Command = u64;
+    type Reply = ();
+
+    fn apply(&mut self, balance: u64) {
+        self.balance = balance;
+    }
+}
+
+#[tokio::test]
+async fn a_node_of_another_build_is_not_outvoted_and_reports_that_it_was_not_compared() {
+    let group = Group::new(3);
+    let config = |at, build| without_failover(&group, at).with_build(build);
+    let primary = Node::<Renamed>::open(config(0, "new")).await.unwrap();
+    let _mirror = Node::<Renamed>::open(config(1, "new")).await.unwrap();
+    let old = Node::<Old>::open(config(2, "old")).await.unwrap();
+    primary.write_once(1, 1, 42).await.unwrap();
+    assert_eq!(old.read(ReadLevel::Linearizable, |it| it.value).await, Ok(42));
+
+    primary.take_snapshot().await.unwrap();
+    wait_for_status(&old, |status| {
+        assert_eq!(status.diverged, None);
+        status.not_compared.as_ref().is_some_and(|it| it.other_builds.len() == 2)
+    })
+    .await;
+
+    let findings = || old.shared.local.member().unwrap().divergence.findings();
+    eventually_async("the primary's hash arrives", async || findings().round.announced.is_some())
+        .await;
+    assert_eq!(findings().differs_at, None);
+
+    let state = GroupState::read(&group.peers, None).await.unwrap();
+    assert!(state.nodes[&group.peers[2]].as_ref().unwrap().not_compared.is_some());
+    assert_eq!(old.read(ReadLevel::Linearizable, |it| it.value).await, Ok(42));
 }

@@ -75,6 +75,17 @@ pub enum Divergence {
     },
 }
 
+/// A comparison that gave no verdict on a node's state, because other replicas ran another
+/// [build](crate::NodeConfig::build) of the program. That is normal during an upgrade.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct NotCompared {
+    /// Where the states were hashed.
+    pub at: Lsn,
+    /// The addresses of replicas that ran another build.
+    pub other_builds: Vec<String>,
+}
+
 impl Display for Waiting {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)
@@ -99,8 +110,19 @@ impl Display for Divergence {
         };
         write!(
             f,
-            "its state at LSN {at} differs from {other}, so `apply` is not deterministic, the \
-             releases differ, or a state was changed from outside"
+            "its state at LSN {at} differs from {other}, so `apply` is not deterministic or a \
+             state was changed from outside"
+        )
+    }
+}
+
+impl Display for NotCompared {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "its state at LSN {} was not compared with {}, which ran another build of the program",
+            self.at,
+            self.other_builds.join(", ")
         )
     }
 }
@@ -118,6 +140,12 @@ impl Serialize for Staleness {
 }
 
 impl Serialize for Divergence {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl Serialize for NotCompared {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }

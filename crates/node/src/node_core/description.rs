@@ -75,6 +75,8 @@ pub struct Description {
 pub struct StateHash {
     pub at: Lsn,
     pub hash: u64,
+    /// Identifies the program that computed it. Hashes of different builds prove nothing.
+    pub build: u64,
 }
 
 /// The nodes that have described themselves, by the address at which they were asked.

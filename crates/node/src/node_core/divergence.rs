@@ -5,8 +5,12 @@
 //! outvoted is rebuilt, even if it is the primary. Without a majority nothing is decided, and the
 //! mirrors that differ from the primary only report that.
 //!
-//! A node whose new state is outvoted too only reports that as well. It runs another release or its
-//! `apply` is at fault, so each further rebuild would just set another copy aside.
+//! Only hashes of the node's own build count, because another build may hash a correct state
+//! differently. The majority is still one of all replicas, so that an upgrade does not let a few
+//! nodes decide.
+//!
+//! A node whose new state is outvoted too only reports that as well. Its `apply` is at fault, so
+//! each further rebuild would just set another copy aside.
 
 use std::time::Duration;
 
@@ -14,7 +18,7 @@ use outrigger_net::ShardConfig;
 use outrigger_wal::InstanceId;
 
 use super::NodeCore;
-use super::conditions::Divergence;
+use super::conditions::{Divergence, NotCompared};
 use super::description::{StateHash, Survey};
 use super::event::{Action, FileJob};
 use super::rebuilding::Cause;
@@ -28,6 +32,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 pub(super) struct Judgement {
     own: StateHash,
     verdict: Verdict,
+    /// The addresses of the replicas whose hashes are of another build.
+    other_builds: Vec<String>,
     pause: Duration,
     /// Whether the store was told that a majority shares its state.
     is_store_told: bool,
@@ -59,7 +65,13 @@ impl NodeCore {
             judgement => {
                 let verdict = Verdict::Open;
                 let pause = RETRY_INTERVAL;
-                *judgement = Some(Judgement { own, verdict, pause, is_store_told: false });
+                *judgement = Some(Judgement {
+                    own,
+                    verdict,
+                    other_builds: Vec::new(),
+                    pause,
+                    is_store_told: false,
+                });
                 self.survey(Task::Comparison);
             }
         }
@@ -78,6 +90,7 @@ impl NodeCore {
         };
         let own = judgement.own;
         judgement.verdict = config.as_ref().map_or(Verdict::Open, |it| judge(it, own, &nodes));
+        judgement.other_builds = other_builds(own, &nodes);
 
         let me = self.options.instance;
         let has_successor = config.is_some_and(|config| can_elect_without(&config, me, &nodes));
@@ -98,6 +111,15 @@ impl NodeCore {
             }
             Verdict::NoMajority => {}
         }
+    }
+
+    pub(super) fn not_compared(&self) -> Option<NotCompared> {
+        let Judgement { own, verdict, other_builds, .. } =
+            self.session.as_ref()?.judgement.as_ref()?;
+        if other_builds.is_empty() || matches!(verdict, Verdict::Upheld | Verdict::Outvoted) {
+            return None;
+        }
+        Some(NotCompared { at: own.at, other_builds: other_builds.clone() })
     }
 
     /// Returns how the state of the open replica differs from that of others.
@@ -125,16 +147,24 @@ fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bo
     others.filter(is_intact).count() >= config.election_quorum()
 }
 
+fn other_builds(own: StateHash, nodes: &Survey) -> Vec<String> {
+    let others =
+        nodes.values().filter(|node| node.state_hash.is_some_and(|it| it.build != own.build));
+    others.map(|node| node.address.clone()).collect()
+}
+
 /// Compares a hash with those of the replicas that are no learners.
 fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
     let hash_of = |instance: InstanceId| {
         nodes.values().find(|node| node.instance == instance.0).and_then(|node| node.state_hash)
     };
     let replicas = config.replicas.iter().filter(|replica| !replica.kind.is_learner());
-    let hashes: Vec<_> = replicas.map(|replica| hash_of(replica.instance)).collect();
+    let mut hashes: Vec<_> = replicas.map(|replica| hash_of(replica.instance)).collect();
 
     // One replica alone is no evidence against a learner.
     let majority = (hashes.len() / 2 + 1).max(2);
+    hashes.retain(|hash| hash.is_none_or(|it| it.build == own.build));
+
     let votes_for = |hash: &StateHash| hashes.iter().flatten().filter(|it| *it == hash).count();
     let comparable = hashes.iter().flatten().filter(|hash| hash.at == own.at);
     let best = comparable.max_by_key(|hash| votes_for(hash));
@@ -162,11 +192,30 @@ mod tests {
     fn verdict(hashes: [Option<(u64, u64)>; 3]) -> Verdict {
         let mut nodes = ["a", "b", "c"].map(|address| empty(address, 1));
         for (node, hash) in nodes.iter_mut().zip(hashes) {
-            node.state_hash = hash.map(|(at, hash)| StateHash { at: Lsn(at), hash });
+            node.state_hash = hash.map(|(at, hash)| StateHash { at: Lsn(at), hash, build: 0 });
         }
 
         let config = first_value(&nodes.each_ref(), 3).config;
         judge(&config, nodes[0].state_hash.unwrap(), &survey(nodes))
+    }
+
+    /// Judges the first of five replicas, which have these builds and hashes at one LSN.
+    fn verdict_among_builds(builds: [u64; 5], hashes: [u64; 5]) -> Verdict {
+        let mut nodes = ["a", "b", "c", "d", "e"].map(|address| empty(address, 1));
+        for ((node, build), hash) in nodes.iter_mut().zip(builds).zip(hashes) {
+            node.state_hash = Some(StateHash { at: Lsn(5), hash, build });
+        }
+
+        let config = first_value(&nodes.each_ref(), 5).config;
+        judge(&config, nodes[0].state_hash.unwrap(), &survey(nodes))
+    }
+
+    #[test]
+    fn outvoting_takes_a_majority_of_all_replicas_that_runs_the_same_build() {
+        let hashes = [7, 8, 8, 8, 8];
+        assert_eq!(verdict_among_builds([1, 2, 2, 2, 2], hashes), Verdict::NoMajority);
+        assert_eq!(verdict_among_builds([1, 1, 1, 2, 2], hashes), Verdict::NoMajority);
+        assert_eq!(verdict_among_builds([1, 1, 1, 1, 2], hashes), Verdict::Outvoted);
     }
 
     #[test]

@@ -63,7 +63,7 @@ use self::switchover::Departure;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
 
-pub use self::conditions::{Divergence, Staleness, Waiting, WaitingFor};
+pub use self::conditions::{Divergence, NotCompared, Staleness, Waiting, WaitingFor};
 pub use self::description::{Description, FoundingTerms, StateHash};
 pub(crate) use self::description::{SHARD, anybody_at, target};
 pub use self::event::{

@@ -10,7 +10,7 @@ use outrigger_replica::voters::{Acceptor, RegisterValue};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use super::conditions::{Divergence, Staleness, Waiting, WaitingFor};
+use super::conditions::{Divergence, NotCompared, Staleness, Waiting, WaitingFor};
 use super::description::target;
 use super::failure::Failure;
 use super::formation::Membership;
@@ -65,6 +65,8 @@ pub struct NodeStatus {
     pub snapshot_refused: Option<Error>,
     /// How this node's state differed from that of others at their latest comparison.
     pub diverged: Option<Divergence>,
+    /// Set if the latest comparison could not check this node's state, because builds differed.
+    pub not_compared: Option<NotCompared>,
     /// Why this node's state is not up to date, if that has lasted for 5 s, or for four times
     /// [`NodeConfig::takeover`](crate::NodeConfig::takeover) if that is longer.
     pub stale: Option<Staleness>,
@@ -163,6 +165,7 @@ impl NodeCore {
             command_version: self.lowest_command_version(),
             disk_full: replica.and_then(|replica| replica.disk_full.clone()),
             snapshot_refused: replica.and_then(|replica| replica.snapshot_refused.clone()),
+            not_compared: self.not_compared(),
             diverged: match &self.phase {
                 Phase::Rebuilding(rebuild) => rebuild.divergence(),
                 _ => self.divergence(),

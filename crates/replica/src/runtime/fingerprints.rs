@@ -23,9 +23,18 @@ pub struct FingerprintRound {
     /// The fingerprint of this replica.
     pub own: Fingerprint,
     /// That of the primary, once [`Replica::announce_fingerprint`] has reached this replica.
-    pub announced: Option<u64>,
+    pub announced: Option<AnnouncedFingerprint>,
     /// How long the latest job of this replica took, which may be that of an earlier round.
     pub cost: Duration,
+}
+
+/// The primary's result in a round.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AnnouncedFingerprint {
+    /// The fingerprint of its state.
+    pub value: u64,
+    /// Identifies its program. Another build may have another fingerprint for the same state.
+    pub build: u64,
 }
 
 /// What has become of one replica's fingerprint in a round.
@@ -72,7 +81,11 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::append`].
-    pub fn announce_fingerprint(&self, at: Lsn, fingerprint: u64) -> Result<(), ReplicaError> {
+    pub fn announce_fingerprint(
+        &self,
+        at: Lsn,
+        fingerprint: AnnouncedFingerprint,
+    ) -> Result<(), ReplicaError> {
         self.append_mark(Mark::Result { at, fingerprint }).map(drop)
     }
 

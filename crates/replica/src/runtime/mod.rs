@@ -56,7 +56,7 @@ pub use self::config_store::{ConfigSink, ConfigStore, LogReport};
 pub use self::connections::ClientService;
 pub use self::corruption::UnrepairedRange;
 pub use self::error::ReplicaError;
-pub use self::fingerprints::{Fingerprint, FingerprintRound};
+pub use self::fingerprints::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
 pub use self::metrics::ReplicaMetrics;
 pub use self::reads::{InvalidToken, ReadLevel, ReadToken};
 pub use self::request_port::RequestPort;

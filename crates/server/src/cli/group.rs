@@ -174,6 +174,11 @@ fn print_state(state: &GroupState, json: bool) -> Result<Verdict, Error> {
         page.remark("notes", format!("the id of this group is {group}"));
         page.remark("notes", format!("its `min_in_sync` is {}", state.newest.min_in_sync));
     }
+    for node in state.reports() {
+        if let Some(reason) = &node.not_compared {
+            page.remark("notes", format!("{}: {reason}", node.address));
+        }
+    }
     for warning in &warnings {
         page.remark("warnings", warning);
     }

@@ -64,13 +64,16 @@ impl GroupSim {
         }
 
         let hash_of = |node: usize| {
-            let GroupNode { damage, has_other_release, .. } = self.control.nodes[node];
-            let is_odd = has_other_release || damage == Some(Damage::WrongState);
-            if is_odd { node as u64 + 1 } else { 0 }
+            let GroupNode { damage, has_faulty_apply, .. } = self.control.nodes[node];
+            let is_odd = has_faulty_apply || damage == Some(Damage::WrongState);
+            let state = if is_odd { node as u64 + 1 } else { 0 };
+            (self.build_of(node) << 32) + state
         };
         let hash = hash_of(node);
-        let differs = self.primary(0).is_some_and(|primary| hash_of(primary) != hash);
-        (Some(StateHash { at, hash }), differs.then_some(at))
+        let build = self.build_of(node);
+        let comparable = self.primary(0).filter(|primary| self.build_of(*primary) == build);
+        let differs = comparable.is_some_and(|primary| hash_of(primary) != hash);
+        (Some(StateHash { at, hash, build }), differs.then_some(at))
     }
 
     pub(super) fn on_outvoted(&mut self, node: usize) {
@@ -80,7 +83,7 @@ impl GroupSim {
             self.record_violation(format!(
                 "n{node} is rebuilt again, although that has not helped"
             ));
-        } else if outvoted.damage.is_none() && !outvoted.has_other_release {
+        } else if outvoted.damage.is_none() && !outvoted.has_faulty_apply {
             self.record_violation(format!("n{node} is outvoted, although its state is right"));
         }
         self.stats.outvoted_nodes += 1;
@@ -96,19 +99,23 @@ impl GroupSim {
         self.control.nodes[node].damage = Some(Damage::Unreadable(ErrorKind::CorruptLog));
     }
 
-    /// Returns whether a damaged node has to heal. A wrong state is replaced only if the others are
-    /// a majority. Another release looks like one, until a rebuild has shown that it does not help.
+    /// Returns whether a damaged node has to heal. A wrong state is replaced only if the others of
+    /// its build are a majority. A faulty `apply` looks like one, until a rebuild has not helped.
     pub(super) fn must_heal(&self, node: usize) -> bool {
         let config = &self.shards[0].config;
-        let can_be_outvoted = config.members().count() >= 3;
-        let GroupNode { damage, has_other_release, process, .. } = &self.control.nodes[node];
+        let members = config.members().filter_map(|member| self.node_of(member));
+        let judges =
+            members.filter(|other| *other != node && self.build_of(*other) == self.build_of(node));
+        let replicas = config.members().count();
+        let can_be_outvoted = replicas >= 3 && judges.count() > replicas / 2;
+        let GroupNode { damage, has_faulty_apply, process, .. } = &self.control.nodes[node];
 
         match damage {
             Some(Damage::Unreadable(_)) => true,
             Some(Damage::WrongState) => can_be_outvoted,
             None => {
                 let was_outvoted = process.as_ref().is_some_and(|process| process.was_outvoted);
-                *has_other_release && can_be_outvoted && !was_outvoted
+                *has_faulty_apply && can_be_outvoted && !was_outvoted
             }
         }
     }
@@ -137,7 +144,12 @@ impl GroupSim {
 
     pub(super) fn has_damaged_node(&self) -> bool {
         let mut nodes = self.present_nodes().map(|node| &self.control.nodes[node]);
-        nodes.any(|node| node.damage.is_some() || node.has_other_release)
+        nodes.any(|node| node.damage.is_some() || node.has_faulty_apply)
+    }
+
+    /// Each release hashes the same state differently.
+    fn build_of(&self, node: usize) -> u64 {
+        self.control.nodes[node].command_version.into()
     }
 
     fn damage(&mut self, node: usize) {
@@ -149,8 +161,8 @@ impl GroupSim {
             2 | 3 => Damage::Unreadable(ErrorKind::CorruptLog),
             _ if was_outvoted => return,
             4 => {
-                self.trace(|| format!("n{node} gets another release"));
-                self.control.nodes[node].has_other_release = true;
+                self.trace(|| format!("n{node} gets a faulty `apply`"));
+                self.control.nodes[node].has_faulty_apply = true;
                 return;
             }
             _ => Damage::WrongState,

@@ -36,7 +36,7 @@ pub(super) struct GroupNode {
     pub(super) standing: Option<Standing>,
     pub(super) damage: Option<Damage>,
     /// Whether the hash of its state is unlike any other, even after a rebuild.
-    pub(super) has_other_release: bool,
+    pub(super) has_faulty_apply: bool,
     /// Whether nobody can connect to it, although it reaches the others.
     pub(super) is_deaf: bool,
     /// Counts its starts.
@@ -85,7 +85,7 @@ impl GroupNode {
             voter: None,
             standing: None,
             damage: None,
-            has_other_release: false,
+            has_faulty_apply: false,
             is_deaf: false,
             life: 0,
             command_version: 0,

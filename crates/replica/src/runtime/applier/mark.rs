@@ -8,15 +8,17 @@
 
 use outrigger_wal::Lsn;
 
+use crate::runtime::AnnouncedFingerprint;
+
 const REQUEST: &[u8] = b"fingerprint?";
-const RESULT: &[u8] = b"fingerprint=";
+const RESULT: &[u8] = b"fingerprint:";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mark {
     /// Every replica takes a fingerprint of its state at the end of this mark.
     Request,
     /// The primary's fingerprint for the request that ends at `at`.
-    Result { at: Lsn, fingerprint: u64 },
+    Result { at: Lsn, fingerprint: AnnouncedFingerprint },
 }
 
 impl Mark {
@@ -26,18 +28,22 @@ impl Mark {
             return Some(Self::Request);
         }
 
-        let (at, fingerprint) = body.strip_prefix(RESULT)?.split_first_chunk()?;
+        let (at, rest) = body.strip_prefix(RESULT)?.split_first_chunk()?;
+        let (value, build) = rest.split_first_chunk()?;
         Some(Self::Result {
             at: Lsn(u64::from_le_bytes(*at)),
-            fingerprint: u64::from_le_bytes(fingerprint.try_into().ok()?),
+            fingerprint: AnnouncedFingerprint {
+                value: u64::from_le_bytes(*value),
+                build: u64::from_le_bytes(build.try_into().ok()?),
+            },
         })
     }
 
     pub(crate) fn encode(self) -> Vec<u8> {
         match self {
             Self::Request => REQUEST.to_vec(),
-            Self::Result { at, fingerprint } => {
-                [RESULT, &at.0.to_le_bytes(), &fingerprint.to_le_bytes()].concat()
+            Self::Result { at, fingerprint: AnnouncedFingerprint { value, build } } => {
+                [RESULT, &at.0.to_le_bytes(), &value.to_le_bytes(), &build.to_le_bytes()].concat()
             }
         }
     }
@@ -49,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_the_exact_bytes_of_a_mark_are_one() {
-        for mark in [Mark::Request, Mark::Result { at: Lsn(4096), fingerprint: u64::MAX - 1 }] {
+        let fingerprint = AnnouncedFingerprint { value: u64::MAX - 1, build: 3 };
+        for mark in [Mark::Request, Mark::Result { at: Lsn(4096), fingerprint }] {
             let mut body = mark.encode();
             assert_eq!(Mark::decode(&body), Some(mark));
             assert!((0..body.len()).all(|len| Mark::decode(&body[..len]).is_none()));
