@@ -223,7 +223,7 @@ const fn store_kind(error: &StoreError) -> ErrorKind {
     match error {
         StoreError::DiskFull { .. } => ErrorKind::System,
         StoreError::Corrupt { .. } => ErrorKind::CorruptState,
-        StoreError::NewerFormat { .. } => ErrorKind::NewerFormat,
+        StoreError::NewerFormat { .. } | StoreError::NewerState { .. } => ErrorKind::NewerFormat,
         StoreError::UnreadableSnapshot { .. } => ErrorKind::UnreadableSnapshot,
         _ => ErrorKind::InvalidData,
     }

@@ -467,6 +467,11 @@ impl<'a> ProgressReporter<'a> {
 }
 
 fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
+    // Repeating the rebuild does not help here, and the error says what does.
+    if let RebuildError::Store(newer @ StoreError::NewerState { .. }) = error {
+        return newer.clone().into();
+    }
+
     Error::path(
         dir,
         error,

@@ -3,15 +3,17 @@
 //! One new command through an upgraded primary once stopped both of its mirrors. And a
 //! comparison once outvoted the last old node, which then read a renamed field as empty.
 
+use std::time::Duration;
+
 use outrigger_replica::ReadLevel;
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use serde::{Deserialize, Serialize};
 
 use super::admin::GroupState;
-use super::state_tests::without_failover;
+use super::state_tests::{open_all, without_failover};
 use super::tests::{Counters, Group, add, founding_config, wait_for_status};
 use super::{MemberKind, Node, WriteError, WriteOptions};
-use crate::StateMachine;
+use crate::{ErrorKind, StateMachine};
 
 const SECOND_VERSION: WriteOptions = WriteOptions::new().require_version(2);
 const REFUSED: Result<u64, WriteError> = Err(WriteError::OlderReplica { required: 2, lowest: 1 });
@@ -131,6 +133,8 @@ impl StateMachine for Renamed {
     type Command = u64;
     type Reply = ();
 
+    const STATE_VERSION: u32 = 1;
+
     fn apply(&mut self, balance: u64) {
         self.balance = balance;
     }
@@ -161,4 +165,50 @@ async fn a_node_of_another_build_is_not_outvoted_and_reports_that_it_was_not_com
     let state = GroupState::read(&group.peers, None).await.unwrap();
     assert!(state.nodes[&group.peers[2]].as_ref().unwrap().not_compared.is_some());
     assert_eq!(old.read(ReadLevel::Linearizable, |it| it.value).await, Ok(42));
+}
+
+#[tokio::test]
+async fn a_program_that_is_rolled_back_refuses_a_newer_snapshot_and_keeps_it() {
+    let group = Group::new(1);
+    let config = || without_failover(&group, 0);
+    let old = Node::<Old>::open(config()).await.unwrap();
+    old.write(41).await.unwrap();
+    old.shutdown().await.unwrap();
+
+    let new = Node::<Renamed>::open(config()).await.unwrap();
+    assert_eq!(new.read(ReadLevel::Linearizable, |it| it.balance).await, Ok(41));
+    new.write(42).await.unwrap();
+    new.shutdown().await.unwrap();
+
+    let snapshot = || std::fs::read(config().data_dir.join("store/snapshot")).unwrap();
+    let before = snapshot();
+    assert_eq!(Node::<Old>::open(config()).await.unwrap_err().kind(), ErrorKind::NewerFormat);
+    assert_eq!(snapshot(), before);
+}
+
+#[tokio::test]
+async fn an_emptied_old_node_refuses_a_snapshot_with_a_renamed_field_until_it_is_upgraded() {
+    // The log of an imported group does not reach back to the empty state.
+    let group = Group::new(3);
+    let path = group.dir.path().join("state.cbor");
+    ciborium::into_writer(&Old { value: 42 }, std::fs::File::create(&path).unwrap()).unwrap();
+    let config = |at| without_failover(&group, at).with_import(&path);
+    let mut nodes = open_all::<Renamed>(|at| (config(at), ())).await;
+    nodes.remove(2).shutdown().await.unwrap();
+    std::fs::remove_dir_all(config(2).data_dir).unwrap();
+
+    let impatient = config(2).with_write_timeout(Duration::from_secs(1));
+    let old = Node::<Old>::open(impatient).await.unwrap();
+    wait_for_status(&old, |status| {
+        status.waiting.as_ref().is_some_and(|it| it.reason.contains("the state has version 1"))
+    })
+    .await;
+    old.read(ReadLevel::Linearizable, |it| it.value).await.unwrap_err();
+    old.shutdown().await.unwrap();
+
+    let upgraded = Node::<Renamed>::open(config(2)).await.unwrap();
+    eventually_async("the upgraded node has the state", async || {
+        upgraded.read(ReadLevel::Linearizable, |it| it.balance).await == Ok(42)
+    })
+    .await;
 }

@@ -19,7 +19,9 @@ pub(crate) struct Changes {
 }
 
 /// A sum in a file.
-pub(crate) struct Sum {
+pub(crate) type Sum = VersionedSum<0>;
+
+pub(crate) struct VersionedSum<const VERSION: u32> {
     dir: PathBuf,
     contents: Mutex<Contents>,
     options: SumOptions,
@@ -35,7 +37,7 @@ pub(crate) struct SumOptions {
     pub(crate) is_corrupt: bool,
 }
 
-impl Sum {
+impl<const VERSION: u32> VersionedSum<VERSION> {
     pub(crate) fn existing(total: u64) -> TempDir {
         let dir = tempfile::tempdir().unwrap();
         save(dir.path(), &(total, NodeEntries::new())).unwrap();
@@ -53,11 +55,13 @@ fn save(dir: &Path, contents: &Contents) -> Result<(), StoreError> {
     std::fs::write(dir.join("nested/sum"), bytes).map_err(StoreError::other)
 }
 
-impl OnDiskStateMachine for Sum {
+impl<const VERSION: u32> OnDiskStateMachine for VersionedSum<VERSION> {
     type Command = u64;
     type Reply = u64;
     type Options = SumOptions;
     type Transaction<'a> = Changes;
+
+    const STATE_VERSION: u32 = VERSION;
 
     fn open(dir: &Path, &options: &SumOptions) -> Result<Self, StoreError> {
         let file = std::fs::read(dir.join("nested/sum"));
@@ -171,5 +175,20 @@ fn a_database_with_other_rows_is_refused_and_loses_nothing() {
         let imported = tempfile::tempdir().unwrap();
         OnDiskStore::<Sum>::import(dir.path(), imported.path(), Lsn(10), &options).unwrap_err();
         assert_eq!(Sum::open(dir.path(), &options).unwrap().contents.into_inner(), contents);
+    }
+}
+
+#[test]
+fn an_older_program_refuses_a_database_that_a_newer_one_has_opened_and_its_copies() {
+    let dir = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
+    drop(open(&dir, SumOptions::default()).unwrap());
+
+    let newer = OnDiskStore::<VersionedSum<1>>::open(dir.path(), &SumOptions::default().into());
+    drop(newer.unwrap().copy_through_snapshot(copy.path()).unwrap());
+
+    for dir in [dir, copy] {
+        let refused = open(&dir, SumOptions::default());
+        assert!(matches!(refused, Err(StoreError::NewerState { found: 1, supported: 0, .. })));
     }
 }

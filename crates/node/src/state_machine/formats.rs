@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::encoding::encode_message;
 use super::entry::{self, Head};
 use super::history::History;
-use super::on_disk::{MARK, NodeEntries, applied_mark, applied_of, history_of};
+use super::on_disk::{MARK, NodeEntries, applied_mark, history_of, mark_of};
 use super::snapshot_file::SnapshotFile;
 use super::store::State;
 
@@ -54,7 +54,7 @@ pub(crate) const fn record(body: Bytes) -> Record {
 
 fn write_snapshot((at, state): &Saved) -> Outcome<Bytes> {
     in_scratch(|dir| {
-        SnapshotFile::open(dir)?.save(*at, state.clone())?;
+        SnapshotFile::open(dir, 0)?.save(*at, state.clone())?;
         Ok(std::fs::read(dir.join("snapshot"))?.into())
     })
 }
@@ -62,7 +62,7 @@ fn write_snapshot((at, state): &Saved) -> Outcome<Bytes> {
 fn read_snapshot(file: &Bytes) -> Outcome<Saved> {
     in_scratch(|dir| {
         write_private(dir.join("snapshot"), file)?;
-        let (checked, state) = SnapshotFile::open(dir)?.load()?.ok_or("it is missing")?;
+        let (checked, state) = SnapshotFile::open(dir, 0)?.load()?.ok_or("it is missing")?;
         Ok((checked.at, state))
     })
 }
@@ -79,7 +79,7 @@ fn write_entries() -> Outcome<Bytes> {
     let named_write = entry::encode(&sample("head"), &[])?;
     history.apply(&record(named_write.into()), |()| Ok(7_u8))?;
 
-    let mut entries = NodeEntries::from([(MARK.to_vec(), applied_mark(sample("applied")))]);
+    let mut entries = NodeEntries::from([(MARK.to_vec(), applied_mark(sample("applied"), 0))]);
     for (key, value) in history.drain_changed() {
         entries.insert(key.into(), value.ok_or("an entry is removed")?.into());
     }
@@ -88,6 +88,6 @@ fn write_entries() -> Outcome<Bytes> {
 
 fn read_entries(entries: &Bytes) -> Outcome<Bytes> {
     let entries: NodeEntries = postcard::from_bytes(entries)?;
-    let applied = applied_of(&entries, Path::new("store"))?.ok_or("it has no mark")?;
-    Ok(postcard::to_stdvec(&(applied, history_of(&entries)?))?.into())
+    let mark = mark_of(&entries, Path::new("store"), 0)?.ok_or("it has no mark")?;
+    Ok(postcard::to_stdvec(&(mark.applied, history_of(&entries)?))?.into())
 }

@@ -85,6 +85,13 @@ pub trait StateMachine:
     /// The result of a command. A refusal by the application is a reply, too.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
+    /// The version of the state's shape, which every snapshot carries. Default 0.
+    ///
+    /// Raise it in a release whose snapshots the previous one would misread, as after renaming a
+    /// field. A program refuses a snapshot with a higher version than its own, whether from its
+    /// disk, a primary or an archive ([`StoreError::NewerState`]), and must read all lower ones.
+    const STATE_VERSION: u32 = 0;
+
     /// Applies a command. If it panics, the replica fails, and its status names the LSN.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 }

@@ -26,10 +26,10 @@ use super::upkeep::Upkeep;
 
 /// The key of the mark.
 pub(super) const MARK: &[u8] = &[0];
-/// Its value, followed by [`VERSION`] and the LSN up to which everything is applied.
+/// Its value, followed by [`VERSION`] and the fields of a [`Mark`], big-endian.
 const APPLIED_PREFIX: &[u8] = b"outrigger: applied ";
 /// The version of all entries of the node.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The keys and values that a node keeps in the database of an [`OnDiskStateMachine`].
 pub type NodeEntries = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -59,6 +59,13 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     type Transaction<'a>
     where
         Self: 'a;
+
+    /// The version of the database's schema, as
+    /// [`StateMachine::STATE_VERSION`](super::StateMachine::STATE_VERSION). Default 0.
+    ///
+    /// It is one of the node's entries, so it is checked and recorded right after
+    /// [`open`](Self::open), which must leave a schema that it does not know unchanged.
+    const STATE_VERSION: u32 = 0;
 
     /// Opens the state in a directory that belongs to it. The directory is empty at the first
     /// start, except for names that begin with `outrigger-`, and a rebuild replaces it as a whole.
@@ -166,8 +173,14 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let is_new = file_snapshot::mark_if_new(dir)?;
         let machine = M::open(dir, options)?;
         let entries = machine.node_entries()?;
-        let at = match applied_of(&entries, dir)? {
-            Some(at) => at,
+        let at = match mark_of(&entries, dir, M::STATE_VERSION)? {
+            Some(Mark { applied, state_version }) => {
+                // `open` may have migrated the database, even if no command follows.
+                if state_version < M::STATE_VERSION {
+                    commit_mark(&machine, applied)?;
+                }
+                applied
+            }
             None if is_new && entries.is_empty() => {
                 commit_mark(&machine, Lsn::ZERO)?;
                 Lsn::ZERO
@@ -212,7 +225,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         file_snapshot::copy_files(from, dir)?;
         let machine = M::open(dir, options)?;
         let entries = machine.node_entries()?;
-        if !entries.is_empty() && applied_of(&entries, from)?.is_none() {
+        if !entries.is_empty() && mark_of(&entries, from, M::STATE_VERSION)?.is_none() {
             return Err(StoreError::other(
                 "`node_entries` returns entries of the database that no node has written",
             ));
@@ -223,7 +236,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         for key in entries.keys() {
             M::set_node_entry(&mut transaction, key, None)?;
         }
-        M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(at)))?;
+        M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(at, M::STATE_VERSION)))?;
         machine.commit(transaction)?;
         machine.sync()
     }
@@ -247,7 +260,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         // Commands have gone on meanwhile, so only the mark in the copy can tell its LSN.
         let copy = M::open(dir, &self.options)?;
         let entries = copy.node_entries()?;
-        let Some(at) = applied_of(&entries, dir)?.filter(|at| *at >= oldest) else {
+        let mark = mark_of(&entries, dir, M::STATE_VERSION)?;
+        let Some(at) = mark.map(|mark| mark.applied).filter(|at| *at >= oldest) else {
             return Err(StoreError::other(format_args!(
                 "a copy of the state lacks what was committed before, up to LSN {oldest}; correct \
                  `copy_to`"
@@ -278,7 +292,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             M::set_node_entry(&mut transaction, &key, value.as_deref())?;
         }
 
-        M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(end)))?;
+        M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(end, M::STATE_VERSION)))?;
         self.machine.commit(transaction)?;
         live.applied = end;
         live.committed = end;
@@ -291,20 +305,46 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     }
 }
 
-pub(super) fn applied_mark(at: Lsn) -> Vec<u8> {
-    [APPLIED_PREFIX, &[VERSION], &at.0.to_be_bytes()].concat()
+pub(super) struct Mark {
+    pub(super) applied: Lsn,
+    state_version: u32,
+}
+
+impl Mark {
+    fn decode(fields: &[u8]) -> Option<Self> {
+        let (applied, state_version) = fields.split_first_chunk()?;
+        Some(Self {
+            applied: Lsn(u64::from_be_bytes(*applied)),
+            state_version: u32::from_be_bytes(state_version.try_into().ok()?),
+        })
+    }
+}
+
+pub(super) fn applied_mark(at: Lsn, state_version: u32) -> Vec<u8> {
+    [APPLIED_PREFIX, &[VERSION], &at.0.to_be_bytes(), &state_version.to_be_bytes()].concat()
 }
 
 fn commit_mark<M: OnDiskStateMachine>(machine: &M, at: Lsn) -> Result<(), StoreError> {
     let mut transaction = machine.begin()?;
-    M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(at)))?;
+    M::set_node_entry(&mut transaction, MARK, Some(&applied_mark(at, M::STATE_VERSION)))?;
     machine.commit(transaction)
 }
 
-/// Returns the LSN in the mark, if there is one.
-pub(super) fn applied_of(entries: &NodeEntries, dir: &Path) -> Result<Option<Lsn>, StoreError> {
+/// Returns the mark if there is one, and refuses a state whose version is above `supported`.
+pub(super) fn mark_of(
+    entries: &NodeEntries,
+    dir: &Path,
+    supported: u32,
+) -> Result<Option<Mark>, StoreError> {
     match entries.get(MARK).and_then(|mark| mark.strip_prefix(APPLIED_PREFIX)) {
-        Some([VERSION, lsn @ ..]) => Ok(lsn.try_into().ok().map(u64::from_be_bytes).map(Lsn)),
+        Some([VERSION, fields @ ..]) => match Mark::decode(fields) {
+            Some(mark) if mark.state_version > supported => Err(StoreError::NewerState {
+                path: dir.to_owned(),
+                found: mark.state_version,
+                supported,
+            }),
+            mark => Ok(mark),
+        },
         Some(&[found, ..]) if found > VERSION => {
             Err(StoreError::NewerFormat { path: dir.to_owned(), found: found.into() })
         }

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | 7, 1 | magic, format version |
 //! | 8 | the applied LSN, little-endian |
+//! | 4 | the version of the state's shape, which the embedder declares, little-endian |
 //! | any | the encoded state |
 //! | 16 | XXH3-128 of all bytes before, little-endian |
 
@@ -39,7 +40,7 @@ const OLD_FILE: &str = "snapshot-old";
 /// A smaller file is deleted sooner than it is renamed twice.
 const MIN_SPARE_BYTES: u64 = 4 << 20;
 const MAGIC: [u8; 7] = *b"OUTRSNP";
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 const CHECKSUM_BYTES: u64 = 16;
 const BUFFER_BYTES: usize = 256 << 10;
 /// Bytes between two syncs of a new file.
@@ -48,6 +49,8 @@ const SYNC_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
     dir: PathBuf,
+    /// The version that this program writes, and the highest that it reads.
+    state_version: u32,
     /// Held while the snapshot is read beside a writer, because its file may become the spare one.
     readers: RwLock<()>,
 }
@@ -59,25 +62,26 @@ pub(super) struct Checked {
     pub(super) bytes: u64,
     /// XXH3-128 of the whole file.
     hash: u128,
+    state_version: u32,
 }
 
 impl SnapshotFile {
     /// Creates the directory if it does not exist.
-    pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
+    pub(super) fn open(dir: &Path, state_version: u32) -> Result<Self, StoreError> {
         make_dir(dir).map_err(StoreError::other)?;
         SnapshotDir::remove_abandoned(dir)?;
 
         // After a crash, either may be a second name of the snapshot.
         remove_all(&dir.join(NEW_FILE)).map_err(StoreError::other)?;
         remove_all(&dir.join(OLD_FILE)).map_err(StoreError::other)?;
-        Ok(Self { dir: dir.to_owned(), readers: RwLock::new(()) })
+        Ok(Self { dir: dir.to_owned(), state_version, readers: RwLock::new(()) })
     }
 
     /// Decodes the state; `None` if no snapshot was written yet.
     pub(super) fn load<T: DeserializeOwned>(&self) -> Result<Option<(Checked, T)>, StoreError> {
         let Some(path) = self.existing()? else { return Ok(None) };
 
-        match read_state(&path, |body, bytes| decode_state(body, bytes))? {
+        match read_state(&path, self.state_version, |body, bytes| decode_state(body, bytes))? {
             (checked, Ok(state)) => Ok(Some((checked, state))),
             // The checksum is right, so this is not corruption.
             (_, Err(reason)) => Err(StoreError::other(format_args!(
@@ -188,15 +192,18 @@ impl SnapshotFile {
         at: Lsn,
         state: T,
     ) -> Result<Checked, StoreError> {
-        let original = write(path, at, &state).map_err(|error| match error {
-            StateError::Io(cause) => self.write_error(&cause),
-            StateError::Invalid(reason) => StoreError::UnreadableSnapshot { reason },
-        })?;
+        let original =
+            write(path, at, self.state_version, &state).map_err(|error| match error {
+                StateError::Io(cause) => self.write_error(&cause),
+                StateError::Invalid(reason) => StoreError::UnreadableSnapshot { reason },
+            })?;
 
         // The decoded state takes its place in memory.
         drop(state);
 
-        match read_state(path, |body, bytes| original.read_back::<T>(body, bytes))? {
+        match read_state(path, self.state_version, |body, bytes| {
+            original.read_back::<T>(body, bytes)
+        })? {
             (checked, Ok(())) => Ok(checked),
             (_, Err(reason)) => Err(StoreError::UnreadableSnapshot { reason }),
         }
@@ -207,11 +214,17 @@ impl SnapshotFile {
     }
 }
 
-fn write(path: &Path, at: Lsn, state: &impl Serialize) -> Result<Original, StateError> {
+fn write(
+    path: &Path,
+    at: Lsn,
+    state_version: u32,
+    state: &impl Serialize,
+) -> Result<Original, StateError> {
     let file = private_options().open(path)?;
     let file = NewFile { file, checksum: Xxh3::new(), unsynced_bytes: 0 };
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
     writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
+    writer.write_all(&state_version.to_le_bytes())?;
     let original = encode_state(state, &mut writer)?;
 
     let NewFile { mut file, checksum, .. } = writer.into_inner().map_err(io::Error::from)?;
@@ -254,13 +267,17 @@ impl Write for NewFile {
 /// reason why an intact file could not be decoded.
 fn read_state<T>(
     path: &Path,
+    supported: u32,
     decode: impl FnOnce(&mut BufReader<Contents>, u64) -> Result<T, StateError>,
 ) -> Result<(Checked, Result<T, String>), StoreError> {
     // The checksum gets a pass of its own, because the embedder's types may panic on corrupt bytes,
     // or allocate memory for a corrupt length. That pass also sizes the decoder's buffer.
     let mut reader = Reader::open(path)?;
     let max_string_bytes = longest_string(&mut reader.contents).map_err(read_error(path))?;
-    reader.finish()?;
+    let found = reader.finish()?.state_version;
+    if found > supported {
+        return Err(StoreError::NewerState { path: path.to_owned(), found, supported });
+    }
 
     let mut reader = Reader::open(path)?;
     let decoded = match decode(&mut reader.contents, max_string_bytes) {
@@ -276,6 +293,7 @@ struct Reader<'a> {
     path: &'a Path,
     bytes: u64,
     head: [[u8; 8]; 2],
+    state_version: u32,
     contents: BufReader<Contents>,
 }
 
@@ -289,7 +307,9 @@ impl<'a> Reader<'a> {
 
         let mut head = [[0; 8]; 2];
         contents.read_exact(head.as_flattened_mut()).map_err(read_error(path))?;
-        Ok(Self { path, bytes, head, contents })
+        let mut state_version = [0; 4];
+        contents.read_exact(&mut state_version).map_err(read_error(path))?;
+        Ok(Self { path, bytes, head, state_version: u32::from_le_bytes(state_version), contents })
     }
 
     /// Returns the number of bytes that it has skipped, which is zero at the end.
@@ -302,7 +322,7 @@ impl<'a> Reader<'a> {
     fn finish(mut self) -> Result<Checked, StoreError> {
         while self.skip_chunk()? > 0 {}
 
-        let Self { path, bytes, head: [[magic @ .., version], at], contents } = self;
+        let Self { path, bytes, head: [[magic @ .., version], at], state_version, contents } = self;
         let Contents { file, mut checksum } = contents.into_inner();
         let mut stored = [0; 16];
         file.into_inner().read_exact(&mut stored).map_err(read_error(path))?;
@@ -322,7 +342,12 @@ impl<'a> Reader<'a> {
         }
 
         checksum.update(&stored);
-        Ok(Checked { at: Lsn(u64::from_le_bytes(at)), bytes, hash: checksum.digest128() })
+        Ok(Checked {
+            at: Lsn(u64::from_le_bytes(at)),
+            bytes,
+            hash: checksum.digest128(),
+            state_version,
+        })
     }
 }
 
@@ -357,7 +382,7 @@ mod tests {
     #[test]
     fn large_snapshots_take_turns_in_two_files() {
         let dir = tempfile::tempdir().unwrap();
-        let file = SnapshotFile::open(dir.path()).unwrap();
+        let file = SnapshotFile::open(dir.path(), 0).unwrap();
         save(&file, 1);
         // While it is open, no other file can get its inode.
         let first = File::open(dir.path().join(FILE)).unwrap();
@@ -373,7 +398,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_is_shared_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let file = SnapshotFile::open(dir.path()).unwrap();
+        let file = SnapshotFile::open(dir.path(), 0).unwrap();
         save(&file, 1);
         let shared = file.share().unwrap().unwrap();
 
@@ -387,7 +412,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_is_being_verified_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let file = SnapshotFile::open(dir.path()).unwrap();
+        let file = SnapshotFile::open(dir.path(), 0).unwrap();
         save(&file, 1);
 
         let mut later = 2..=3;

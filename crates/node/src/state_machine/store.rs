@@ -109,7 +109,7 @@ impl<S: StateMachine> MachineStore<S> {
     /// # Errors
     /// The snapshot cannot be read, or a newer release wrote it.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        let file = SnapshotFile::open(dir)?;
+        let file = SnapshotFile::open(dir, S::STATE_VERSION)?;
         let (saved, state) = file.load()?.unwrap_or_default();
         Ok(Self {
             live: Arc::new(RwLock::new(Live::new(state, saved.at))),
@@ -137,7 +137,8 @@ impl<S: StateMachine> MachineStore<S> {
         let file = File::open(from).map_err(StoreError::other)?;
         let bytes = file.metadata().map_err(StoreError::other)?.len();
         let machine: S = decode_state(BufReader::new(file), bytes).map_err(StoreError::other)?;
-        SnapshotFile::open(dir)?.save(at, State { machine, history: History::default() })?;
+        SnapshotFile::open(dir, S::STATE_VERSION)?
+            .save(at, State { machine, history: History::default() })?;
         Ok(())
     }
 

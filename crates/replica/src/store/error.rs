@@ -56,6 +56,20 @@ pub enum StoreError {
         /// Format version of the directory.
         found: u16,
     },
+    /// A newer release of the embedder's program wrote the state, in a shape that this one might
+    /// misread.
+    #[error(
+        "{path}: the state has version {found}, but this program reads only up to version \
+         {supported}; run a newer release of the program"
+    )]
+    NewerState {
+        /// The snapshot, or the directory of the store.
+        path: PathBuf,
+        /// The version of the stored state.
+        found: u32,
+        /// The version that this program declares.
+        supported: u32,
+    },
     /// This kind of store does not support the operation.
     #[error("this store cannot {what}")]
     Unsupported {
