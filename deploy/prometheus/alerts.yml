@@ -3,7 +3,9 @@ groups:
   - name: outrigger
     rules:
       - alert: OutriggerNoCoordinator
-        expr: count by (job) (up{job=~"outrigger.*"}) unless on (job) outrigger_coordinator_epoch
+        expr: >-
+          count by (job) (up{job=~"outrigger.*", job!~"outrigger.pg.*"})
+          unless on (job) outrigger_coordinator_epoch
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -55,7 +57,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The process at {{ $labels.instance }} is unhealthy, or does not answer
-          description: Read its page /health, and run `outrigger state -e`.
+          description: Read its page /health, and run `outrigger state -e` or `outrigger-pg state`.
 
       - alert: OutriggerProcessesRestart
         expr: increase(outrigger_agent_restarts_total[15m]) > 5
@@ -146,3 +148,25 @@ groups:
         annotations:
           summary: New commits do not reach the archive, or this second site
           description: Run `outrigger state -e`, which names the last error.
+
+  - name: outrigger-pg
+    rules:
+      # A witness is never healthy, so one healthy node speaks for its group.
+      - alert: OutriggerPgUnhealthy
+        expr: >-
+          count by (job) (up{job=~"outrigger.pg.*"})
+          unless on (job) outrigger_pg_healthy == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The commits of PostgreSQL wait for {{ $labels.job }}, or are not protected
+          description: Run `outrigger-pg state`.
+
+      # Only nodes that hold the log have a timeline.
+      - alert: OutriggerPgFindings
+        expr: outrigger_pg_findings > 0 and outrigger_pg_timeline
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The node at {{ $labels.instance }} reports a problem
+          description: Run `outrigger-pg state` on its host.

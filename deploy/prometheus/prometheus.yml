@@ -20,3 +20,8 @@ scrape_configs:
     http_sd_configs:
       - { url: "https://sdw1:17000/targets", refresh_interval: 15s, tls_config: *tls }
       - { url: "https://sdw2:17000/targets", refresh_interval: 15s, tls_config: *tls }
+
+  # One job for each group of `outrigger-pg`. The rules expect its name to begin like this.
+  # - job_name: outrigger-pg
+  #   static_configs:
+  #     - targets: ["db1:7402", "db2:7402", "db3:7402"]

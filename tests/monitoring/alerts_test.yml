@@ -31,3 +31,25 @@ tests:
           - { labels: '{alertname="OutriggerArchiveLostObjects",instance="lost"}', value: 1 }
           - { labels: '{alertname="OutriggerArchiveNotVerified",instance="bad"}', value: 1 }
           - { labels: '{alertname="OutriggerArchiveLags",instance="bad"}', value: 1 }
+
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="outrigger-pg",instance="good"}', values: 1x10 }
+      - { series: 'outrigger_pg_healthy{job="outrigger-pg",instance="good"}', values: 1x10 }
+      - { series: 'outrigger_pg_findings{job="outrigger-pg",instance="good"}', values: 0x10 }
+      - { series: 'outrigger_pg_timeline{job="outrigger-pg",instance="good"}', values: 1x10 }
+      - { series: 'up{job="outrigger-pg",instance="witness"}', values: 1x10 }
+      - { series: 'outrigger_pg_healthy{job="outrigger-pg",instance="witness"}', values: 0x10 }
+      - { series: 'outrigger_pg_findings{job="outrigger-pg",instance="witness"}', values: 1x10 }
+      - { series: 'up{job="outrigger-pg-bad",instance="bad"}', values: 1x10 }
+      - { series: 'outrigger_pg_healthy{job="outrigger-pg-bad",instance="bad"}', values: 0x10 }
+      - { series: 'outrigger_pg_findings{job="outrigger-pg-bad",instance="bad"}', values: 1x10 }
+      - { series: 'outrigger_pg_timeline{job="outrigger-pg-bad",instance="bad"}', values: 1x10 }
+      - { series: 'up{job="outrigger",instance="standby"}', values: 1x10 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="OutriggerPgUnhealthy",job="outrigger-pg-bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerPgFindings",job="outrigger-pg-bad"}', value: 1 }
+          - { labels: '{alertname="OutriggerNoCoordinator",job="outrigger"}', value: 1 }
