@@ -1,6 +1,6 @@
 //! Work that only the primary may do, fenced by its epoch.
 
-use outrigger_wal::Epoch;
+use outrigger_wal::{ClusterId, Epoch};
 use tokio::time::sleep;
 
 use super::{Node, NodeRole, RETRY_INTERVAL, WriteError, WriteOptions, Written};
@@ -11,17 +11,18 @@ use crate::state_machine::ReplicatedState;
 ///
 /// A primary that is cut off learns late that it was replaced, so two nodes can have a guard at the
 /// same time. Only the newer one can [`write`](Self::write). Give other systems the
-/// [`epoch`](Self::epoch), so that they can refuse the older one, too.
+/// [`group`](Self::group) and the [`epoch`](Self::epoch), so that they can refuse the older one, too.
 ///
 /// Like a clone of its node, a guard keeps the node open. Dropping it changes no role.
 pub struct PrimaryGuard<S: ReplicatedState> {
     pub(super) node: Node<S>,
     pub(super) epoch: Epoch,
+    group: ClusterId,
 }
 
 impl<S: ReplicatedState> Clone for PrimaryGuard<S> {
     fn clone(&self) -> Self {
-        Self { node: self.node.clone(), epoch: self.epoch }
+        Self { node: self.node.clone(), epoch: self.epoch, group: self.group }
     }
 }
 
@@ -66,12 +67,23 @@ impl<S: ReplicatedState> Node<S> {
         // `ended` waits for it to change.
         let status = self.shared.local.status.borrow();
         let is_shown = status.role == NodeRole::Primary && status.epoch == epoch.number;
-        is_shown.then(|| PrimaryGuard { node: self.clone(), epoch })
+        let group = status.group?;
+        is_shown.then(|| PrimaryGuard { node: self.clone(), epoch, group })
     }
 }
 
 impl<S: ReplicatedState> PrimaryGuard<S> {
-    /// Returns the number of the epoch. Every later primary of the group has a larger one.
+    /// Returns the id of the group with its generation, which is greater after each
+    /// [forced recovery](Node::force_primary).
+    #[must_use]
+    pub const fn group(&self) -> ClusterId {
+        self.group
+    }
+
+    /// Returns the number of the epoch. Every later primary of the same generation has a larger one.
+    ///
+    /// The survivors of a forced recovery may have missed epochs, and then use their numbers again.
+    /// So a fencing token is the pair of [`group`](Self::group) and epoch, compared in that order.
     #[must_use]
     pub const fn epoch(&self) -> u64 {
         self.epoch.number

@@ -43,7 +43,7 @@ pub struct NodeStatus {
     /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)). It is this node's own
     /// only while its role is [`NodeRole::Primary`].
     pub primary_client_address: Option<String>,
-    /// The number of the primary's epoch. It grows with each change of primary.
+    /// The number of the primary's epoch. It grows with each change of primary in a generation.
     pub epoch: u64,
     /// The number of intact members whose logs have caught up, the primary included. Only the
     /// primary knows that, so it is `None` on any other node.

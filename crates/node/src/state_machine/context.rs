@@ -13,6 +13,9 @@ tokio::task_local! {
 
 /// The position, epoch and time of the command that is being applied. They are the same on every
 /// replica and in every replay of the log, so the state may depend on them.
+///
+/// They grow along the log. A forced recovery can lose the end of the log, so all three may then
+/// be lower than what a client has seen before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ApplyContext {
