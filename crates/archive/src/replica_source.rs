@@ -52,7 +52,7 @@ impl Source for ReplicaSource {
             first_mirror.unwrap_or(config.primary)
         });
 
-        // A member stays in the set while it is down or lost. The primary takes over from it when
+        // A member stays in the set while it is down or lost. The others take over from it when
         // the archive stalls.
         let is_preferred = preferred == Some(self.replica.instance()) && !status.is_lost;
         View {

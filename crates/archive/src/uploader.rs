@@ -1,8 +1,9 @@
 //! The upload of a replica's committed log, in rounds.
 //!
 //! Every replica runs an uploader, and moves its slot by the manifest. The preferred mirror
-//! uploads. The primary takes over if the archive stands still, and it alone begins timelines and
-//! confirms that an idle archive is complete. Safety does not depend on these roles.
+//! uploads. If the archive stands still the primary takes over, and after it any replica that has
+//! the log. The primary alone begins timelines and confirms that an idle archive is complete.
+//! Safety does not depend on these roles.
 
 use std::time::Duration;
 
@@ -19,8 +20,11 @@ use crate::source::{Source, View};
 use crate::target::Time;
 use crate::timeline::{Extent, Position, Timeline, Tip};
 
-/// Rounds for which a primary leaves a lagging archive to its mirror.
+/// Rounds for which a primary leaves a lagging archive to its mirror. Other replicas wait one more.
 const PATIENCE_ROUNDS: u32 = 2;
+/// Intervals for which a primary that lacks the next log waits for another replica to upload it.
+/// That replica needs up to four of them to take its turn.
+const GAP_PATIENCE_INTERVALS: u32 = 8;
 /// Objects of a backlog for one change of the manifest.
 const OBJECTS_PER_ROUND: usize = 8;
 
@@ -120,6 +124,7 @@ pub struct Uploader {
     /// As the last round left it.
     pub(crate) manifest: Option<Manifest>,
     stalled: Option<Stall>,
+    gap: Option<GapWait>,
     /// From the last round, if this replica was the primary then.
     confirmed: Option<Confirmation>,
 }
@@ -129,6 +134,13 @@ pub struct Uploader {
 struct Stall {
     end: u64,
     rounds: u32,
+}
+
+/// The end of the archive that a primary cannot continue, and since when another replica could have.
+#[derive(Clone, Copy, Debug)]
+struct GapWait {
+    end: u64,
+    since: Time,
 }
 
 /// A primary's proof that all commits before `time` lie before `position`.
@@ -148,7 +160,7 @@ impl Uploader {
     /// Creates an uploader for an archive that its cluster has claimed.
     #[must_use]
     pub const fn new(archive: Archive, options: ArchiveOptions) -> Self {
-        Self { archive, options, manifest: None, stalled: None, confirmed: None }
+        Self { archive, options, manifest: None, stalled: None, gap: None, confirmed: None }
     }
 
     /// Returns the newest restorable moment of the shard, as of the last round.
@@ -164,8 +176,9 @@ impl Uploader {
     /// Any error leaves the archive consistent, and the next round tries again.
     pub fn round(&mut self, source: &dyn Source, is_urgent: bool) -> Result<bool> {
         let identity = source.identity();
-        // An error below resets the count, because an outage is not the mirror's fault.
+        // An error below resets both waits, because an outage is not the mirror's fault.
         let stalled = self.stalled.take();
+        let gap = self.gap.take();
         let found: Option<Manifest> =
             self.archive.read_manifest(&Manifest::name(identity.shard.0))?;
 
@@ -197,17 +210,26 @@ impl Uploader {
         if view.commit.0 > end || seen.uploader == 0 {
             self.stalled = Some(Stall { end, rounds });
         }
-        let takes_over = rounds >= PATIENCE_ROUNDS || seen.uploader == identity.instance.0;
-        let has_turn = view.is_preferred || (is_primary && takes_over);
+        let patience = if is_primary { PATIENCE_ROUNDS } else { PATIENCE_ROUNDS + 1 };
+        let takes_over = rounds >= patience || seen.uploader == identity.instance.0;
+        let has_turn = view.is_preferred || takes_over;
+
+        let gap = gap.filter(|gap| gap.end == end && gap.since <= now);
+        let gap = gap.unwrap_or(GapWait { end, since: now });
+        let gap_patience = self.options.interval.saturating_mul(GAP_PATIENCE_INTERVALS);
 
         let needs_timeline = match relation {
             Relation::Continues => seen.current.was_clock_ahead(now),
-            Relation::Gap => has_turn,
+            Relation::Gap => view.is_preferred || now.since(gap.since) >= gap_patience,
             Relation::Forked => true,
             Relation::Behind | Relation::Inherited => false,
         };
         if needs_timeline && let Some(confirmed) = confirmed {
             return self.begin_timeline(source, Some(&seen), confirmed.position);
+        }
+        if relation == Relation::Gap && is_primary {
+            self.check_writable(source, &seen, now)?;
+            self.gap = Some(gap);
         }
         if relation != Relation::Continues {
             return Ok(false);
@@ -250,6 +272,19 @@ impl Uploader {
             )));
         }
         Ok(has_more)
+    }
+
+    /// Checks that the store takes a manifest and an object, as another replica's upload needs. A
+    /// store that is full or read-only still answers reads.
+    fn check_writable(&self, source: &dyn Source, seen: &Manifest, now: Time) -> Result<()> {
+        self.archive.change_as(source.identity().cluster, seen.shard, |manifest| {
+            if manifest.current.number == seen.current.number {
+                self.record_sign_of_life(manifest, seen, now);
+            }
+        })?;
+
+        // No manifest names this index, so the next sweep deletes it.
+        self.archive.create_index(seen, &Vec::<Extent>::new()).map(drop)
     }
 
     /// Creates the first manifest of the shard, if this replica is the primary.

@@ -43,6 +43,48 @@ fn the_mirror_uploads_until_it_falls_silent() {
     assert_eq!(primary.latest(), primary.replica.end());
 }
 
+/// Returns a primary that was rebuilt while the archive lagged, and whose first mirror is down.
+fn rebuilt_primary() -> Site {
+    let mut primary = Site::new();
+    primary.replica.has_mirror = true;
+    primary.replica.commit(1, 1006);
+    primary.replica.log_start = primary.replica.view().commit;
+    primary
+}
+
+#[test]
+fn the_archive_gets_no_gap_while_any_running_replica_has_the_log() {
+    // The outage may end at any point of the primary's wait, and may spare the manifests.
+    for refused in ["shards", "."] {
+        for outage_end in (1010..1100).step_by(5) {
+            let mut primary = rebuilt_primary();
+            let mut third = primary.copy();
+            third.replica.is_mirror = true;
+            third.replica.has_mirror = true;
+
+            primary.bucket.refuse(refused);
+            for at in (1010..1200).step_by(5) {
+                if at == outage_end {
+                    primary.bucket.set_hook(|_| Ok(()));
+                }
+                let results = [primary.round(at), third.round(at)];
+                assert!(at < outage_end || results.iter().all(std::result::Result::is_ok));
+            }
+
+            assert_eq!(primary.archive.manifest(0).unwrap().current.number, 1);
+            assert_eq!(primary.latest(), primary.replica.end());
+        }
+    }
+}
+
+#[test]
+fn a_new_timeline_begins_if_no_replica_supplies_the_missing_log() {
+    let mut primary = rebuilt_primary();
+    primary.write((1010..1100).step_by(5));
+    assert_eq!(primary.restorable().len(), 2);
+    assert_eq!(primary.latest(), primary.replica.end());
+}
+
 #[test]
 fn a_copy_of_the_disks_forks_the_archive_only_after_an_accepted_loss() {
     let mut original = Site::new();

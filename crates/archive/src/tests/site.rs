@@ -122,6 +122,7 @@ pub(super) struct Replica {
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
     pub(super) store: PairStore,
+    pub(super) log_start: Lsn,
     pub(super) fuzzy_until: Lsn,
     pub(super) padding_bytes: usize,
     now: Time,
@@ -177,7 +178,7 @@ impl Source for Replica {
 
     fn view(&self) -> View {
         View {
-            start: Lsn::ZERO,
+            start: self.log_start,
             commit: self.blocks.last().map_or(Lsn::ZERO, |(_, block)| block.end()),
             fuzzy_until: self.fuzzy_until,
             is_preferred: !self.has_mirror,
