@@ -79,7 +79,9 @@ impl Maintenance {
             }
             self.has_garbage = true;
             let raise_floor = |latest: &mut Manifest| self.raise_floor(latest, now);
-            manifest = self.archive.change_as(manifest.cluster, manifest.shard, raise_floor)?;
+            manifest = self.archive.with_reserve(|| {
+                self.archive.change_as(manifest.cluster, manifest.shard, raise_floor)
+            })?;
         }
 
         // ORDER: objects are deleted only once a durable manifest no longer names them.

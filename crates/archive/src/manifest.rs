@@ -188,6 +188,15 @@ impl Archive {
         })
     }
 
+    /// Runs a change of a manifest that lets objects be deleted, and so may use the last space of a
+    /// full store. If it has failed for another reason, the next upload restores that reserve.
+    pub(crate) fn with_reserve<T>(&self, mut change: impl FnMut() -> Result<T>) -> Result<T> {
+        match change() {
+            Err(ArchiveError::Unavailable(_)) if self.objects.release_reserve() => change(),
+            result => result,
+        }
+    }
+
     /// Names an object by its contents.
     pub(crate) fn hashed(
         &self,

@@ -53,6 +53,12 @@ pub trait Objects: Send + Sync {
     /// Deletes objects. It is not an error if one is missing.
     fn delete(&self, names: Vec<String>) -> Result<()>;
 
+    /// Frees the space that the store has reserved for the manifest that precedes a deletion.
+    /// Returns whether it has such a reserve, so that a failed write is worth repeating.
+    fn release_reserve(&self) -> bool {
+        false
+    }
+
     /// Returns a value that a copy of the archive would not have, if the store can tell.
     fn place(&self) -> Option<u64> {
         None

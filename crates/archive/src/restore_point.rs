@@ -102,18 +102,22 @@ impl Archive {
         let before = self.cluster_manifest()?;
 
         // ORDER: the point is gone before its pins are.
-        let after = self.change_cluster(before.cluster, |manifest| {
-            manifest.deletions = manifest.deletions.saturating_add(1);
-            manifest.points.retain(|point| point.name != name);
-            Ok(())
+        let after = self.with_reserve(|| {
+            self.change_cluster(before.cluster, |manifest| {
+                manifest.deletions = manifest.deletions.saturating_add(1);
+                manifest.points.retain(|point| point.name != name);
+                Ok(())
+            })
         })?;
 
         let mut is_found = before.points.iter().any(|point| point.name == name);
         let is_deleted = |pin: &Pin| pin.name == name && pin.deletions < after.deletions;
         for shard in after.periods.last().iter().flat_map(|period| &period.layout.shards) {
-            self.change(*shard, |manifest| {
-                is_found |= manifest.pins.iter().any(is_deleted);
-                manifest.pins.retain(|pin| !is_deleted(pin));
+            self.with_reserve(|| {
+                self.change(*shard, |manifest| {
+                    is_found |= manifest.pins.iter().any(is_deleted);
+                    manifest.pins.retain(|pin| !is_deleted(pin));
+                })
             })?;
         }
         Ok(is_found)

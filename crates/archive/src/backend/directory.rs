@@ -15,7 +15,7 @@ use futures_util::{Stream, stream};
 use outrigger_wal::disk::{DiskError, link, make_dir, private_options, replace};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::reserve;
+use super::reserve::{self, Reserve};
 use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
 
 /// Returns the version of a file with these contents. Times and inodes of files can repeat.
@@ -106,7 +106,7 @@ fn stage_within_reserve(
     match stage(root, staged, bytes) {
         Err(error) if reserve::is_out_of_space(&error) => {
             drop(fs::remove_file(staged));
-            reserve::release(root);
+            reserve::release(root, Reserve::Routine);
             stage(root, staged, bytes)
         }
         result => result,
@@ -243,6 +243,14 @@ mod tests {
             let upload = write(root, &format!("log/{number}"), &[0; 1 << 20], &Condition::Absent);
             assert_eq!(upload.unwrap_err().kind(), ErrorKind::StorageFull);
         }
+
+        // The other program takes what a routine manifest has freed.
+        reserve::release(root, Reserve::Routine);
+        fs::write(root.join("more of it"), vec![0; 4 << 20]).unwrap_err();
+        let replace = || write(root, "manifest", &[4], &Condition::Unchanged(version(&[3])));
+        replace().unwrap_err();
+        reserve::release(root, Reserve::Deletion);
+        assert!(replace().unwrap());
     }
 
     struct Unmount<'a>(&'a Path);

@@ -314,6 +314,17 @@ impl Objects for Backend {
         })
     }
 
+    fn release_reserve(&self) -> bool {
+        let Some(root) = &self.directory else { return false };
+
+        let released = self.run(Duration::ZERO, async |_| {
+            let root = root.clone();
+            let release = move || reserve::release(&root, reserve::Reserve::Deletion);
+            spawn_blocking(release).await.map_err(unavailable)
+        });
+        released.is_ok()
+    }
+
     fn place(&self) -> Option<u64> {
         let Some(root) = &self.directory else { return Some(xxh3_64(self.url.as_bytes())) };
 

@@ -1,8 +1,11 @@
 //! Space that a directory keeps for its manifests.
 //!
 //! Retention and the deletion of a restore point must replace a manifest before they may delete
-//! anything, and a full disk is when they are needed. So a file holds some space. A manifest that
-//! finds no room frees it, and no other object is written until the file is complete again.
+//! anything, and a full disk is when they are needed. So two files hold some space, and no object
+//! but a manifest is written until both are complete.
+//!
+//! One file would not do. Routine manifests need room too, because they record the uptime by which
+//! objects expire, but whoever has filled the disk may take what they free.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -11,32 +14,59 @@ use std::path::Path;
 use outrigger_wal::disk::private_options;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The listings of `object_store` leave out names of this form.
-const NAME: &str = "reserve#0";
-const BYTES: usize = 2 << 20;
+#[derive(Clone, Copy)]
+pub(super) enum Reserve {
+    /// Freed by any manifest that finds no room.
+    Routine,
+    /// Freed only for a manifest that lets objects be deleted.
+    Deletion,
+}
 
-/// Creates the reserve below `root`, unless it exists.
+impl Reserve {
+    /// The listings of `object_store` leave out names of this form.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Routine => "reserve#0",
+            Self::Deletion => "reserve#1",
+        }
+    }
+
+    const fn bytes(self) -> usize {
+        match self {
+            Self::Routine => 1 << 20,
+            Self::Deletion => 2 << 20,
+        }
+    }
+}
+
+/// Creates the reserves below `root`, unless they exist.
 pub(super) fn keep(root: &Path) -> io::Result<()> {
-    let path = root.join(NAME);
+    // ORDER: space that was just freed for a deletion goes where its manifest can free it again.
+    create(root, Reserve::Routine)?;
+    create(root, Reserve::Deletion)
+}
+
+fn create(root: &Path, reserve: Reserve) -> io::Result<()> {
+    let path = root.join(reserve.name());
     let mut file = match private_options().create_new(true).open(&path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
         created => created?,
     };
 
     // A file system that compresses would keep no space for zeros.
-    let words = (0..BYTES / 8).map(|index| xxh3_64(&index.to_le_bytes()));
+    let words = (0..reserve.bytes() / 8).map(|index| xxh3_64(&index.to_le_bytes()));
     let filling: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
 
     let result = file.write_all(&filling).and_then(|()| file.sync_all());
     if result.is_err() {
-        release(root);
+        release(root, reserve);
     }
     result
 }
 
-pub(super) fn release(root: &Path) {
+pub(super) fn release(root: &Path, reserve: Reserve) {
     // Another writer may have released it already.
-    drop(fs::remove_file(root.join(NAME)));
+    drop(fs::remove_file(root.join(reserve.name())));
 }
 
 pub(super) fn is_out_of_space(error: &io::Error) -> bool {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use outrigger_replica::PairStore;
 use outrigger_wal::ClusterId;
 
-use self::site::{Site, open_store, time};
+use self::site::{Bucket, Site, open_store, time};
 use crate::*;
 
 const DAY: u64 = 86_400;
@@ -68,7 +68,7 @@ fn the_archive_gets_no_gap_while_any_running_replica_has_the_log() {
                     primary.bucket.set_hook(|_| Ok(()));
                 }
                 let results = [primary.round(at), third.round(at)];
-                assert!(at < outage_end || results.iter().all(std::result::Result::is_ok));
+                assert!(at < outage_end || results.iter().all(Result::is_ok));
             }
 
             assert_eq!(primary.archive.manifest(0).unwrap().current.number, 1);
@@ -151,6 +151,21 @@ fn retention_works_in_a_store_that_takes_no_more_log() {
     site.bucket.refuse("/log/");
     site.replica.commit(1, 1200);
     (1200..2000).step_by(50).for_each(|at| drop(site.round(at).unwrap_err()));
+    assert_eq!(site.bucket.names("/log/").len(), 1);
+}
+
+#[test]
+fn the_last_space_of_a_full_store_is_kept_for_retention() {
+    let bucket = Bucket { has_reserve: true, ..Bucket::default() };
+    let options = ArchiveOptions { snapshot_bytes: 1, ..ArchiveOptions::default() };
+    let mut site = Site::in_bucket(bucket, options.clone());
+    site.write([1050, 1100, 1150]);
+    site.bucket.refuse("shards");
+    site.round(1200).unwrap_err();
+    site.round(1205).unwrap_err();
+
+    let brief = ArchiveOptions { keep: std::time::Duration::from_secs(1), ..options };
+    Maintenance::new(site.archive.clone(), brief).round(&site.replica).unwrap();
     assert_eq!(site.bucket.names("/log/").len(), 1);
 }
 

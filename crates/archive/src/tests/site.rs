@@ -41,6 +41,8 @@ pub(super) struct Bucket {
     pub(super) writes: Mutex<Vec<(String, Bytes, Condition)>>,
     pub(super) place: Mutex<Option<u64>>,
     pub(super) denies_deletion: bool,
+    /// Whether releasing the reserve ends all refusals.
+    pub(super) has_reserve: bool,
     /// Reads are denied for names that contain this.
     pub(super) unreadable: Mutex<Option<&'static str>>,
     pub(super) before_write: Mutex<Option<Hook>>,
@@ -108,6 +110,13 @@ impl Objects for Bucket {
         }
         self.objects.lock().retain(|name, _| !names.contains(name));
         Ok(())
+    }
+
+    fn release_reserve(&self) -> bool {
+        if self.has_reserve {
+            self.set_hook(|_| Ok(()));
+        }
+        self.has_reserve
     }
 
     fn place(&self) -> Option<u64> {
