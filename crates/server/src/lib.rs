@@ -17,6 +17,7 @@ mod load;
 mod output;
 mod output_file;
 mod repeat_limit;
+mod scratch;
 mod wait_progress;
 
 use std::process::ExitCode;

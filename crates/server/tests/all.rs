@@ -33,6 +33,7 @@ mod replica_rebuild;
 mod rolling_upgrade;
 mod runbook;
 mod secrets;
+mod store_dump;
 mod support;
 mod tls_access;
 mod wal_dump_and_verify;

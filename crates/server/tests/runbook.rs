@@ -563,6 +563,36 @@ fn a_certificate_that_expires_soon_is_shown_and_renewed_without_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn rows_that_are_only_in_a_kept_log_come_back_and_overwrite_nothing() {
+    const KEPT: &str = "/data/sdw2/primary/gpseg1";
+    let mut cluster = Hosts::cluster(3, 3, PATIENT);
+    cluster.write(40);
+    // The blocks of these rows record that the earlier ones are committed.
+    cluster.write(40);
+    cluster.kill_host(2);
+    cluster.wait_for_primary(1, "sdw3");
+
+    let checksums = format!("find {KEPT} -type f -exec cksum {{}} + | sort");
+    let before = cluster.shell(&checksums).ok();
+    assert_ne!(cluster.ask(&format!("store dump {KEPT} --committed")).ok(), "");
+    let kept = Vec::from_iter(cluster.stored_rows(KEPT));
+    let [(lost, value), (updated, _), ..] = &kept[..] else { panic!("too few rows: {kept:?}") };
+    cluster.ask_until_ok(&format!("kv delete {lost}"));
+    cluster.ask_until_ok(&format!("kv put {updated} newer"));
+
+    let mut book = situation("Bring back rows from kept files");
+    assert!(book.run(&mut cluster, "store dump").contains("overwrites newer rows"));
+    book.run(&mut cluster, "kv scan");
+    book.run(&mut cluster, "awk");
+    assert!(book.run(&mut cluster, "kv load").starts_with("1 of 1 "));
+
+    assert_eq!(cluster.ask(&format!("kv get {lost}")).ok().trim_end(), value);
+    assert_eq!(cluster.ask(&format!("kv get {updated}")).ok(), "newer\n");
+    assert_eq!(cluster.shell(&checksums).ok(), before);
+}
+
+#[test]
 fn every_runbook_situation_is_tested() {
     let page = page();
     let documented: BTreeSet<_> = situations(&page).into_iter().map(|(title, _)| title).collect();

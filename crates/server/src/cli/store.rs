@@ -8,14 +8,17 @@ use crate::{Error, Verdict, inspect};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Store {
-    /// Print the rows of a stopped instance, as of its latest checkpoint
+    /// Print the rows of a stopped instance, with those in its log, as `kv load` reads them
     ///
-    /// With --json the first line is an object with applied_lsn; each further line is a row with
-    /// key and value. Anything that is not UTF-8 is in base64, and key_encoding or value_encoding
-    /// says so.
+    /// Loading them overwrites newer rows. The instance's files are not changed: its log is
+    /// replayed into a copy of its store, which needs room in TMPDIR. Standard error says which
+    /// part of the log is not known to be committed. Exit code 1 if the log is damaged.
     Dump {
-        /// Data directory of an instance that is not running
+        /// Data directory of an instance that is not running, or one that was set aside in it
         data_dir: PathBuf,
+        /// Leave out the log that is not known to be committed; it may hold acknowledged writes
+        #[arg(long)]
+        committed: bool,
         /// Print one JSON object per line
         #[arg(long)]
         json: bool,
@@ -24,8 +27,7 @@ pub(super) enum Store {
 
 impl Store {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let Self::Dump { data_dir, json } = self;
-        super::data_owner::become_owner(&data_dir)?;
-        inspect::dump_store(&data_dir, json)
+        let Self::Dump { data_dir, committed, json } = self;
+        inspect::dump_store(&data_dir, inspect::StoreDumpOptions { committed, json })
     }
 }

@@ -15,7 +15,7 @@ use crate::Error;
 
 pub(crate) use dump::{DumpOptions, dump};
 pub(crate) use salvage::salvage;
-pub(crate) use store::dump as dump_store;
+pub(crate) use store::{StoreDumpOptions, dump as dump_store};
 pub(crate) use verify::verify;
 
 /// Returns the directory of a log: `dir` itself, or `wal/` in it if `dir` is a data directory.

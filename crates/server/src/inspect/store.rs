@@ -1,42 +1,36 @@
-//! `store dump`: prints the rows of a stopped instance, as of its latest checkpoint.
+//! `store dump`: prints the rows of a stopped instance in the form that `kv load` reads.
 //!
-//! All rows belong to one LSN, which is printed first. Later records are only in the log. A running
-//! instance is refused.
+//! The rows that somebody has to rescue are the newest, so they are in the log and not in a
+//! checkpoint. The files may be their last copy, and opening a store changes it, so the log is
+//! replayed into a temporary copy of the store.
 
+use std::fs::{self, File};
 use std::path::Path;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use outrigger_kv::{LsmOptions, LsmStore};
-use outrigger_replica::StateStore;
+use outrigger_kv::{LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_replica::{Replay, StateStore};
 use outrigger_wal::disk::DirLock;
-use serde::Serialize;
+use outrigger_wal::{Lsn, VerifyOptions, scan_blocks, verify};
 
-use crate::output::Lines;
+use crate::output::{Lines, print_error};
+use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
 
-#[derive(Serialize)]
-struct Head {
-    applied_lsn: u64,
+#[derive(Clone, Copy)]
+pub(crate) struct StoreDumpOptions {
+    /// Whether to leave out the log that is not known to be committed.
+    pub(crate) committed: bool,
+    pub(crate) json: bool,
 }
 
-#[derive(Serialize)]
-struct Row {
-    key: String,
-    value: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_encoding: Option<&'static str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_encoding: Option<&'static str>,
-}
-
-/// Prints the rows of the store in the data directory `dir`.
+/// Prints the rows of the replica in `dir`. If its log is damaged, these are the rows before the
+/// damage, and the verdict is bad.
 ///
 /// # Errors
-/// There is no store, it is in use, or it cannot be read.
-pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
-    let directory = dir.join("store");
-    if !directory.is_dir() {
+/// There is no store, it is in use, or it cannot be copied or read.
+pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Error> {
+    let original = dir.join("store");
+    if !original.is_dir() {
         return Err(Error::path(
             dir,
             "is not a data directory: it has no store/",
@@ -44,38 +38,122 @@ pub(crate) fn dump(dir: &Path, json: bool) -> Result<Verdict, Error> {
         ));
     }
 
-    let _lock = DirLock::acquire(dir)?;
-    let failed = |error| Error::at(&directory, error);
-    let store = LsmStore::open(&directory, LsmOptions::default()).map_err(failed)?;
-    let applied = store.applied();
-    let mut lines = Lines::new();
-    let head = Head { applied_lsn: applied.0 };
+    let _lock = lock_for_reading(dir)?;
+    let copy = scratch_dir()?;
+    copy_directory(&original, copy.path())?;
+    let failed = |error| Error::at(&original, error);
+    let store = LsmStore::open(copy.path(), LsmOptions::default()).map_err(failed)?;
 
-    if json {
-        lines.json(&head)?;
-    } else {
-        lines.text(format_args!("applied LSN {applied} ({})", head.applied_lsn))?;
+    let replayed = replay(&dir.join("wal"), &store, options);
+    if let Err(error) = &replayed {
+        let at = store.applied();
+        print_error(format_args!("warning: changes after LSN {at} may be missing: {error}"));
     }
 
-    for pair in store.rows() {
-        let (key, value) = pair.map_err(failed)?;
-        if json {
-            let (key, key_encoding) = readable(&key);
-            let (value, value_encoding) = readable(&value);
-            lines.json(&Row { key, value, key_encoding, value_encoding })?;
+    let mut lines = Lines::new();
+    let mut moving_rows = 0_u64;
+    for row in store.rows() {
+        let (key, value) = row.map_err(failed)?;
+        moving_rows += u64::from(store.bucket_ownership().may_read(&key).is_none());
+        if options.json {
+            lines.json(&row_to_json(&key, &value))?;
         } else {
-            lines.text(format_args!("{}\t{}", key.escape_ascii(), value.escape_ascii()))?;
+            lines.text(format_args!("{}", to_export_line(&key, &value)))?;
         }
     }
-
     lines.finish()?;
-    Ok(Verdict::Good)
+
+    if moving_rows > 0 {
+        print_error(format_args!(
+            "warning: an expansion was moving {moving_rows} of these rows, so another content may \
+             have had newer values"
+        ));
+    }
+    print_error(format_args!(
+        "warning: `kv load` overwrites newer rows with these, and brings deleted ones back; the \
+         runbook shows how to load only the missing keys"
+    ));
+    Ok(Verdict::good_if(replayed.is_ok()))
 }
 
-/// Returns bytes as a JSON string, and the encoding if they are not UTF-8.
-fn readable(bytes: &[u8]) -> (String, Option<&'static str>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (text.to_owned(), None),
-        Err(_) => (BASE64_STANDARD.encode(bytes), Some("base64")),
+/// Applies the log after the store's checkpoint, and reports how much of it is committed.
+fn replay(log: &Path, store: &LsmStore, options: StoreDumpOptions) -> Result<(), Error> {
+    let failed = |error| Error::log(log, error);
+    let mut disk = super::open(log)?;
+
+    // A store holds only committed records, and each block has the commit LSN at its sealing.
+    let checkpoint = store.applied();
+    let mut commit = checkpoint;
+    let mut records_end = checkpoint;
+    // The second pass meets the same error, after it has applied what comes before.
+    for block in scan_blocks(&mut disk, checkpoint).map_err(failed)?.map_while(Result::ok) {
+        commit = commit.max(block.commit());
+        if block.header().record_count > 0 {
+            records_end = block.end();
+        }
     }
+    report_commit(commit, records_end, options);
+
+    let mut replay = Replay::new();
+    for block in scan_blocks(&mut disk, checkpoint).map_err(failed)? {
+        let block = block.map_err(failed)?;
+        if options.committed && block.end() > commit {
+            break;
+        }
+        replay.apply(store, &[block]).map_err(|error| Error::at(log, error))?;
+    }
+
+    // After a crash, a scan takes a corrupt block for the end of the log.
+    let report = verify(&mut disk, &VerifyOptions::default()).map_err(failed)?;
+    let damage = report.findings.first().map(|it| format!("at LSN {}: {}", it.lsn, it.cause));
+    match damage.or_else(|| report.tail?.suspicion) {
+        Some(cause) => Err(Error::path(log, cause, "`outrigger wal salvage` reads past damage")),
+        None => Ok(()),
+    }
+}
+
+fn report_commit(commit: Lsn, records_end: Lsn, options: StoreDumpOptions) {
+    if records_end <= commit {
+        return print_error(format_args!("all records up to LSN {commit} are committed"));
+    }
+
+    let treatment = if options.committed {
+        "they are left out"
+    } else {
+        "they are included, and --committed leaves them out"
+    };
+    print_error(format_args!(
+        "warning: the log from LSN {commit} to {records_end} is not known to be committed, so its \
+         writes may or may not have been acknowledged; {treatment}"
+    ));
+}
+
+/// Keeps an instance from starting, without the lock file that a read-only disk would refuse.
+fn lock_for_reading(dir: &Path) -> Result<File, Error> {
+    let failed = |cause| Error::file("cannot be locked", dir, cause);
+    let directory = File::open(dir).map_err(failed)?;
+    if directory.try_lock_shared().is_err() {
+        // This waits for a process that is exiting, and names any other holder.
+        drop(DirLock::acquire(dir)?);
+        directory.try_lock_shared().map_err(|error| failed(error.into()))?;
+    }
+    Ok(directory)
+}
+
+fn copy_directory(from: &Path, to: &Path) -> Result<(), Error> {
+    let unreadable = |cause| Error::file("cannot be read", from, cause);
+    for entry in fs::read_dir(from).map_err(unreadable)? {
+        let entry = entry.map_err(unreadable)?;
+        let source = entry.path();
+        let target = to.join(entry.file_name());
+        let failed = |cause| Error::file("cannot be copied into TMPDIR", &source, cause);
+
+        if source.is_dir() {
+            fs::create_dir(&target).map_err(failed)?;
+            copy_directory(&source, &target)?;
+        } else {
+            fs::copy(&source, &target).map_err(failed)?;
+        }
+    }
+    Ok(())
 }

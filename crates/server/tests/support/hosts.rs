@@ -344,7 +344,7 @@ impl Hosts {
     pub(crate) fn stored_rows(&self, dir: &str) -> BTreeMap<String, String> {
         let lines = self.ask(&format!("store dump {dir} --json")).json();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        lines[1..].iter().map(|row| (text(&row["key"]), text(&row["value"]))).collect()
+        lines.iter().map(|row| (text(&row["key"]), text(&row["value"]))).collect()
     }
 
     /// Checks that exactly the acknowledged rows exist, with their values.

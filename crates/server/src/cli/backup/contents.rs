@@ -10,6 +10,7 @@ use outrigger_wal::Lsn;
 use super::Source;
 use crate::cli::page::{Cell, Label, Page, Row};
 use crate::output::print_error;
+use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -111,7 +112,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
     bar.set_message("restoring the snapshots");
     let restores = if is_deep {
-        found.replay_all(super::scratch_dir()?.path(), &outrigger_kv::open_store)?
+        found.replay_all(scratch_dir()?.path(), &outrigger_kv::open_store)?
     } else {
         0
     };

@@ -156,13 +156,6 @@ impl Source {
     }
 }
 
-/// Creates a directory for restored stores.
-fn scratch_dir() -> Result<tempfile::TempDir, Error> {
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    let dir = tempfile::Builder::new().prefix("outrigger-backup-").permissions(mode).tempdir();
-    dir.map_err(|cause| Error::file("cannot be written", &std::env::temp_dir(), cause))
-}
-
 fn not_key_value() -> Error {
     Error::refused(
         "an embedder's program has written this archive, and only that can read its state",

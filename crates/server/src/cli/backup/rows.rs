@@ -13,6 +13,7 @@ use outrigger_kv::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_l
 use super::Source;
 use crate::Error;
 use crate::output::{Lines, print_bytes, print_error, print_json};
+use crate::scratch::scratch_dir;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct PastState {
@@ -68,7 +69,7 @@ impl PastState {
 
     pub(super) fn print_row(&self, key: &str) -> Result<(), Error> {
         let reader = self.open(None)?;
-        let dir = super::scratch_dir()?;
+        let dir = scratch_dir()?;
         let store = reader.restore(reader.owner(key.as_bytes()), dir.path())?;
         let found = store.get(key.as_bytes()).map_err(|error| Error::at(dir.path(), error))?;
 
@@ -91,7 +92,7 @@ impl PastState {
 
         let mut lines = Lines::new();
         for shard in shards {
-            let dir = super::scratch_dir()?;
+            let dir = scratch_dir()?;
             let store = reader.restore(shard, dir.path())?;
 
             for row in store.rows() {
