@@ -14,6 +14,7 @@ mod coordinator_operations;
 mod coordinator_partial_failures;
 mod coordinator_recovers;
 mod coordinator_serves_instances;
+mod coordinator_short_outages;
 mod coordinator_stops_and_starts;
 mod detection;
 mod detector_world;

@@ -249,6 +249,8 @@ fn a_mirror_that_lost_durable_records_is_not_promoted() {
 fn a_promotion_that_is_refused_is_not_repeated_in_a_tight_loop() {
     // A shrink precedes the promotion in the log, so the mirror may lack commits.
     let mut fleet = pair();
+    // The readmission of the mirror would add records of its own.
+    fleet.done(&Request::Set { key: "short_outage".to_owned(), value: 0 });
     fleet.applies = false;
     fleet.shrinks = false;
     fleet.kill(dbid_of(0, Primary));

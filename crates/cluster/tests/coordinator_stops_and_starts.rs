@@ -63,7 +63,7 @@ fn without_mirrors_a_short_silence_shuts_nothing_down() {
     assert_eq!(fleet.run_state(), ClusterRunState::Running);
 
     fleet.fake(0, Primary).silent = true;
-    fleet.run(Duration::from_millis(1_500));
+    fleet.run(Duration::from_millis(30_500));
     assert!(matches!(fleet.run_state(), ClusterRunState::ShutDown { .. }));
 }
 

@@ -367,10 +367,10 @@ fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
 
 #[test]
 fn without_mirrors_a_short_silence_takes_nothing_down() {
-    let mut case = Case::of(silent(999), UP);
+    let mut case = Case::of(silent(29_999), UP);
     case.mirrors = Mirrors::Absent;
     assert_eq!(case.decide(), Decision::WaitFor { replica: A });
-    case.replicas[0].health = silent(1_000);
+    case.replicas[0].health = silent(30_000);
     assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason: FailureReason::Silent });
     case.replicas[0].health = RECOVERING;
     assert_eq!(case.decide(), Decision::WaitFor { replica: A });

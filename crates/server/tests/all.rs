@@ -33,6 +33,7 @@ mod replica_rebuild;
 mod rolling_upgrade;
 mod runbook;
 mod secrets;
+mod short_outages;
 mod store_dump;
 mod support;
 mod tls_access;

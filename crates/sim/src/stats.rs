@@ -171,6 +171,7 @@ counters! {
     duplicate_answers [Cluster] "row 56: two processes answer under one identity";
     flaps [Cluster] "row 57: mirrors disconnect and reconnect under load";
     stopped_hosts [Cluster] "row 58: a host is stopped normally and started again under load";
+    short_outages [Cluster] "a short outage that no operator follows";
     operation_kills [Cluster] "the coordinator is killed during a step of an operation";
     cancelled_operations [Cluster] "an operation is cancelled";
     moved_mirrors [Cluster] "a mirror moves to another host";

@@ -1,7 +1,7 @@
 //! Complete runs of the cluster simulator: reproducible, without violations, and with a violation
 //! if a defect is seeded.
 
-use outrigger_sim::{Bug, Outcome, Runner, Stats, Suite};
+use outrigger_sim::{Bug, ClusterPlan, Outcome, Runner, Stats, Suite, run_cluster};
 
 fn run_seed(seed: u64) -> Outcome {
     Runner::new(Suite::Cluster).run_seed(seed)
@@ -55,6 +55,26 @@ fn no_seed_loses_a_row_and_every_fault_happens() {
     let missing = runner.rare_events(&stats, 1);
     assert!(missing.is_empty(), "{missing:?}");
     assert!(stats.frozen_processes > 0);
+}
+
+fn plans_with_short_outages() -> impl Iterator<Item = ClusterPlan> {
+    (0..).map(ClusterPlan::swarm).filter(|plan| plan.has_short_outages)
+}
+
+#[test]
+fn a_cluster_that_meets_only_short_outages_needs_no_administrator() {
+    for plan in plans_with_short_outages().take(2) {
+        let outcome = run_cluster(plan);
+        assert_eq!(outcome.violation, None, "seed {}", outcome.seed);
+    }
+}
+
+#[test]
+fn a_replica_that_stays_out_after_a_short_outage_is_detected() {
+    let violation = plans_with_short_outages().take(10).find_map(|plan| {
+        run_cluster(ClusterPlan { short_outage_millis: Some(0), ..plan }).violation
+    });
+    assert!(violation.unwrap().contains("is not in sync again after a short outage"));
 }
 
 fn assert_detected(bug: Bug, seeds: u64) {

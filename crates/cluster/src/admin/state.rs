@@ -136,7 +136,7 @@ pub struct ReplicaState {
     pub role: Role,
     /// Whether commits wait for it.
     pub in_sync: bool,
-    /// Whether it is excluded until an administrator readmits it.
+    /// Whether it is excluded until an administrator or the coordinator readmits it.
     pub excluded: bool,
     /// Whether it is connected and was heard recently.
     pub is_reachable: bool,

@@ -67,6 +67,10 @@ outrigger_node::settings! {
         /// How long a primary may answer without serving and without progress before its mirror
         /// is promoted.
         serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
+        /// How long a replica may be unreachable and still rejoin by itself, if its process has not
+        /// exited and its disk works. A cluster without mirrors waits as long for a silent instance
+        /// before it shuts down. With 0, every outage counts as a failure.
+        short_outage: Duration = ms(30_000), in ms(0)..=DAY;
         /// How long the worker threads of a serving instance may make no progress while it answers
         /// heartbeats.
         stuck_after: Duration = ms(3_000), in ms(1_000)..=DAY;

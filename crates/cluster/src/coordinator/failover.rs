@@ -167,7 +167,7 @@ impl Coordinator {
     }
 
     /// Excludes a mirror that never catches up, after its primary has removed it from the in-sync
-    /// set (S2). An administrator has to readmit it.
+    /// set (S2).
     fn drop_mirror(
         &mut self,
         shard: ShardId,
@@ -190,9 +190,14 @@ impl Coordinator {
         }
 
         let dbid = self.catalog.dbid_of(mirror);
+        let until = if self.outages.is_rejoining(mirror) {
+            "its next attempt"
+        } else {
+            "`outrigger recover`"
+        };
         let text = format!(
             "dbid {dbid} connected {attempts} times and never caught up, as when large packets are \
-             lost (MTU); it stays excluded until `outrigger recover`"
+             lost (MTU); it stays excluded until {until}"
         );
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };

@@ -30,6 +30,7 @@
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
 //! - `operations`: what administrators submit: recovery, moves, maintenance, start and stop
+//! - `short_outages`: which excluded replicas have not failed, and rejoin by themselves
 //! - `review`: when all instances are looked at, and not just those that an event concerns
 //! - `recovery_schedule`, `step_down_requests`, `standby`: other changes that take several steps
 //!
@@ -75,6 +76,7 @@ mod replica_recovery;
 mod replica_reports;
 mod review;
 mod served_catalog;
+mod short_outages;
 mod standby;
 mod status;
 mod step_down_requests;
@@ -97,6 +99,7 @@ use recovery_schedule::RecoverySchedule;
 use replica_reports::{ReplicaReports, ReportedProgress};
 use review::ReviewSchedule;
 use served_catalog::{Revision, ServedCatalog};
+use short_outages::ShortOutages;
 use standby::StandbyChanges;
 use step_down_requests::StepDownRequests;
 use votes::Votes;
@@ -184,6 +187,7 @@ pub struct Coordinator {
     records: PendingRecords,
     batches: ChangeBatches,
     recovery: RecoverySchedule,
+    outages: ShortOutages,
     operations: Operations,
     step_downs: StepDownRequests,
     standby: StandbyChanges,
@@ -226,6 +230,7 @@ impl Coordinator {
             records: PendingRecords::new(options.max_pending),
             batches: ChangeBatches::default(),
             recovery: RecoverySchedule::default(),
+            outages: ShortOutages::default(),
             operations: Operations::default(),
             step_downs: StepDownRequests::default(),
             standby: StandbyChanges::default(),
@@ -417,6 +422,7 @@ impl Coordinator {
         self.mirror_removals.clear();
         self.primary_changes = PrimaryChanges::default();
         self.recovery = RecoverySchedule::default();
+        self.outages = ShortOutages::default();
         self.operations = Operations::default();
         self.step_downs = StepDownRequests::default();
         self.standby = StandbyChanges::default();

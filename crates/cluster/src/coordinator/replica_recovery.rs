@@ -2,6 +2,7 @@
 //!
 //! The register excludes a failed replica until an administrator readmits it, or automatically
 //! after `auto_rejoin`. [`super::recovery_schedule`] has the escalation that follows.
+//! [`super::short_outages`] readmits the replicas that have not failed.
 //!
 //! # Guarantees
 //! - Neither the primary nor an in-sync replica is ever rebuilt.
@@ -112,7 +113,9 @@ impl Coordinator {
             return;
         }
 
-        let mut changes = self.escalations(out);
+        // ORDER: the verdicts on outages come first, because the escalation reads them.
+        let mut changes = self.catalog.shared().read(|state| self.short_outage_changes(state));
+        changes.extend(self.escalations(out));
         changes.extend(self.catalog.read(|state| self.ended_rebuilds(state)));
         let by_policy = match self.catalog.settings().auto_rejoin {
             AutoRejoin::After(delay) => {
@@ -185,6 +188,10 @@ impl Coordinator {
 
         let mut changes = Vec::new();
         for (dbid, row, cause) in exited {
+            if self.outages.is_rejoining(row.instance) {
+                continue;
+            }
+
             // The only replica of acknowledged rows is not overwritten unasked.
             let has_lost_commits = self.caveats.has(row.instance, CaveatKind::HasLostCommits);
             if cause == ExitCause::HasOtherCommits

@@ -239,6 +239,10 @@ impl ResponderState {
             oldest_write_micros: status.map(|status| {
                 status.unsynced_since.map_or(0, |since| status.taken_at.0.saturating_sub(since.0))
             }),
+            replication_age_millis: status.and_then(|status| {
+                let age = status.taken_at.since(status.replicated_at?);
+                Some(u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
+            }),
             stream_age_micros: status.and_then(|status| {
                 let heard = status.primary_heard_at?;
                 Some(status.taken_at.0.saturating_sub(heard.0))

@@ -38,7 +38,7 @@ pub enum Decision {
     /// itself (S2).
     MirrorDown { mirrors: Vec<InstanceId> },
     /// This mirror connects again and again without catching up. The primary must stop waiting for
-    /// it (S2, S4), and it stays excluded until an administrator readmits it.
+    /// it (S2, S4), and it is excluded.
     DropMirror {
         mirror: InstanceId,
         /// How often it has connected.

@@ -109,6 +109,9 @@ pub struct Heartbeat {
     /// On a mirror: microseconds since the last message from its primary. `None` if there is no
     /// stream, or if unknown.
     pub stream_age_micros: Option<u64>,
+    /// Milliseconds since this process last was the primary or heard one, at most 2^32 - 2. `None`
+    /// if it never has.
+    pub replication_age_millis: Option<u32>,
     /// Microseconds for which the disk probe is overdue; `None` if there is no probe.
     pub probe_age_micros: Option<u64>,
     /// LSN that log recovery has reached; `None` if no recovery is running, or if unknown.
@@ -242,7 +245,8 @@ impl Heartbeat {
             let flapping =
                 self.flapping.unwrap_or(FlappingReplica { replica: InstanceId(0), attempts: 0 });
             out.put_u128_le(flapping.replica.0);
-            out.put_u64_le(u64::from(flapping.attempts));
+            out.put_u32_le(flapping.attempts);
+            out.put_u32_le(self.replication_age_millis.map_or(0, |age| age.saturating_add(1)));
             out.put_u64_le(self.liveness_counter);
 
             // 0 means unknown.
@@ -303,6 +307,7 @@ impl Heartbeat {
             probe_age_micros: take_optional(&mut reader)?,
             recovering_at: take_optional(&mut reader)?.map(Lsn),
             flapping: take_flapping(&mut reader)?,
+            replication_age_millis: reader.u32()?.checked_sub(1),
             liveness_counter: reader.u64()?,
             free_mib: reader.u32()?.checked_sub(1),
             usage: Usage {
@@ -374,11 +379,10 @@ fn decode_datagram(kind: u8, datagram: &[u8]) -> Result<FieldReader<'_>, Heartbe
 fn take_flapping(reader: &mut FieldReader<'_>) -> Result<Option<FlappingReplica>, HeartbeatError> {
     let malformed = HeartbeatError::Malformed { what: "a flapping replica has no failed attempts" };
     let replica = reader.instance()?;
-    let attempts = reader.u64()?;
-    match u32::try_from(attempts) {
-        Ok(0) if replica == InstanceId(0) => Ok(None),
-        Ok(0) | Err(_) => Err(malformed),
-        Ok(attempts) => Ok(Some(FlappingReplica { replica, attempts })),
+    match reader.u32()? {
+        0 if replica == InstanceId(0) => Ok(None),
+        0 => Err(malformed),
+        attempts => Ok(Some(FlappingReplica { replica, attempts })),
     }
 }
 

@@ -80,9 +80,10 @@ fn replace_primary(
     let silence = view.now.since(since);
     let is_recent = silence < options.timeout().saturating_mul(2);
     if view.mirrors == Mirrors::Absent {
-        // A cluster shutdown is more expensive than a short wait.
+        // Only an administrator ends a shutdown, whereas a short outage ends by itself.
+        let may_return = is_recent || silence < options.short_outage;
         return match reason {
-            FailureReason::Silent if is_recent => Decision::WaitFor { replica: primary },
+            FailureReason::Silent if may_return => Decision::WaitFor { replica: primary },
             _ => Decision::Shutdown { instance: primary, reason },
         };
     }

@@ -13,7 +13,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::{ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig};
 use outrigger_replica::{Denial, Initiator, LinkId, StateStore, first_config};
-use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, ShardId};
 
 use super::{CLUSTER, COORDINATOR, OPERATOR, World, epoch, hello, next};
 
@@ -44,6 +44,8 @@ pub(crate) struct FakeInstance {
     pub(crate) free_mib: Option<u32>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
+    /// When its process last was a member that could be reached.
+    replicated_at: Option<Micros>,
     pub(crate) starts: u32,
     /// A started process exits at once, with this cause.
     pub(crate) fails: Option<(ExitCause, String)>,
@@ -53,7 +55,8 @@ pub(crate) struct FakeInstance {
 }
 
 impl FakeInstance {
-    fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
+        self.replicated_at = None;
         self.starts += 1;
         self.incarnation += 1;
         self.process = match self.fails_once.take().as_ref().or(self.fails.as_ref()) {
@@ -556,6 +559,9 @@ impl Fleet {
             }),
             oldest_write_micros: Some(0),
             stream_age_micros: fake.stream_age,
+            replication_age_millis: fake
+                .replicated_at
+                .map(|at| self.world.now.since(at).as_millis().try_into().unwrap()),
             probe_age_micros: Some(if fake.disk_hangs { 60_000_000 } else { 0 }),
             recovering_at: None,
             flapping: fake.flapping,
@@ -616,6 +622,7 @@ impl Fleet {
             free_mib: None,
             flapping: None,
             stream_age: Some(0),
+            replicated_at: None,
             starts: 0,
             fails: None,
             fails_once: None,
@@ -690,6 +697,10 @@ impl Fleet {
             let named = self.config(fake.shard.0).replica(fake.instance).is_some();
             if !named {
                 continue;
+            }
+
+            if self.config(fake.shard.0).is_member(fake.instance) {
+                self.fakes.get_mut(&dbid).unwrap().replicated_at = Some(self.world.now);
             }
 
             if fake.link.is_none() && fake.connects {

@@ -146,6 +146,7 @@ pub struct ReplicaCore {
     /// Whether this process has led an epoch or followed a primary. Until then nobody has checked
     /// that its disk forgot nothing.
     is_log_compared: bool,
+    replicated_at: Option<Micros>,
     /// Set while the log is being truncated for a primary of this epoch. Until that is done nothing
     /// may touch the log's files, even if the connection closes.
     truncating_for: Option<Epoch>,
@@ -254,6 +255,7 @@ impl ReplicaCore {
             checkpointed: applied,
             spare_space: SpareSpace::default(),
             slots: Slots::new(options.slots),
+            replicated_at: None,
             phase: Phase::Waiting,
             links: Links::new(),
             config: None,
@@ -281,6 +283,11 @@ impl ReplicaCore {
         self.now = self.now.max(now);
         self.on_input(input, out);
         self.poll(out);
+
+        self.replicated_at = match self.role() {
+            Role::Primary => Some(self.now),
+            _ => self.replicated_at.max(self.primary_heard_at()),
+        };
 
         if cfg!(debug_assertions) {
             self.check_invariants();

@@ -127,6 +127,13 @@ impl ReplicaCore {
         stream.has_caught_up(self.applied(), config.version)
     }
 
+    /// Returns when this replica last was the primary or received something from one. `None`: not
+    /// since it was opened.
+    #[must_use]
+    pub const fn replicated_at(&self) -> Option<Micros> {
+        self.replicated_at
+    }
+
     /// Returns the number of the last linearizable read in this epoch for which the other replicas
     /// confirmed this primary.
     #[must_use]

@@ -171,6 +171,9 @@ pub struct Status {
     /// When a mirror last received something from its primary, on the clock of `taken_at`. `None`:
     /// no primary streams to it.
     pub primary_heard_at: Option<Micros>,
+    /// When this replica last was the primary or received something from one, on the clock of
+    /// `taken_at`. `None`: not since it was opened.
+    pub replicated_at: Option<Micros>,
     /// The mirror with the most connections lost without progress, and their number. Only on a
     /// primary.
     pub flapping: Option<(InstanceId, u32)>,

@@ -91,11 +91,7 @@ impl ClusterSim {
         if self.happens(faults.pause_agent) {
             let host = self.random_host();
             let duration = self.faults.micros(50_000..3_000_000);
-            if let Host { agent: Some(_), is_paused, .. } = &mut self.control.hosts[host] {
-                *is_paused = true;
-                self.stats.paused_agents += 1;
-                self.after_if_agent_runs(duration, host, move |world| world.resume_agent(host));
-            }
+            self.pause_agent(host, duration);
         }
 
         // Two lost voters at a time may be a majority.
@@ -142,6 +138,14 @@ impl ClusterSim {
             let (host, other) = self.random_host_pair();
             let times = self.faults.range(5..30);
             self.flap(host, other, times);
+        }
+    }
+
+    pub(super) fn pause_agent(&mut self, host: usize, duration: Duration) {
+        if let Host { agent: Some(_), is_paused, .. } = &mut self.control.hosts[host] {
+            *is_paused = true;
+            self.stats.paused_agents += 1;
+            self.after_if_agent_runs(duration, host, move |world| world.resume_agent(host));
         }
     }
 
@@ -203,7 +207,7 @@ impl ClusterSim {
         }
     }
 
-    fn block_incoming(&mut self, host: usize, duration: Duration) {
+    pub(super) fn block_incoming(&mut self, host: usize, duration: Duration) {
         let others = (0..self.host_count).filter(|other| *other != host);
         for other in others {
             self.block_for(other, host, duration);

@@ -84,6 +84,10 @@ impl ClusterSim {
             oldest_write_micros: None,
             stream_age_micros: heard_at
                 .map(|heard_at| micros_between(heard_at, clock.node_now(self.now))),
+            replication_age_millis: core.and_then(|core| {
+                let age = clock.node_now(self.now).since(core.replicated_at()?);
+                Some(u32::try_from(age.as_millis()).unwrap_or(u32::MAX))
+            }),
             probe_age_micros: Some(
                 own.disk_hangs_since.map_or(1_000, |since| micros_between(since, self.now)),
             ),

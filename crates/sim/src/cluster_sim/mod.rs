@@ -18,6 +18,7 @@ mod operator;
 mod outage;
 mod plan;
 mod rows;
+mod short_outages;
 mod snapshots;
 mod votes;
 
@@ -57,8 +58,13 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     }
 
     world.after(Duration::from_millis(300), ClusterSim::run_operator);
-    world.run_with_faults(Duration::from_secs(2));
-    world.survive_dead_host();
+    if world.control.plan.has_short_outages {
+        world.survive_short_outages();
+    } else {
+        world.run_with_faults(Duration::from_secs(2));
+        world.survive_dead_host();
+    }
+
     world.heal();
     if !world.finish_generations() {
         world.record_violation("no generation can be founded, although all hosts run");

@@ -300,6 +300,8 @@ impl ClusterSim {
         let rows = (0..nodes).map(|node| (dbid(node), self.instance_row(node)));
         let rejoin = self.control.plan.auto_rejoin_millis;
         let rejoin = rejoin.map(|millis| ("auto_rejoin".to_owned(), millis));
+        let outage = self.control.plan.short_outage_millis;
+        let outage = outage.map(|millis| ("short_outage".to_owned(), millis));
         let is_strict = self.plan.min_in_sync == MinInSync::Two;
         let min_in_sync = is_strict.then(|| ("min_in_sync".to_owned(), 2));
         ClusterSpec {
@@ -307,7 +309,7 @@ impl ClusterSim {
             hosts: hosts.collect(),
             rows: rows.collect(),
             segment_bytes: SEGMENT_BYTES,
-            settings: rejoin.into_iter().chain(min_in_sync).collect(),
+            settings: rejoin.into_iter().chain(outage).chain(min_in_sync).collect(),
         }
     }
 

@@ -129,6 +129,10 @@ pub struct ClusterPlan {
     pub moves_mirror: bool,
     /// Whether the operator leaves once the cluster is created.
     pub is_unattended: bool,
+    /// Whether short outages, one at a time, are the only faults.
+    pub has_short_outages: bool,
+    /// The setting `short_outage` in milliseconds, unless it has its default.
+    pub short_outage_millis: Option<u64>,
     /// Whether the run plays the scenario of an old coordinator that meets a restored voter.
     pub has_restored_voter: bool,
     /// Whether the standby is restored from a disk snapshot at the end of the run.
@@ -165,6 +169,8 @@ impl ClusterPlan {
             hides_expansion: false,
             moves_mirror: false,
             is_unattended: false,
+            has_short_outages: false,
+            short_outage_millis: None,
             has_restored_voter: false,
             has_restored_standby: seed % 16 == 2,
             stale_standby_at: None,
@@ -197,11 +203,22 @@ impl ClusterPlan {
             plan.takeover_millis = Some(300);
             plan.world.fault_phase = Duration::from_secs(16);
             plan.has_restored_voter = true;
+        } else if seed % 12 == 11 {
+            plan.use_short_outages_only();
         } else {
             plan.draw_periodic_faults(rng);
         }
 
         plan
+    }
+
+    /// Removes the faults that would end a process, and all that would bring a failed one back.
+    fn use_short_outages_only(&mut self) {
+        self.world.faults = Faults::default();
+        self.faults = ClusterFaults::default();
+        self.auto_rejoin_millis = None;
+        self.is_unattended = true;
+        self.has_short_outages = true;
     }
 
     fn draw_periodic_faults(&mut self, rng: &mut Rng) {
@@ -247,6 +264,7 @@ impl ClusterPlan {
         self.expands = rng.chance_per_mille(150);
         self.moves_mirror = rng.chance_per_mille(300) && self.hosts > 2;
         self.hides_expansion = self.expands && self.hosts > 2 && rng.chance_per_mille(400);
+        self.short_outage_millis = [None, None, Some(0), Some(2_000)][rng.index(4)];
     }
 
     /// Returns the enforced safety rules.

@@ -163,6 +163,7 @@ impl Coordinator {
             // An administrator has intervened, so earlier attempts no longer count.
             self.recovery.forget(dbid);
             self.recovery.mark_requested(row.instance);
+            self.outages.leave_to_recovery(row.instance);
             self.detection.forget_flapping(&config);
 
             let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;
@@ -366,7 +367,11 @@ impl Coordinator {
         Wait { text: format!("{}: {text}", row.label(dbid)), ..wait }
     }
 
-    pub(super) fn may_have_lost_commits(&self, state: &CatalogState, row: &Instance) -> bool {
+    pub(in crate::coordinator) fn may_have_lost_commits(
+        &self,
+        state: &CatalogState,
+        row: &Instance,
+    ) -> bool {
         let floor =
             state.shards.get(&row.shard).map(|entry| entry.register.durable_floor(row.instance));
         let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);

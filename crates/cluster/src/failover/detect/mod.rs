@@ -184,6 +184,14 @@ impl Detector {
             self.suspended = self.suspended.saturating_add(delay);
             self.counters.own_stalls = self.counters.own_stalls.saturating_add(1);
         }
+
+        // Instances on the same machine were paused too, without seeming silent.
+        if delay >= self.options.disk_timeout() / 2 {
+            let now = self.awake();
+            for monitor in self.monitors.values_mut() {
+                monitor.excuse_disk(now, &self.options);
+            }
+        }
     }
 
     fn watch(&mut self, instance: InstanceId, shard: ShardId) {

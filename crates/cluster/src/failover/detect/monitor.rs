@@ -88,6 +88,8 @@ pub(super) struct InstanceMonitor {
     recovery: Option<RecoveryProgress>,
     idle: Option<IdleSpan>,
     stuck: Option<StuckSpan>,
+    /// Only an answer to a request from this time on can show that the disk has failed.
+    disk_judged_from: Micros,
     /// Whether an identity mismatch was reported since the instance last answered itself.
     pub(super) mismatch_reported: bool,
     pub(super) health: Health,
@@ -114,6 +116,7 @@ impl InstanceMonitor {
             recovery: None,
             idle: None,
             stuck: None,
+            disk_judged_from: now,
             mismatch_reported: false,
             health: Health::Suspect { since: now },
             health_since: now,
@@ -164,6 +167,14 @@ impl InstanceMonitor {
             self.exited = None;
         }
 
+        let was_silent = match self.last_heard {
+            Some(heard) => now.since(heard) >= options.interval() + options.disk_timeout() / 2,
+            None => now.since(self.watched_since) > options.interval(),
+        };
+        if was_silent {
+            self.excuse_disk(now, options);
+        }
+
         self.outstanding.retain(|(counter, _)| *counter > heartbeat.counter);
         self.last_heard = Some(asked_at);
         self.last_heartbeat = Some(*heartbeat);
@@ -183,6 +194,26 @@ impl InstanceMonitor {
         self.track_idleness(heartbeat, asked_at);
         self.track_thread_progress(heartbeat, asked_at, options);
         if restarted { HeartbeatOutcome::Restarted } else { HeartbeatOutcome::Accepted }
+    }
+
+    /// Gives the disk its whole timeout again, unless it has failed already. A machine that was
+    /// paused reports writes as old as the pause, although its disk has had no time for them.
+    pub(super) fn excuse_disk(&mut self, now: Micros, options: &DetectOptions) {
+        if self.failed_write(options).is_none() {
+            self.disk_judged_from = now.plus(options.disk_timeout());
+        }
+    }
+
+    /// Returns the age of a write that is overdue by the last heartbeat.
+    fn overdue_write(&self, options: &DetectOptions) -> Option<Duration> {
+        let heartbeat = self.last_heartbeat.as_ref()?;
+        let slowest = heartbeat.probe_age_micros.max(heartbeat.oldest_write_micros);
+        slowest.map(Duration::from_micros).filter(|age| *age >= options.disk_timeout())
+    }
+
+    /// Returns the age of an overdue write that no pause explains.
+    fn failed_write(&self, options: &DetectOptions) -> Option<Duration> {
+        self.overdue_write(options).filter(|_| self.last_heard >= Some(self.disk_judged_from))
     }
 
     fn track_recovery(&mut self, heartbeat: &Heartbeat, now: Micros) {
@@ -320,7 +351,9 @@ impl InstanceMonitor {
             return failed;
         }
 
-        let is_suspicious = self.refused.is_some() || self.connection_lost.is_some();
+        let is_suspicious = self.refused.is_some()
+            || self.connection_lost.is_some()
+            || self.overdue_write(options).is_some();
         if is_suspicious || silence >= options.timeout() / 2 {
             return Health::Suspect { since: last_heard };
         }
@@ -348,10 +381,7 @@ impl InstanceMonitor {
             return dead(FailureReason::Failed, last_heard);
         }
 
-        let slowest = heartbeat.probe_age_micros.max(heartbeat.oldest_write_micros);
-        if let Some(age) = slowest.map(Duration::from_micros)
-            && age >= options.disk_timeout()
-        {
+        if let Some(age) = self.failed_write(options) {
             return dead(FailureReason::Disk, earlier_by(last_heard, age));
         }
 

@@ -40,6 +40,9 @@ pub struct DetectOptions {
     /// How long the worker threads may make no progress while heartbeats are answered. Default
     /// 3 s.
     pub stuck: Duration,
+    /// How long an instance may be unreachable without having failed. No failover waits for this.
+    /// Default 30 s.
+    pub short_outage: Duration,
 }
 
 impl Default for DetectOptions {
@@ -63,6 +66,7 @@ impl DetectOptions {
             first_heartbeat: cluster.first_heartbeat,
             serve_within: cluster.serve_within,
             stuck: cluster.stuck_after,
+            short_outage: cluster.short_outage,
         }
     }
 

@@ -667,6 +667,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         ticks: 0,
         unsynced_since: None,
         primary_heard_at: core.primary_heard_at(),
+        replicated_at: core.replicated_at(),
         mirrors_in_sync: core.mirrors_in_sync(),
         has_caught_up: core.has_caught_up(),
         flapping: core.flapping(),
