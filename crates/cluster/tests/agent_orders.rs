@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use outrigger_cluster::{
-    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
-    DataDirState, Dbid, DesiredState, ExitCause, InstanceInventory, InstanceSpec, ProcessState,
-    Rebuild, StoredCatalogBackup,
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, CATALOG,
+    CatalogBackup, ControlState, DataDirState, Dbid, DesiredState, ExitCause, InstanceInventory,
+    InstanceSpec, ProcessState, Rebuild, StoredCatalogBackup,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::Denial;
 use outrigger_replica::generation::{Seal, SealedLog, Standing};
+use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::{Denial, first_config};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::support::{self, CLUSTER};
@@ -621,6 +622,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     };
 
     let response = AgentResponse::Inventory {
+        awaits_witness: false,
         standing: Standing::new(CLUSTER),
         host: "h1".to_owned(),
         coordinator_epoch: 9,
@@ -682,4 +684,63 @@ fn a_seal_is_answered_only_when_no_instance_runs_and_the_old_coordinator_is_refu
     let late = host.ask(want_all(3, vec![(ONE, order(DesiredState::Up, 2))]));
     assert!(matches!(late, Some(AgentResponse::Denied(_))), "{late:?}");
     assert!(host.asked().is_empty());
+}
+
+const TWO_HOSTS: &[&str] = &["sdw1", "sdw2"];
+
+/// Starts the agent of sdw1, which has the coordinator and the only vote among these hosts.
+fn start_only_voter(hosts: &[&str], found: &[(Dbid, u32)]) -> Host {
+    let mut backup = CatalogBackup::default();
+    backup.rows.hosts =
+        hosts.iter().map(|&name| (name.to_owned(), support::fleet::host(name))).collect();
+
+    let mut disk = Host::claimed().disk;
+    disk.catalog_backup.body = backup.encode().unwrap();
+    disk.specs.insert(ONE, InstanceSpec { shard: CATALOG, ..order(DesiredState::Up, 1) });
+    disk.done.insert(ONE, 1);
+
+    let config = first_config(InstanceId(0xA), vec!["sdw1:7000".to_owned()]);
+    let voters = VoterList::new([vec!["sdw1:7070".to_owned()]]);
+    let vote = Acceptor::create(CLUSTER, VoterId(0), RegisterValue { config, voters }).unwrap();
+
+    let mut host = Host::with(disk);
+    let mut out = Vec::new();
+    host.agent.require_witness(&vote, |_| !found.is_empty());
+    host.agent.start(found, &mut out);
+    host.take(out);
+    host
+}
+
+#[test]
+fn the_only_voter_starts_nothing_until_another_host_shows_that_it_has_not_taken_over() {
+    let later = CLUSTER.next_generation(1, 0);
+    let mut sealed = Standing::new(CLUSTER);
+    let seal = Seal { parent: CLUSTER, generation: later, ..Seal::default() };
+    sealed.seal(seal, outrigger_replica::Rules::all()).unwrap();
+
+    for (answers, starts) in [
+        (vec![], false),
+        (vec![Standing::default()], false),
+        (vec![sealed], false),
+        (vec![Standing::new(later)], false),
+        (vec![Standing::new(CLUSTER)], true),
+    ] {
+        let mut host = start_only_voter(TWO_HOSTS, &[]);
+        host.step(AgentInput::Witnesses(answers.clone()));
+        host.save();
+        assert_eq!(!host.asked.is_empty(), starts, "{answers:?}");
+    }
+}
+
+#[test]
+fn an_administrator_can_start_the_only_voter_alone() {
+    let mut host = start_only_voter(TWO_HOSTS, &[]);
+    host.ask(AgentRequest::SetRunning { dbid: ONE, up: true });
+    assert_eq!(host.asked, ["start 2 Up"]);
+}
+
+#[test]
+fn the_only_host_and_one_that_has_kept_running_await_no_witness() {
+    assert_eq!(start_only_voter(&["sdw1"], &[]).asked, ["start 2 Up"]);
+    assert!(!start_only_voter(TWO_HOSTS, &[(ONE, 7)]).agent.awaits_witness());
 }

@@ -196,6 +196,7 @@ impl Agents {
         let backup = || CatalogBackup::from_state(&self.rows, InstanceId(1)).encode().unwrap();
         let body = self.backup.get_or_insert_with(backup).clone();
         Ok(AgentResponse::Inventory {
+            awaits_witness: false,
             standing,
             host: host.to_owned(),
             coordinator_epoch: 5,

@@ -110,6 +110,47 @@ fn on_two_hosts_only_the_loss_of_the_coordinators_takes_a_command() {
     cluster.assert_all_rows();
 }
 
+/// The only voter once served its old generation if it booted before it could see the host that had
+/// taken over. What it acknowledged until their first contact was lost.
+#[test]
+#[ignore = "slow"]
+fn a_repaired_host_that_boots_before_it_sees_its_partner_acknowledges_nothing() {
+    let mut cluster = with_standby(2);
+
+    // The last record of sdw1 says that its partner is down.
+    cluster.kill_host(2);
+    cluster.wait_for_primary(1, "sdw1");
+    cluster.kill_host(1);
+    cluster.start_agent(2);
+    cluster.ask(&format!("{FOUND} sdw1")).ok();
+    cluster.write(24);
+
+    cluster.kill_host(2);
+    cluster.start_agent(1);
+    assert_ne!(cluster.ask("kv put apart old --timeout 5").code, Some(0));
+    cluster.wait_for_state("--cluster cluster.toml", "sdw2, which may have taken over");
+
+    cluster.start_agent(2);
+    cluster.wait_for_state("-e", "has returned");
+    cluster.assert_all_rows();
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_of_two_hosts_that_returns_alone_is_started_with_a_warning() {
+    let mut cluster = with_standby(2);
+    cluster.kill_host(2);
+    cluster.wait_for_primary(1, "sdw1");
+    cluster.write(24);
+    cluster.kill_host(1);
+    cluster.start_agent(1);
+
+    let output = cluster.ask("start --cluster cluster.toml 2>&1").ok();
+    assert!(output.contains("sdw2, which may have taken over"), "{output}");
+    cluster.write(24);
+    cluster.assert_all_rows();
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_lost_host_that_has_kept_running_keeps_its_commits_apart() {

@@ -97,3 +97,9 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 fn an_agent_that_trusts_its_snapshot_is_detected() {
     assert_detected(Bug::TrustImage, 500);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_lost_host_that_serves_alone_after_its_boot_is_detected() {
+    assert_detected(Bug::ServeAlone, 5_000);
+}

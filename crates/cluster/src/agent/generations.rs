@@ -4,14 +4,14 @@
 //! other agent stands down as soon as it hears of that generation, until it is readmitted.
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Meeting, Seal};
+use outrigger_replica::generation::{Meeting, Seal, Standing};
 use outrigger_replica::voters::Acceptor;
 use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
 
 use super::{Agent, AgentAction, AgentResponse, AgentState, StopReason, deny};
 use crate::catalog::CatalogBackup;
-use crate::catalog::tables::DesiredState;
+use crate::catalog::tables::{Dbid, DesiredState};
 use crate::placement::CATALOG;
 
 /// The run number of an instance that has had no order in this generation.
@@ -49,6 +49,40 @@ impl AgentState {
 }
 
 impl Agent {
+    /// Keeps a host with the only vote from starting any process until it hears from another host,
+    /// or an administrator starts its coordinator. Call it before [`Self::start`].
+    ///
+    /// Such a host needs nobody's consent to serve, although a generation may have been founded
+    /// while it was off. What it has last recorded about the others proves nothing, because they may
+    /// have returned since. A process that still runs shows that only the agent has restarted.
+    pub fn require_witness(&mut self, vote: &Acceptor, is_running: impl Fn(Dbid) -> bool) {
+        let has_only_vote = self.state.may_vote(vote) && vote.other_voters().next().is_none();
+        self.lacks_witness = has_only_vote
+            && !self.state.witnesses(vote).is_empty()
+            && !self.state.specs.keys().copied().any(is_running);
+    }
+
+    /// Returns whether the agent starts nothing before a witness answers. The driver keeps asking
+    /// them meanwhile.
+    #[must_use]
+    pub const fn awaits_witness(&self) -> bool {
+        self.lacks_witness && self.state.standing.is_active()
+    }
+
+    pub(super) fn hear_witnesses(&mut self, standings: &[Standing], out: &mut Vec<AgentAction>) {
+        for standing in standings {
+            self.hear_of(standing.latest_founded(), out);
+        }
+
+        // A host that was installed anew knows nothing, and a sealed one is about to take over.
+        let own = self.state.cluster();
+        let knows_cluster = standings.iter().any(|other| other.generation().is_same_cluster(own));
+        let mut seals = standings.iter().filter_map(Standing::last_seal);
+        if knows_cluster && !seals.any(|seal| seal.generation.is_later_than(own)) {
+            self.lacks_witness = false;
+        }
+    }
+
     /// Records a seal. The answer follows when all processes have exited and the logs are read.
     pub(super) fn seal(&mut self, op: u64, seal: Seal, out: &mut Vec<AgentAction>) {
         if let Err(error) = self.state.standing.seal(seal, self.rules) {
@@ -99,7 +133,7 @@ impl Agent {
     }
 
     /// Stands down for good if a generation was founded without this host.
-    pub(super) fn hear_of(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
+    fn hear_of(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
         let mut standing = self.state.standing.clone();
         if standing.meet(founded) == Meeting::Superseded && standing != self.state.standing {
             self.state.standing = standing;

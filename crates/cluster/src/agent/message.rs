@@ -39,7 +39,8 @@ pub enum AgentRequest {
         /// lost. Empty: the stored one stays.
         catalog_backup: Bytes,
     },
-    /// Start or stop a coordinator or standby on this host, for an administrator.
+    /// Start or stop a coordinator or standby on this host, for an administrator. A start also ends
+    /// the agent's wait for a witness.
     SetRunning {
         /// The instance, of shard -1.
         dbid: Dbid,
@@ -284,8 +285,8 @@ pub enum AgentResponse {
     Voted {
         /// The encoded `Acceptor`.
         body: Bytes,
-        /// The latest generation that the agent knows to have been founded.
-        founded: ClusterId,
+        /// The agent's generation, and what it knows of later ones.
+        standing: Standing,
     },
     /// The result of a check of the data directories.
     DataDirsChecked {
@@ -302,6 +303,8 @@ pub enum AgentResponse {
         coordinator_epoch: u64,
         catalog_backup: StoredCatalogBackup,
         instances: Vec<InstanceInventory>,
+        /// Whether it has the only vote, and starts nothing until it has heard another host.
+        awaits_witness: bool,
     },
     /// The agent belongs to no cluster any more.
     Wiped {

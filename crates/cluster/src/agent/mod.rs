@@ -12,6 +12,7 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //! - An agent that is sealed for a new generation, or left out of one, runs nothing (S11).
+//! - A host that has the only vote starts nothing after a boot until it has heard another host.
 //!
 //! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
 //! voter of the host.
@@ -86,8 +87,8 @@ pub enum AgentInput {
         /// The number of the save.
         number: u64,
     },
-    /// Another agent knows that this generation was founded.
-    Founded(ClusterId),
+    /// The standings of those [`AgentState::witnesses`] that have answered.
+    Witnesses(Vec<Standing>),
     /// A process was started.
     Started { dbid: Dbid, pid: u32 },
     /// A process exited, or could not be started.
@@ -236,6 +237,8 @@ pub struct Agent {
     seal_requests: VecDeque<u64>,
     /// Whether the driver is sealing the data directories for the oldest one.
     is_sealing: bool,
+    /// See [`Self::require_witness`].
+    lacks_witness: bool,
     rules: Rules,
 }
 
@@ -300,7 +303,7 @@ impl Agent {
             AgentInput::Saved { number } => {
                 self.last_durable_save = self.last_durable_save.max(number)
             }
-            AgentInput::Founded(generation) => self.hear_of(generation, out),
+            AgentInput::Witnesses(standings) => self.hear_witnesses(&standings, out),
             AgentInput::Started { dbid, pid } => {
                 self.set_process(dbid, ProcessState::Running { pid })
             }
@@ -366,6 +369,7 @@ impl Agent {
                 }
 
                 self.state.coordinator_epoch = coordinator_epoch;
+                self.lacks_witness = false;
 
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
                 let stored = &mut self.state.catalog_backup;
@@ -453,6 +457,10 @@ impl Agent {
             return deny(op, "only the coordinator starts and stops instances of data", out);
         }
 
+        if up {
+            self.lacks_witness = false;
+        }
+
         // A removed standby stays removed, because a later one may have its directory and port.
         let is_up = spec.desired_state.should_run() && is_running;
         if up != is_up && spec.desired_state != DesiredState::Removed {
@@ -501,6 +509,7 @@ impl Agent {
 
         AgentResponse::Inventory {
             standing: self.state.standing.clone(),
+            awaits_witness: self.awaits_witness(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             catalog_backup: self.state.catalog_backup.clone(),
@@ -610,10 +619,10 @@ impl Agent {
 
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
-            if self.state.standing.is_active() {
-                self.reconcile(out);
-            } else {
+            if !self.state.standing.is_active() {
                 self.stand_down(out);
+            } else if !self.lacks_witness {
+                self.reconcile(out);
             }
         }
         self.notify_watchers(out);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{Role, agent_id};
 use outrigger_node::Error;
+use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::Acceptor;
-use outrigger_wal::{ClusterId, InstanceId};
+use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 
 use crate::agent::{AgentRequest, AgentResponse};
@@ -59,8 +60,8 @@ impl AgentTarget {
 pub struct VoterAnswer {
     /// `None` if it has no vote that works.
     pub vote: Option<Acceptor>,
-    /// The latest generation that it knows to have been founded.
-    pub founded: ClusterId,
+    /// Its generation, and what it knows of later ones.
+    pub standing: Standing,
 }
 
 /// Asks these agents for their votes, and returns the answers that arrive within `max_wait`.
@@ -73,8 +74,8 @@ pub async fn read_voters(
         let agent = AgentTarget::at(cluster, &addresses);
         async move {
             match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
-                Ok(AgentResponse::Voted { body, founded }) => {
-                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), founded })
+                Ok(AgentResponse::Voted { body, standing }) => {
+                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), standing })
                 }
                 _ => None,
             }

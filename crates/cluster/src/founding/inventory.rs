@@ -225,8 +225,14 @@ fn parse(
     response: AgentResponse,
     addresses: Vec<String>,
 ) -> Result<(String, HostInventory), String> {
-    let AgentResponse::Inventory { standing, host, coordinator_epoch, catalog_backup, instances } =
-        response
+    let AgentResponse::Inventory {
+        standing,
+        host,
+        coordinator_epoch,
+        catalog_backup,
+        instances,
+        ..
+    } = response
     else {
         return Err("its agent sent an unexpected answer".to_owned());
     };

@@ -123,6 +123,13 @@ impl ActivateStandby {
             if instance.process == ProcessState::Stopped
                 && instance.spec.addresses.iter().any(is_named)
             {
+                // Only `start` ends this wait, because it warns of the risk.
+                if survey.awaits_witness(host)
+                    && let Some(diagnosis) = survey.diagnosis()
+                {
+                    return Err(Error::refused(diagnosis));
+                }
+
                 let start = AgentRequest::SetRunning { dbid: instance.dbid, up: true };
                 ask_host(&self.client, host, &start).await?;
                 return Ok(true);

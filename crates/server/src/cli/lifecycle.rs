@@ -92,11 +92,20 @@ impl Start {
             return report.print(client, &format!("host {host} is back in service"));
         }
 
-        self.confirm.dry_run.stop(client, ["start the cluster".to_owned()]).await?;
+        let plan = ["start the cluster".to_owned()];
         match client.state().await {
-            Ok(state) => check_same_cluster(client, &state, &hosts).await?,
-            Err(error) if hosts.is_empty() => return Err(no_coordinator_error(&error)),
-            Err(_) => start_coordinators(client, &hosts).await?,
+            Ok(state) => {
+                self.confirm.dry_run.stop(client, plan).await?;
+                check_same_cluster(client, &state, &hosts).await?;
+            }
+            Err(error) => {
+                let safe_hosts = hosts_to_start(client, &hosts).await?;
+                self.confirm.dry_run.stop(client, plan).await?;
+                if hosts.is_empty() {
+                    return Err(no_coordinator_error(&error));
+                }
+                start_coordinators(client, &safe_hosts).await?;
+            }
         }
 
         let operation = submit_start(client, &hosts).await?;
@@ -112,6 +121,26 @@ impl Start {
         }
         report.print(client, "the cluster is up")
     }
+}
+
+/// Leaves out a host that another one is known to have replaced, and warns if that is unknown.
+async fn hosts_to_start(client: &AdminClient, named: &[Host]) -> Result<Vec<Host>, Error> {
+    let survey = HostSurvey::ask(&client.cluster, named.to_vec()).await;
+    if let Some(risk) = survey.lone_start_risk() {
+        print_error(format_args!("warning: {risk}"));
+    }
+
+    let mut hosts = named.to_vec();
+    for (replaced, _) in survey.hosts.iter().filter(|(host, _)| survey.must_keep_waiting(host)) {
+        hosts.retain(|host| host.agent_addresses != replaced.agent_addresses);
+        if hosts.is_empty() {
+            return Err(Error::refused(format!(
+                "{} was named as lost, and another host has taken over; see `outrigger state -e`",
+                replaced.name
+            )));
+        }
+    }
+    Ok(hosts)
 }
 
 /// Returns the coordinators and standbys on a host.

@@ -334,6 +334,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
                 coordinator_epoch,
                 catalog_backup: backup,
                 instances,
+                ..
             }) => {
                 let specs = instances.into_iter().map(|found| (found.dbid, found.spec)).collect();
                 let cluster = standing.generation();

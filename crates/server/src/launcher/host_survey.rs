@@ -1,6 +1,6 @@
 //! What the agents know while no coordinator answers: which processes run, and why others exited.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_cluster::placement::CATALOG;
@@ -26,6 +26,8 @@ pub(crate) struct HostSurvey {
     pub(crate) backup: CatalogBackup,
     /// The standing of each agent that has answered, by its host.
     standings: BTreeMap<String, Standing>,
+    /// The hosts that have the only vote, and have heard no other host since they booted.
+    awaiting_witness: BTreeSet<String>,
     cluster: RpcClient,
 }
 
@@ -41,6 +43,7 @@ impl HostSurvey {
             hosts: Vec::new(),
             backup: CatalogBackup::default(),
             standings: BTreeMap::new(),
+            awaiting_witness: BTreeSet::new(),
             cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
         };
         survey.add(hosts, limit).await;
@@ -92,6 +95,7 @@ impl HostSurvey {
                 standing,
                 catalog_backup,
                 instances,
+                awaits_witness,
                 ..
             }) = answer
             else {
@@ -107,6 +111,9 @@ impl HostSurvey {
             }
 
             let host = if name.is_empty() { host } else { Host { name, ..host } };
+            if awaits_witness {
+                self.awaiting_witness.insert(host.name.clone());
+            }
             self.standings.insert(host.name.clone(), standing);
             self.hosts.push((host, Some(instances)));
         }
@@ -142,6 +149,33 @@ impl HostSurvey {
     fn is_left_out(&self, host: &Host) -> bool {
         let Some(own) = self.standings.get(&host.name) else { return false };
         self.standings.values().any(|other| other.latest_founded().is_later_than(own.generation()))
+    }
+
+    /// Returns whether the agent of this host starts nothing, and another one shows that it is right
+    /// to wait: a later generation was founded, or is being founded.
+    pub(crate) fn must_keep_waiting(&self, host: &Host) -> bool {
+        let Some(own) = self.standings.get(&host.name) else { return false };
+        let mut seals = self.standings.values().filter_map(Standing::last_seal);
+        let is_being_replaced = seals.any(|seal| seal.generation.is_later_than(own.generation()));
+        self.awaits_witness(host) && (is_being_replaced || self.is_left_out(host))
+    }
+
+    pub(crate) fn awaits_witness(&self, host: &Host) -> bool {
+        self.awaiting_witness.contains(&host.name)
+    }
+
+    /// Describes the risk of starting a host that has heard no other one since it booted.
+    pub(crate) fn lone_start_risk(&self) -> Option<String> {
+        let hosts = self.hosts.iter().map(|(host, _)| host);
+        let mut waiting = hosts.clone().filter(|host| self.awaits_witness(host));
+        let name = &waiting.find(|host| !self.must_keep_waiting(host))?.name;
+
+        let others = hosts.map(|host| host.name.as_str()).filter(|other| other != name);
+        Some(format!(
+            "since it booted, {name} has not heard from {}, which may have taken over; in that \
+             case {name} would serve old rows, and the writes that it acknowledges would be lost",
+            others.collect::<Vec<_>>().join(", ")
+        ))
     }
 
     /// Returns the command that founds a generation without the hosts that do not answer.
@@ -192,6 +226,13 @@ impl HostSurvey {
         let found = self.founding_command();
         if self.standings.values().any(|standing| standing.last_seal().is_some()) {
             return Some(format!("the founding of a new generation has not finished: {found}"));
+        }
+
+        if let Some(risk) = self.lone_start_risk() {
+            return Some(format!(
+                "{risk}. It starts once it reaches another agent; or, if you are sure that no host \
+                 has taken over: `outrigger start`"
+            ));
         }
 
         let Some((_, any_coordinator)) = self.coordinators().next() else {

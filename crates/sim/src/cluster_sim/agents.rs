@@ -35,6 +35,8 @@ pub(super) struct Host {
     pub(super) voter: Option<Voter>,
     /// Whether its voter still asks the others, after a start.
     pub(super) is_catching_up: bool,
+    /// Whether it has booted after the other of two hosts took over, and has had no order since.
+    pub(super) has_booted_too_late: bool,
     /// The latest generation and the highest coordinator epoch in it that the agent has obeyed.
     pub(super) highest_obeyed: (ClusterId, u64),
     /// The latest generation for which its replicas were sealed.
@@ -107,16 +109,26 @@ impl ClusterSim {
         let running = self.nodes_on(host).into_iter().filter(|node| self.is_up(*node));
         let running: Vec<_> =
             running.map(|node| (dbid(node), self.control.instances[node].pid)).collect();
+        let is_left_out = was_left_out(&state.standing, self.latest_generation());
+        let serves_alone = self.control.has_bug(Bug::ServeAlone);
         let started = &mut self.control.hosts[host];
         let mut actions = Vec::new();
 
         started.life += 1;
+        started.has_booted_too_late = self.host_count == 2 && running.is_empty() && is_left_out;
 
         // An agent whose voter file is lost does not vote.
         let file = VoterFile::open(Box::new(started.voter_slots.clone()), self.plan.rules);
         started.voter = file.ok().map(|file| Voter::new(file, self.now));
         started.is_catching_up = true;
-        let agent = Agent::new(state).with_rules(self.plan.rules);
+        let mut agent = Agent::new(state).with_rules(self.plan.rules);
+        if let Some(voter) = &started.voter
+            && !serves_alone
+        {
+            agent.require_witness(voter.acceptor(), |dbid| {
+                running.iter().any(|(it, _)| *it == dbid)
+            });
+        }
         started.agent.insert(agent).start(&running, &mut actions);
 
         let delay = self.network.delay();
@@ -309,6 +321,13 @@ impl ClusterSim {
         let Some(agent) = &receiver.agent else { return };
         if receiver.is_paused {
             return receiver.inbox.push_back((client, request));
+        }
+
+        if matches!(
+            request,
+            AgentRequest::SetRunning { .. } | AgentRequest::SetDesiredStates { .. }
+        ) {
+            receiver.has_booted_too_late = false;
         }
 
         let mut pending = PendingRequest { client, order: None, is_to_lost_host: false };

@@ -150,6 +150,11 @@ impl ClusterSim {
 
     /// Tells the coordinator that its own core serves in an epoch, or no longer serves.
     pub(super) fn set_coordinator_serving(&mut self, node: usize, epoch: Option<Epoch>) {
+        let host = self.nodes[node].host;
+        if epoch.is_some() && self.control.hosts[host].has_booted_too_late {
+            self.record_violation(format!("h{host} was lost, and serves after its boot"));
+        }
+
         if self.control.instances[node].runtime.is_some() {
             let has_rival = self.serving_coordinator().is_some_and(|other| other != node);
             if epoch.is_some() && has_rival {

@@ -160,7 +160,9 @@ impl ClusterSim {
                 self.block_for(other, host, duration);
             }
             if self.faults.chance_per_mille(400) {
-                self.cut_host_power(host, duration);
+                // It may boot before its network is back.
+                let is_early = self.faults.chance_per_mille(500);
+                self.cut_host_power(host, if is_early { duration * 2 / 3 } else { duration });
             }
         }
 

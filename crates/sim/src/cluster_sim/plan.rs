@@ -24,12 +24,20 @@ pub enum Bug {
     TrustStandby,
     /// A standby is promoted in an epoch whose round its quorum client has given up.
     AbandonEpoch,
+    /// The only voter of two hosts serves after a boot without having heard the other one.
+    ServeAlone,
 }
 
 impl Bug {
     /// All defects.
-    pub const ALL: [Self; 5] =
-        [Self::ObeyLower, Self::RunAgain, Self::TrustImage, Self::TrustStandby, Self::AbandonEpoch];
+    pub const ALL: [Self; 6] = [
+        Self::ObeyLower,
+        Self::RunAgain,
+        Self::TrustImage,
+        Self::TrustStandby,
+        Self::AbandonEpoch,
+        Self::ServeAlone,
+    ];
 
     /// Returns whether a run is worth its time in the search for this defect. Most defects show
     /// only in one scenario, which few seeds play.
@@ -39,6 +47,7 @@ impl Bug {
             Self::TrustImage => plan.has_restored_voter,
             Self::TrustStandby => plan.has_restored_standby,
             Self::AbandonEpoch => plan.takeover_millis.is_some(),
+            Self::ServeAlone => plan.hosts == 2 && plan.faults.lose_hosts > 0,
             Self::ObeyLower | Self::RunAgain => true,
         }
     }

@@ -1,7 +1,9 @@
 //! The voters of the simulated agents, in the production file format over slots in memory. The
 //! production coordinator creates and moves them.
 
-use outrigger_cluster::{AgentInput, AgentRequest, AgentResponse};
+use std::time::Duration;
+
+use outrigger_cluster::{Agent, AgentInput, AgentRequest, AgentResponse};
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
 
@@ -51,8 +53,8 @@ impl ClusterSim {
         match request {
             AgentRequest::ReadVoter => {
                 let body = voter.as_ref().and_then(|voter| voter.acceptor().encode().ok());
-                let founded = state.standing.latest_founded();
-                Some(AgentResponse::Voted { body: body.unwrap_or_default(), founded })
+                let standing = state.standing.clone();
+                Some(AgentResponse::Voted { body: body.unwrap_or_default(), standing })
             }
             AgentRequest::CreateVoter { body } => {
                 let vote = Acceptor::decode(body).ok()?;
@@ -97,9 +99,14 @@ impl ClusterSim {
         let witnesses = agent.state().witnesses(voter.acceptor());
         let witnesses = witnesses.iter().filter_map(|addresses| self.host_at(addresses));
         let answering = witnesses.filter(|other| self.does_agent_answer(host, *other));
-        let founded = answering.map(|other| self.standing_of(other).latest_founded()).max();
-        if let Some(founded) = founded {
-            self.step_agent(host, AgentInput::Founded(founded));
+        let standings = answering.map(|other| self.standing_of(other)).collect();
+        if !self.control.hosts[host].is_paused || !agent.awaits_witness() {
+            self.step_agent(host, AgentInput::Witnesses(standings));
+        }
+
+        if self.control.hosts[host].agent.as_ref().is_some_and(Agent::awaits_witness) {
+            let pause = Duration::from_millis(200);
+            self.after_if_agent_runs(pause, host, move |world| world.ask_witnesses(host));
         }
     }
 

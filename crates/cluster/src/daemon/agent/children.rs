@@ -494,10 +494,19 @@ impl ChildProcesses {
             .map_err(|cause| Error::file("cannot be written", &path, cause))
     }
 
+    /// Returns whether an instance has a live process. One that was adopted by its pid file may have
+    /// been killed, and only wait to be reaped.
+    pub(super) fn has_live_process(&self, dbid: Dbid) -> bool {
+        process_with_config(&self.config_path(dbid)).is_some()
+    }
+
+    fn config_path(&self, dbid: Dbid) -> PathBuf {
+        self.dir.join("instances").join(format!("{dbid}.toml"))
+    }
+
     /// Returns the process of an instance, if it runs.
     fn find_process(&self, dbid: Dbid) -> Option<Pid> {
-        let config = self.dir.join("instances").join(format!("{dbid}.toml"));
-        self.read_pid(dbid).or_else(|| process_with_config(&config))
+        self.read_pid(dbid).or_else(|| process_with_config(&self.config_path(dbid)))
     }
 
     /// Returns the process that was started for an instance, if it still runs.

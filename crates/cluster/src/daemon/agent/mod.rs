@@ -50,6 +50,8 @@ use crate::service::application::OnListening;
 
 /// A watch request is answered after this time even if nothing has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before an agent that awaits a witness asks the other hosts again.
+const WITNESS_PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) enum AgentEvent {
     Agent(AgentInput),
@@ -172,13 +174,32 @@ impl AgentLoop {
             }
         }
 
-        let mut out = Vec::new();
-        self.agent.start(&found, &mut out);
         match self.machine.stays_out() {
             Some(_) => self.examine_later(),
-            None => self.voter.ask_others(self.agent.state(), &self.client, self.events.clone()),
+            None => self.seek_witnesses(),
         }
+
+        let mut out = Vec::new();
+        self.agent.start(&found, &mut out);
         self.perform(out)
+    }
+
+    /// Begins to find out what has happened while this agent was away.
+    fn seek_witnesses(&mut self) {
+        if let Some(vote) = self.voter.acceptor() {
+            self.agent.require_witness(vote, |dbid| self.children.has_live_process(dbid));
+        }
+        if self.agent.awaits_witness() {
+            tracing::info!(
+                "this host has the only vote, so it starts nothing until another host answers or \
+                 an administrator runs `outrigger start`"
+            );
+        }
+        self.ask_witnesses(Duration::ZERO);
+    }
+
+    fn ask_witnesses(&self, delay: Duration) {
+        self.voter.ask_others(self.agent.state(), &self.client, self.events.clone(), delay);
     }
 
     /// Returns the signal that stops the instances, too; `None` after SIGHUP.
@@ -246,8 +267,10 @@ impl AgentLoop {
             AgentEvent::Vote(request, reply) => self.vote(request, reply),
             AgentEvent::OtherVoters(answers) => {
                 // ORDER: a host that was left out of a generation learns that before it votes.
-                for answer in &answers {
-                    self.agent.step(AgentInput::Founded(answer.founded), out);
+                let standings = answers.iter().map(|answer| answer.standing.clone()).collect();
+                self.agent.step(AgentInput::Witnesses(standings), out);
+                if self.agent.awaits_witness() {
+                    self.ask_witnesses(WITNESS_PAUSE);
                 }
 
                 let others: Vec<_> = answers.into_iter().filter_map(|answer| answer.vote).collect();
@@ -297,7 +320,7 @@ impl AgentLoop {
 
     /// Does what the agent has left undone while its machine stayed out.
     fn take_part(&mut self) -> Result<(), Error> {
-        self.voter.ask_others(self.agent.state(), &self.client, self.events.clone());
+        self.seek_witnesses();
         let mut out = Vec::new();
         for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
             self.agent.step(AgentInput::StartAgain { dbid }, &mut out);

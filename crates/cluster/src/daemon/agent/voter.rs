@@ -45,17 +45,23 @@ impl AgentVoter {
         Self { dir: dir.to_owned(), voter: file.ok().map(VoterHost::new), waiting }
     }
 
-    /// Asks the other voters what they hold. [`AgentEvent::OtherVoters`] follows.
+    pub(super) fn acceptor(&self) -> Option<&Acceptor> {
+        self.voter.as_ref().map(VoterHost::acceptor)
+    }
+
+    /// Asks the other voters what they hold, after `delay`. [`AgentEvent::OtherVoters`] follows.
     pub(super) fn ask_others(
         &self,
         agent: &AgentState,
         client: &RpcClient,
         events: UnboundedSender<AgentEvent>,
+        delay: Duration,
     ) {
-        let Some(own) = self.voter.as_ref().map(VoterHost::acceptor) else { return };
+        let Some(own) = self.acceptor() else { return };
         let cluster = client.for_cluster(own.cluster().any_generation());
         let others = agent.witnesses(own);
         tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
             let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
             // If the queue is closed, the process is exiting.
             drop(events.send(AgentEvent::OtherVoters(others)));
@@ -88,6 +94,7 @@ impl AgentVoter {
                  what the other voters hold"
             ),
             Some(Err(_)) => {}
+            _ if others.is_empty() => {}
             _ => tracing::info!(answered = others.len(), "asked the other voters; nothing is new"),
         }
         self.waiting.take().unwrap_or_default()
@@ -159,7 +166,7 @@ impl AgentVoter {
             Some(voter) if !voter.has_failed() => voter.acceptor().encode()?,
             _ => Bytes::new(),
         };
-        Ok(AgentResponse::Voted { body, founded: agent.standing.latest_founded() })
+        Ok(AgentResponse::Voted { body, standing: agent.standing.clone() })
     }
 }
 
