@@ -9,6 +9,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::Role;
 use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
+use outrigger_replica::generation::Seal;
 use outrigger_replica::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_testkit::eventually;
 use outrigger_wal::{Epoch, InstanceId};
@@ -156,5 +157,26 @@ fn a_new_generation_ends_a_forged_epoch() {
     });
     cluster.ask("restart -a").ok();
     cluster.write(20);
+    cluster.assert_all_rows();
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_advice_for_a_sealed_host_is_to_repeat_the_founding() {
+    let cluster = Hosts::cluster(2, 2, PATIENT);
+    let AgentResponse::Inventory { standing, .. } = ask(&cluster, &AgentRequest::Inspect) else {
+        panic!("no inventory");
+    };
+
+    // The founding has got no further than this host.
+    let parent = standing.generation();
+    let seal = Seal { parent, generation: parent.next_generation(1, 0), ..Seal::default() };
+    ask(&cluster, &AgentRequest::Seal(seal));
+
+    cluster.wait_for_state("-e", "repeat `outrigger standby activate --lost`");
+    let report = cluster.ask("state -e").out;
+    assert!(!report.contains("agent-0"), "{report}");
+
+    cluster.ask("standby activate --cluster cluster.toml -a --lost").ok();
     cluster.assert_all_rows();
 }

@@ -51,6 +51,8 @@ pub struct HostState {
     pub refusal: Option<String>,
     /// Whether it was lost when this generation was founded, and now waits to be recovered.
     pub has_returned: bool,
+    /// Whether it is sealed for a later generation, whose founding has not finished.
+    pub is_sealed: bool,
 }
 
 /// The state of an instance.

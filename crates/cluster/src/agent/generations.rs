@@ -179,7 +179,7 @@ impl Agent {
                  `outrigger standby activate --lost`",
                 seal.generation
             );
-            Err(text.into())
+            Err(Denial { reason: DenialReason::Sealed, text })
         } else if standing.is_active() {
             Ok(())
         } else {

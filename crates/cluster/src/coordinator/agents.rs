@@ -48,6 +48,8 @@ struct Agent {
     is_refusing: bool,
     /// Whether it has refused because this generation was founded without it.
     has_returned: bool,
+    /// Whether it has refused because it is sealed for a later generation.
+    is_sealed: bool,
     /// The epoch of the coordinator that it follows, by its last status.
     followed_epoch: u64,
 }
@@ -120,6 +122,7 @@ impl Agents {
         agent.sent = None;
         agent.last_refusal = None;
         agent.has_returned = false;
+        agent.is_sealed = false;
         agent.followed_epoch = 0;
 
         agent.statuses.iter().flatten().map(|(_, status)| status.instance).collect()
@@ -135,6 +138,7 @@ impl Agents {
             sent.delivery = Delivery::Accepted;
             agent.is_refusing = false;
             agent.has_returned = false;
+            agent.is_sealed = false;
         }
     }
 
@@ -154,8 +158,11 @@ impl Agents {
         }
 
         let agent = self.hosts.entry(host.to_owned()).or_default();
-        if reason == DenialReason::Superseded {
-            agent.has_returned = true;
+        match reason {
+            DenialReason::Superseded => agent.has_returned = true,
+            DenialReason::Sealed => agent.is_sealed = true,
+            DenialReason::StaleEpoch => agent.is_sealed = false,
+            _ => {}
         }
         if agent.sent.as_ref().is_some_and(|sent| sent.delivery != Delivery::Accepted) {
             agent.is_refusing = true;
@@ -185,6 +192,10 @@ impl Agents {
 
     pub(super) fn has_returned(&self, host: &str) -> bool {
         self.hosts.get(host).is_some_and(|agent| agent.has_returned)
+    }
+
+    pub(super) fn is_sealed(&self, host: &str) -> bool {
+        self.hosts.get(host).is_some_and(|agent| agent.is_sealed)
     }
 
     /// Forgets the instances of an agent that does not work in this generation. Its specifications

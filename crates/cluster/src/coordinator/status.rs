@@ -32,6 +32,7 @@ impl Coordinator {
                 agent_connected: self.agents.is_connected(&host.name),
                 refusal: self.agents.refusal(&host.name, self.catalog.epoch_number()),
                 has_returned: self.agents.has_returned(&host.name),
+                is_sealed: self.agents.is_sealed(&host.name),
             });
 
             let rows = state.instances.iter();

@@ -34,6 +34,8 @@ pub enum DenialReason {
     Superseded,
     /// The request needs a majority of the voters, and too few of them answer.
     NoMajority,
+    /// The receiver is sealed for a generation whose founding has not finished.
+    Sealed,
 }
 
 impl From<String> for Denial {
