@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, RecoverMode, Request, Task};
+use outrigger_cluster::admin::{Answer, RecoverMode, ReplicaPlan, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{CATALOG, Dbid, DesiredState, ExitCause, Input, ProcessState, Rebuild};
+use outrigger_cluster::{
+    Action, AgentRequest, AgentResponse, CATALOG, Change, Dbid, DesiredState, ExitCause, Input,
+    ProcessState, Rebuild,
+};
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::{DurableMark, InstanceId, ShardId};
 use proptest::prelude::*;
 
@@ -332,6 +336,23 @@ fn the_rejoin_policy_readmits_replicas_at_once_or_after_a_delay() {
         assert_eq!(fleet.fake(0, Mirror).starts, 2, "started once");
         assert!(fleet.row(dbid_of(0, Mirror)).run <= 3);
     }
+}
+
+#[test]
+fn the_recovery_of_any_replica_readmits_a_returned_host_without_instances() {
+    let mut fleet = with_excluded_mirror();
+    fleet.unconfirming.insert("empty".to_owned());
+    fleet.append(Change::PutHost(host("empty")));
+    let denial = Denial { reason: DenialReason::Superseded, text: "it was lost".to_owned() };
+    let response = AgentResponse::Denied(denial);
+    fleet.world.step(Input::AgentResponse { host: "empty".to_owned(), response });
+
+    let recovered = vec![(instance_of(0, Mirror), RecoverMode::Auto)];
+    fleet.submit(ReplicaPlan { recovered, ..ReplicaPlan::default() }.into());
+    assert!(fleet.world.out.iter().any(|action| matches!(
+        action,
+        Action::AskAgent { host, request: AgentRequest::Readmit { .. } } if host == "empty"
+    )));
 }
 
 proptest! {

@@ -182,9 +182,16 @@ impl Agents {
         agent.last_refusal = Some(text);
     }
 
-    /// S11: lets all hosts that have returned enter this generation.
-    pub(super) fn readmit_returned(&self, cluster: ClusterId, out: &mut Vec<Action>) {
-        for (host, _) in self.hosts.iter().filter(|(_, agent)| agent.has_returned) {
+    /// S11: lets those of the hosts that have returned enter this generation which `is_meant` selects.
+    pub(super) fn readmit_returned(
+        &self,
+        cluster: ClusterId,
+        is_meant: impl Fn(&str) -> bool,
+        out: &mut Vec<Action>,
+    ) {
+        for (host, _) in
+            self.hosts.iter().filter(|(host, agent)| agent.has_returned && is_meant(host))
+        {
             let request = AgentRequest::Readmit { cluster };
             out.push(Action::AskAgent { host: host.clone(), request });
         }

@@ -17,7 +17,7 @@ use super::operations::Command;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request, Task};
-use crate::catalog::tables::Dbid;
+use crate::catalog::tables::{Dbid, DesiredState};
 use crate::catalog::{CatalogError, Change};
 
 impl Coordinator {
@@ -76,10 +76,7 @@ impl Coordinator {
             },
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
             Request::Submit(task) => {
-                // A host that has returned may have no instance for which a step would readmit it.
-                if matches!(task, Task::Recover(_)) {
-                    self.agents.readmit_returned(self.catalog.identity().cluster, out);
-                }
+                self.readmit_hosts(&task, out);
 
                 let administrator = self.connections.administrator(requester).unwrap_or_default();
                 self.operations.enqueue(requester, Command::Submit { task, administrator });
@@ -155,6 +152,27 @@ impl Coordinator {
                 let text = "heartbeat keys require TLS".to_owned();
                 self.deny(requester, text, out);
             }
+        }
+    }
+
+    /// Lets any recovery readmit a returned host without instances, because no step would do that.
+    fn readmit_hosts(&self, task: &Task, out: &mut Vec<Action>) {
+        let cluster = self.catalog.identity().cluster;
+        let is_empty = |host: &str| {
+            self.catalog.read(|state| {
+                let mut rows = state.instances.values().filter(|row| row.host == host);
+                rows.all(|row| row.desired_state == DesiredState::Removed)
+            })
+        };
+
+        match task {
+            Task::Recover(_) => self.agents.readmit_returned(cluster, |_| true, out),
+            Task::ChangeReplicas(plan)
+                if !plan.recovered.is_empty() || !plan.replaced.is_empty() =>
+            {
+                self.agents.readmit_returned(cluster, is_empty, out);
+            }
+            _ => {}
         }
     }
 
