@@ -12,8 +12,8 @@ use outrigger_cluster::{
     AgentRequest, AgentResponse, CATALOG, CatalogBackup, CatalogError, CatalogState, Change,
     ClusterFounding, ClusterFoundingError, ClusterRunState, ControlState, DataDirState, Dbid,
     DesiredState, FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan,
-    Host, Instance, InstanceInventory, InstanceSpec, PartitionMap, ProcessState, ShardEntry,
-    StoredCatalogBackup,
+    Host, Instance, InstanceInventory, InstanceSpec, MoveProgress, PartitionMap, ProcessState,
+    ShardEntry, StoredCatalogBackup,
 };
 use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_net::{History, ShardConfig};
@@ -284,6 +284,22 @@ fn the_plan_lists_a_new_content_that_only_a_checkpoint_knows() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.checkpoint = Some(expanded_rows());
     assert_eq!(agents.found(&["h1"]).unwrap().at_risk(), [0, 2]);
+}
+
+#[test]
+fn an_unfinished_expansion_is_an_operation_of_the_new_generation() {
+    let moving = Some(MoveProgress { moved: 8, planned: 512 });
+    for (shards, moves, operations) in [(0..2, None, 0), (0..2, moving, 1), (0..1, None, 1)] {
+        let mut catalog = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap().outcome.catalog;
+        let shards = shards.map(ShardId).collect();
+        let map = PartitionMap { version: 1, shards, moves, value: Bytes::new() };
+        catalog.partition_map = Some(Arc::new(map));
+
+        let body = Codec { version: 1 }.encode_compressed(&(catalog, Lsn::ZERO)).unwrap();
+        let mut restored = CatalogState::default();
+        restored.apply(1, &Change::Restore { body }, Rules::all()).unwrap();
+        assert_eq!(restored.operations.len(), operations);
+    }
 }
 
 #[test]

@@ -16,6 +16,8 @@ use super::tables::{ClusterSpec, Dbid, truncate_text};
 /// How many finished operations the catalog keeps. The history reaches further back.
 const MAX_FINISHED: usize = 32;
 pub(crate) const STALE_MINUTES: u64 = 10;
+/// A command that is typed again finds the running expansion by this title.
+pub(crate) const EXPANSION_TITLE: &str = "expand the cluster";
 
 /// The number of an operation. The first one of a cluster is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
@@ -189,6 +191,31 @@ impl CatalogState {
 
     pub(crate) fn next_operation_id(&self) -> OperationId {
         OperationId(self.last_operation.0.saturating_add(1))
+    }
+
+    /// Gives an unfinished expansion its operation again. A founding keeps no operation, but the rows
+    /// go on moving, because the partition map alone decides that.
+    pub(super) fn resume_expansion(&mut self, at: u64) {
+        let Some(map) = &self.partition_map else { return };
+        if map.moves.is_none() && self.data_shards().all(|shard| map.shards.contains(&shard)) {
+            return;
+        }
+
+        let operation = Operation {
+            id: self.next_operation_id(),
+            kind: OperationKind::Expansion,
+            title: EXPANSION_TITLE.to_owned(),
+            administrator: "the previous generation".to_owned(),
+            submitted_at: at,
+            progressed_at: at,
+            completed_steps: 0,
+            steps: [Step::AwaitRows].into(),
+            replicas: Vec::new(),
+            failures: Vec::new(),
+            warnings: Vec::new(),
+            outcome: None,
+        };
+        self.put_operation(at, &operation);
     }
 
     pub(super) fn put_operation(&mut self, at: u64, operation: &Operation) {

@@ -403,6 +403,7 @@ impl CatalogState {
         for row in self.history.iter_mut().filter(|row| row.at == 0) {
             row.at = at;
         }
+        self.resume_expansion(at);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use outrigger_wal::{InstanceId, ShardId};
 
 use crate::admin::{RecoverMode, ReplicaPlan, Task};
-use crate::catalog::operation::{OperationKind, Recovery, RecoveryStage, Step};
+use crate::catalog::operation::{EXPANSION_TITLE, OperationKind, Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::commands::no_shard;
@@ -50,14 +50,14 @@ impl Coordinator {
                 let is_unfinished = expansion::remaining(state).is_some()
                     || state.running_operations().any(|operation| operation.kind == Expansion);
                 let steps = if is_unfinished { vec![Step::AwaitRows] } else { Vec::new() };
-                plan(Expansion, "expand the cluster", steps)
+                plan(Expansion, EXPANSION_TITLE, steps)
             }
             Task::Expand(spec) => {
                 expansion::check_ready(state)?;
                 let changes = self.shard_additions(state, &spec)?;
                 self.check_applicable(state, &changes)?;
                 let steps = vec![Step::AddShards(spec), Step::AwaitRows, Step::AwaitVotes];
-                plan(Expansion, "expand the cluster", steps)
+                plan(Expansion, EXPANSION_TITLE, steps)
             }
             Task::Rebalance => {
                 let steps = self.preferred_roles(rows.filter(|row| row.shard != CATALOG));
