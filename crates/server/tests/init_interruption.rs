@@ -120,3 +120,16 @@ fn a_resumed_creation_keeps_foreign_files() {
     fs::remove_file(dir.join("newborn")).unwrap();
     assert_refused();
 }
+
+#[test]
+#[ignore = "slow"]
+fn init_saves_its_context_although_the_archive_does_not_work() {
+    let mut hosts = Hosts::new(2, 2, &format!("{PATIENT}\narchive = 'file:///data/file/archive'"));
+    fs::write(hosts.path("data/file"), "no directory").unwrap();
+    hosts.start_agent(1);
+    hosts.start_agent(2);
+
+    let error = hosts.ask("init cluster.toml -a").error(1);
+    assert!(error.contains("the cluster runs, but cannot archive"), "{error}");
+    hosts.shell("env -u OUTRIGGER_COORDINATOR outrigger kv put a 1").ok();
+}

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::admin_client::{Caller, Timeouts};
 use super::context::Context;
 use super::page::{Cell, Label, Page, Row, UNTITLED, columns};
-use crate::launcher::{ClusterRestore, EarlierRestore, create_cluster, plan_cluster};
+use crate::launcher::{ClusterRestore, EarlierRestore, archive, create_cluster, plan_cluster};
 use crate::output::{confirm, print_error, print_json, print_line};
 use crate::{Error, Verdict};
 
@@ -172,6 +172,7 @@ impl Init {
             ))?,
         };
 
+        // ORDER: the cluster runs, so the next command must find it even if its archive fails.
         let name = context.free_name();
         if name != config.name && !self.json {
             print_line(format_args!("context {} has other addresses, and is kept", config.name))?;
@@ -181,7 +182,19 @@ impl Init {
             format!("name it with --cluster, because no context was saved: {error}")
         });
         if !self.json {
-            print_line(format_args!("{saved}\nconnect to {address}"))?;
+            print_line(format_args!("{saved}"))?;
+        }
+
+        if config.archive().is_some() {
+            let status = archive::wait_restorable(&caller, &address, timeout, show_progress);
+            let status = runtime.block_on(status)?;
+            if !self.json {
+                print_line(format_args!("{status}"))?;
+            }
+        }
+
+        if !self.json {
+            print_line(format_args!("connect to {address}"))?;
         }
         Ok(Verdict::Good)
     }

@@ -76,9 +76,7 @@ pub(crate) async fn create_cluster(
     timeout: Duration,
 ) -> Result<String, Error> {
     let creation = ClusterCreation::begin(client, config, layout, show_progress, timeout).await?;
-    let address = creation.start(Vec::new(), None).await?;
-    creation.wait_for_archive(&address).await?;
-    Ok(address)
+    creation.start(Vec::new(), None).await
 }
 
 /// Waits until every replica is in sync.
@@ -271,17 +269,6 @@ impl<'a> ClusterCreation<'a> {
             state.shards.iter().filter(|shard| shard.shard != CATALOG).count()
         ))?;
         Ok(address)
-    }
-
-    pub(super) async fn wait_for_archive(&self, address: &str) -> Result<(), Error> {
-        if self.config.archive().is_none() {
-            return Ok(());
-        }
-
-        let status =
-            archive::wait_restorable(&self.client, address, self.timeout, self.show_progress)
-                .await?;
-        self.report(&status)
     }
 
     /// Derives an identity from the cluster's, so that a repeated creation gets the same one.

@@ -173,7 +173,6 @@ impl<'a> ClusterRestore<'a> {
 
         // ORDER: the coordinator routes no client before this.
         creation.execute(&address, &Request::RestorePartitionMap(self.map.clone())).await?;
-        creation.wait_for_archive(&address).await?;
         Ok(address)
     }
 
