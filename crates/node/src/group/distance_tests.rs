@@ -1,19 +1,22 @@
-//! Tests of nodes that are a round trip of 400 ms apart, and use TLS.
+//! Tests of nodes that are a round trip of 400 ms apart.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_testkit::eventually_async;
+use outrigger_replica::voters::{PaxosRequest, VoterRequest};
+use outrigger_testkit::{TIMEOUT, eventually_async};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::tests::{Counters, Group, add, wait_for_ready};
-use super::{Node, NodeConfig, NodeRole};
+use super::{Node, NodeConfig, NodeRole, directory};
 use crate::Readiness;
 use crate::identity::dev_ca::{CertificateAuthority, Subject};
 use crate::node_core::Request;
+use crate::voter_client::{VOTE_TIMEOUT, VoterConnection};
 
 const ROUND_TRIP: Duration = Duration::from_millis(400);
 
@@ -94,4 +97,41 @@ async fn distant_nodes_start_switch_over_fail_over_and_replace_a_disk() {
             && members.iter().all(|member| member.readiness == Some(Readiness::Ready))
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn requests_that_have_piled_up_do_not_keep_a_distant_voter_out_after_its_silence() {
+    let group = Group::new(2);
+    let node = group.open_with(0, &group.peers[..1]).await;
+    wait_for_ready(&node).await;
+
+    let local = &node.shared.local;
+    let vote = local.vote.acceptor().unwrap();
+    let identity = directory::identity(&local.config, vote.cluster(), local.instance);
+    let request = VoterRequest {
+        cluster: vote.cluster(),
+        voter: vote.id(),
+        from: local.instance,
+        op: 0,
+        request: PaxosRequest::Read,
+    };
+
+    let silent_port = TcpListener::bind(&group.peers[1]).await.unwrap();
+    let voter = Arc::new(VoterConnection::new(identity, None, group.peers[1..].to_vec()));
+    let (sender, mut replies) = unbounded_channel();
+    tokio::spawn(async move {
+        loop {
+            let voter = Arc::clone(&voter);
+            let request = request.clone();
+            let sender = sender.clone();
+            tokio::spawn(async move { sender.send(voter.ask(&request, VOTE_TIMEOUT).await).ok() });
+            sleep(ROUND_TRIP / 2).await;
+        }
+    });
+    assert_eq!(replies.recv().await, Some(None));
+
+    tokio::spawn(run_long_link(silent_port, group.peers[0].clone()));
+    let answered = async { while replies.recv().await == Some(None) {} };
+    timeout(TIMEOUT, answered).await.expect("the voter answers");
 }
