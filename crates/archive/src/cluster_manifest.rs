@@ -7,8 +7,9 @@
 //!
 //! A period is *open* while no rows can move. The coordinator closes it before any do.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use outrigger_wal::ClusterId;
@@ -20,7 +21,7 @@ use crate::error::{ArchiveError, Result};
 use crate::manifest::Manifest;
 use crate::owner::check_writer;
 use crate::target::Time;
-use crate::timeline::Position;
+use crate::timeline::{Position, Window};
 
 pub(crate) const NAME: &str = crate::objects::CLUSTER_MANIFEST;
 const MAX_SHARDS: usize = u16::MAX as usize;
@@ -84,23 +85,48 @@ pub(crate) struct Period {
     pub(crate) layout: Layout,
     pub(crate) first: Cut,
     pub(crate) last: Cut,
+    /// The generations that have recorded these two cuts.
+    first_generation: ClusterId,
+    last_generation: ClusterId,
     pub(crate) is_open: bool,
 }
 
+/// Compares a position of one of `generations` with a `bound` that a generation has recorded.
+fn compare(
+    position: Position,
+    generations: &Range<ClusterId>,
+    bound: Position,
+    recorded_by: ClusterId,
+) -> Ordering {
+    if generations.contains(&recorded_by) {
+        position.cmp(&bound)
+    } else {
+        generations.start.cmp(&recorded_by)
+    }
+}
+
 impl Period {
-    /// Returns the position within this period that is nearest to `wanted`.
-    pub(crate) fn clamp(&self, shard: i32, wanted: Position) -> Position {
-        let mut position = wanted;
-        if let Some(first) = self.first.positions.get(&shard) {
-            position = position.max(*first);
+    /// Returns the position within this period that is nearest to `wanted`. For `generations`, see
+    /// [`Manifest::generations_of`].
+    pub(crate) fn clamp(
+        &self,
+        shard: i32,
+        wanted: Position,
+        generations: &Range<ClusterId>,
+    ) -> Position {
+        if let Some(&first) = self.first.positions.get(&shard)
+            && compare(wanted, generations, first, self.first_generation).is_lt()
+        {
+            return first;
         }
 
         if !self.is_open
-            && let Some(last) = self.last.positions.get(&shard)
+            && let Some(&last) = self.last.positions.get(&shard)
+            && compare(wanted, generations, last, self.last_generation).is_gt()
         {
-            position = position.min(*last);
+            return last;
         }
-        position
+        wanted
     }
 
     /// Returns whether a shard of the cut is before this period. That happens when an earlier
@@ -117,13 +143,20 @@ impl Period {
         let Some(first) = self.first.positions.get(&manifest.shard) else { return false };
         let Some(last) = self.last.positions.get(&manifest.shard) else { return false };
 
+        let compare_at = |window: &Window<'_>, lsn, bound: &Position, recorded_by| {
+            let position = window.timeline.tip.position(lsn);
+            compare(position, &manifest.generations_of(position), *bound, recorded_by)
+        };
+
         // If no window reaches the period, its log has not expired: it is not uploaded yet.
-        let oldest_start = manifest
+        let mut reaching = manifest
             .windows()
-            .filter(|window| window.timeline.tip.position(window.end) >= *first)
-            .map(|window| window.timeline.tip.position(window.snapshot.at))
-            .min();
-        oldest_start.is_some_and(|start| start > *last)
+            .filter(|window| compare_at(window, window.end, first, self.first_generation).is_ge())
+            .peekable();
+        reaching.peek().is_some()
+            && reaching.all(|window| {
+                compare_at(&window, window.snapshot.at, last, self.last_generation).is_gt()
+            })
     }
 }
 
@@ -142,7 +175,7 @@ pub(crate) struct ClusterManifest {
 impl Checked for ClusterManifest {
     fn check(&self) -> std::result::Result<(), Flaw> {
         // Each shard of a layout costs its readers two requests.
-        if self.periods.iter().any(|period| period.layout.shards.len() > MAX_SHARDS) {
+        if self.shards().len() > MAX_SHARDS {
             return Err("has more shards than a cluster can have");
         }
         Ok(())
@@ -152,15 +185,17 @@ impl Checked for ClusterManifest {
 impl ClusterManifest {
     fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&Cut>) {
         if let Some(period) = self.periods.last_mut() {
-            let is_same = period.layout.fingerprint() == layout.fingerprint()
-                && cut.is_none_or(|cut| !period.begins_after(cut));
-            period.is_open = is_same && is_open;
-            if is_same {
-                if let Some(cut) = cut {
-                    period.last.began = cut.began;
-                    period.last.ended = cut.ended;
-                    period.last.positions.extend(&cut.positions);
-                }
+            let is_same = period.layout.fingerprint() == layout.fingerprint();
+            if is_same && let Some(cut) = cut {
+                period.last.began = cut.began;
+                period.last.ended = cut.ended;
+                period.last.positions.extend(&cut.positions);
+                period.last_generation = self.cluster;
+            }
+
+            let continues = is_same && cut.is_none_or(|cut| !period.begins_after(cut));
+            period.is_open = continues && is_open;
+            if continues {
                 return;
             }
         }
@@ -170,9 +205,19 @@ impl ClusterManifest {
                 layout: layout.clone(),
                 first: cut.clone(),
                 last: cut.clone(),
+                first_generation: self.cluster,
+                last_generation: self.cluster,
                 is_open,
             });
         }
+    }
+
+    /// Returns the shards of all periods and restore points. The newest layout lacks those of an
+    /// expansion that was cancelled.
+    pub(crate) fn shards(&self) -> BTreeSet<i32> {
+        let of_periods = self.periods.iter().map(|period| &period.layout);
+        let layouts = of_periods.chain(self.points.iter().map(|point| &point.layout));
+        layouts.flat_map(|layout| &layout.shards).copied().collect()
     }
 
     /// Returns the period of the layout with this fingerprint.
@@ -301,6 +346,7 @@ impl Archive {
 mod tests {
     use super::*;
 
+    const GENERATIONS: Range<ClusterId> = ClusterId(0)..ClusterId(1);
     const OPEN: bool = true;
     const CLOSED: bool = false;
 
@@ -323,10 +369,11 @@ mod tests {
     fn no_clock_takes_a_shard_beyond_its_partition_map() {
         let mut manifest = ClusterManifest::default();
         observe(&mut manifest, 1, OPEN, Some(10));
-        assert_eq!(manifest.periods[0].clamp(0, at(15)), at(15));
+        assert_eq!(manifest.periods[0].clamp(0, at(15), &GENERATIONS), at(15));
         observe(&mut manifest, 1, CLOSED, Some(20));
         observe(&mut manifest, 2, OPEN, Some(40));
-        let clamped = manifest.periods.iter().map(|period| period.clamp(0, at(35)).lsn);
+        let clamped =
+            manifest.periods.iter().map(|period| period.clamp(0, at(35), &GENERATIONS).lsn);
         assert_eq!(Vec::from_iter(clamped), [20, 40]);
     }
 
@@ -335,7 +382,7 @@ mod tests {
         let mut manifest = ClusterManifest::default();
         observe(&mut manifest, 1, OPEN, Some(30));
         observe(&mut manifest, 1, OPEN, Some(10));
-        assert_eq!(manifest.periods.last().unwrap().clamp(0, at(15)), at(15));
+        assert_eq!(manifest.periods.last().unwrap().clamp(0, at(15), &GENERATIONS), at(15));
     }
 
     #[test]

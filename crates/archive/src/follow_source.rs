@@ -39,7 +39,7 @@ impl FollowedLog {
     }
 
     pub(crate) fn timeline_in<'a>(&self, manifest: &'a Manifest) -> Result<&'a Timeline> {
-        if manifest.log != self.log {
+        if manifest.timelines().all(|timeline| timeline.branch.log != self.log) {
             let cause = "the archive is not that of this site's source; create the site again";
             return Err(ArchiveError::NotRestorable(cause.to_owned()));
         }
@@ -127,7 +127,7 @@ impl FollowSource {
             log.timeline_in(manifest)?;
         }
 
-        let manifests = || inventory.shards.values();
+        let manifests = || inventory.present_shards();
         let interval = manifests().map(|manifest| manifest.interval).max().unwrap_or_default();
         let is_stopped = manifests()
             .all(|manifest| manifest.closed_at == Some(manifest.current.end()))

@@ -277,7 +277,8 @@ impl Task {
         // ORDER: if the period is still open now, no rows have moved in the log of that manifest.
         let cluster = self.archive.cluster_manifest()?;
         let period = cluster.period(self.source.layout)?;
-        let to = period.clamp(shard, timeline.end()).lsn.min(timeline.tip.lsn);
+        let generations = manifest.generations_of(timeline.end());
+        let to = period.clamp(shard, timeline.end(), &generations).lsn.min(timeline.tip.lsn);
         self.archive.read_log(&manifest, timeline, cursor.lsn, to, |block| {
             self.shared.status.lock().lag_bytes = to.saturating_sub(cursor.lsn);
             self.repeat(&block, to, cursor)

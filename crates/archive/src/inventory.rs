@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, OUTDATED};
@@ -16,7 +17,7 @@ use crate::manifest::{Manifest, not_archived};
 use crate::options::ArchiveOptions;
 use crate::retention::expire;
 use crate::target::{Target, Time};
-use crate::timeline::{Position, Snapshot, Window};
+use crate::timeline::{Branch, Position, Snapshot, Window};
 
 /// A new shard is empty. If it has no snapshot after this time, its archive is lost or fails.
 const FIRST_SNAPSHOT_TIME: Duration = Duration::from_secs(20);
@@ -38,9 +39,9 @@ pub struct ShardPlan {
 
 impl ShardPlan {
     pub(crate) fn new(manifest: &Manifest, window: &Window<'_>, end: Position) -> Self {
-        let Manifest { shard, log, segment_bytes, .. } = *manifest;
+        let Branch { log, segment_bytes, .. } = window.timeline.branch;
         Self {
-            shard,
+            shard: manifest.shard,
             end,
             segment_bytes,
             log,
@@ -82,6 +83,8 @@ pub struct Plan {
 #[non_exhaustive]
 pub struct ShardSummary {
     pub shard: i32,
+    /// The latest generation that has archived it.
+    pub generation: ClusterId,
     /// The end of its log.
     pub end: Position,
     /// Its newest restorable moment.
@@ -101,6 +104,7 @@ impl ShardSummary {
 
         Self {
             shard: manifest.shard,
+            generation: manifest.cluster,
             end: manifest.current.end(),
             restorable_until: manifest.restorable_until(),
             log_bytes: extents.map(|extent| extent.log_bytes).fold(0, u64::saturating_add),
@@ -147,7 +151,7 @@ impl Inventory {
     pub(crate) fn check(archive: &Archive, findings: &mut Vec<ArchiveError>) -> Result<Self> {
         let before = archive.cluster_manifest()?;
         let mut shards = BTreeMap::new();
-        for shard in before.periods.last().iter().flat_map(|period| &period.layout.shards) {
+        for shard in &before.shards() {
             let name = Manifest::name(*shard);
             match archive.check_manifest::<Manifest>(&name, findings)? {
                 Some(found) if !found.cluster.is_same_cluster(before.cluster) => {
@@ -239,9 +243,25 @@ impl Inventory {
         }
     }
 
-    /// Describes each shard.
+    /// Describes each shard of the newest layout.
     pub fn shards(&self) -> impl Iterator<Item = ShardSummary> {
-        self.shards.values().map(ShardSummary::new)
+        self.present_shards().map(ShardSummary::new)
+    }
+
+    pub(crate) fn present_shards(&self) -> impl Iterator<Item = &Manifest> {
+        let all = self.cluster.periods.last().into_iter().flat_map(|period| &period.layout.shards);
+        all.filter_map(|shard| self.shards.get(shard))
+    }
+
+    /// Returns the newest time to which one shard can be restored, whatever the others lack.
+    #[must_use]
+    pub fn latest_time_of(&self, shard: i32) -> Option<Time> {
+        let own = merged(self.shards.get(&shard)?.windows().flat_map(|window| window.restorable()));
+        let periods = self.cluster.timed_periods();
+        let periods = periods.filter(|(period, _)| period.layout.shards.contains(&shard));
+
+        let common = intersection(&own, &merged(periods.map(|(_, times)| times)));
+        common.last().map(|times| *times.end())
     }
 
     /// Returns the times to which all shards can be restored, the oldest first.
@@ -462,7 +482,8 @@ impl Inventory {
         mut positions: BTreeMap<i32, Position>,
     ) -> Option<Plan> {
         for (shard, position) in &mut positions {
-            *position = period.clamp(*shard, *position);
+            let generations = self.shards.get(shard)?.generations_of(*position);
+            *position = period.clamp(*shard, *position, &generations);
         }
         let time = if period.is_open { time } else { time.min(period.last.began) };
         self.plan_positions(&period.layout, time, &positions)

@@ -108,13 +108,14 @@ impl Archive {
 
         let start = extents.first().map_or(from, |first| first.from.min(from));
         let mut tip = Tip { lsn: start, ..Tip::default() };
+        let log = timeline.branch.log;
         let objects = extents.iter().map(|extent| extent.object.clone()).collect();
         self.read_ahead(objects, |payloads| {
             for (extent, payload) in extents.iter().zip(payloads) {
                 if extent.from != tip.lsn {
                     break;
                 }
-                for_each_block(&extent.object.name, payload?, manifest.log, &mut tip, |block| {
+                for_each_block(&extent.object.name, payload?, log, &mut tip, |block| {
                     if block.end().0 > from && block.lsn().0 < to { take(block) } else { Ok(()) }
                 })?;
             }

@@ -7,6 +7,7 @@
 //! series, and touches only older objects. A deleted name never enters a manifest again.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_wal::ClusterId;
@@ -18,15 +19,13 @@ use crate::document::{Checked, Flaw, MAX_INDEX_BYTES, encode};
 use crate::error::{ArchiveError, Result};
 use crate::owner::check_writer;
 use crate::target::Time;
-use crate::timeline::{Position, Timeline, Window};
+use crate::timeline::{Branch, Position, Timeline, Window};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     /// The latest generation whose primary has written here.
     pub(crate) cluster: ClusterId,
     pub(crate) shard: i32,
-    pub(crate) log: u128,
-    pub(crate) segment_bytes: u64,
     /// An early position. Groups with equal peers have equal ids, but do not share this.
     pub(crate) origin: Position,
     pub(crate) series: u64,
@@ -103,12 +102,12 @@ impl Manifest {
     }
 
     /// Ends the current timeline, and begins the next one at `start`.
-    pub(crate) fn begin_timeline(&mut self, start: Position, now: Time) {
+    pub(crate) fn begin_timeline(&mut self, branch: Branch, start: Position, now: Time) {
         if self.current.was_clock_ahead(now) {
             self.current.complete = self.current.skipped.start;
         }
 
-        let next = Timeline::new(self.current.number.saturating_add(1), start, now);
+        let next = Timeline::new(self.current.number.saturating_add(1), branch, start, now);
         self.earlier.push(std::mem::replace(&mut self.current, next));
         self.uploader = 0;
         self.raise_series();
@@ -132,6 +131,16 @@ impl Manifest {
         self.timelines().find(|timeline| timeline.number == number).ok_or_else(|| self.expired())
     }
 
+    /// Returns the generations whose positions can be compared with this archived one.
+    pub(crate) fn generations_of(&self, position: Position) -> Range<ClusterId> {
+        let own = self.timelines().rfind(|timeline| timeline.contains(position));
+        let first = own.unwrap_or(&self.current).branch.generation;
+
+        let mut branches = self.timelines().map(|timeline| timeline.branch.generation);
+        let next = branches.find(|generation| *generation > first);
+        first..next.unwrap_or(ClusterId(self.cluster.0.saturating_add(1)))
+    }
+
     pub(crate) fn expired(&self) -> ArchiveError {
         ArchiveError::NotRestorable(format!(
             "the archive no longer has the needed log of content {}; restore a later moment",
@@ -148,9 +157,11 @@ impl Manifest {
         self.windows().any(|window| window.contains(position))
     }
 
-    /// Returns the newest restorable moment.
+    /// Returns the newest restorable moment of the present log.
     pub(crate) fn restorable_until(&self) -> Option<Time> {
-        self.windows().find(|window| !window.times.is_empty()).map(|window| *window.times.end())
+        let log = self.current.branch.log;
+        let mut windows = self.windows().filter(|window| window.timeline.branch.log == log);
+        windows.find(|window| !window.times.is_empty()).map(|window| *window.times.end())
     }
 }
 

@@ -112,7 +112,7 @@ impl Archive {
 
         let mut is_found = before.points.iter().any(|point| point.name == name);
         let is_deleted = |pin: &Pin| pin.name == name && pin.deletions < after.deletions;
-        for shard in after.periods.last().iter().flat_map(|period| &period.layout.shards) {
+        for shard in before.shards().union(&after.shards()) {
             self.with_reserve(|| {
                 self.change(*shard, |manifest| {
                     is_found |= manifest.pins.iter().any(is_deleted);

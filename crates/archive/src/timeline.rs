@@ -1,14 +1,15 @@
 //! A timeline: archived log of one shard that continues without a fork, and its snapshots.
 //!
 //! A failover continues the timeline. A new one begins after an accepted loss of data, after log
-//! was recycled before it was archived, and after a clock was far ahead. Retention and corruption
-//! leave holes in a timeline.
+//! was recycled before it was archived, after a clock was far ahead, and when a shard begins again
+//! with an empty log. Retention and corruption leave holes in a timeline.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
+use outrigger_replica::Identity;
 use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::{ClusterId, Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ObjectRef;
@@ -115,9 +116,26 @@ impl Tip {
     }
 }
 
+/// A history in which positions only grow. A generation that lacks archived commits begins another
+/// one, because its epochs may be lower than theirs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Branch {
+    /// The generation that has begun it.
+    pub(crate) generation: ClusterId,
+    pub(crate) log: u128,
+    pub(crate) segment_bytes: u64,
+}
+
+impl From<Identity> for Branch {
+    fn from(Identity { cluster, log, segment_bytes, .. }: Identity) -> Self {
+        Self { generation: cluster, log: log.0, segment_bytes }
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Timeline {
     pub(crate) number: u64,
+    pub(crate) branch: Branch,
     pub(crate) start: u64,
     pub(crate) began: Time,
     pub(crate) tip: Tip,
@@ -152,9 +170,10 @@ impl Window<'_> {
 
 impl Timeline {
     /// Returns a timeline without log. Everything before `start` was sealed by `began`.
-    pub(crate) fn new(number: u64, start: Position, began: Time) -> Self {
+    pub(crate) fn new(number: u64, branch: Branch, start: Position, began: Time) -> Self {
         Self {
             number,
+            branch,
             start: start.lsn,
             began,
             tip: Tip { lsn: start.lsn, sealed: began, epochs: vec![start], ..Tip::default() },

@@ -40,6 +40,8 @@ enum Relation {
     Forked,
     /// An earlier generation has written the manifest last.
     Inherited,
+    /// The shard has begun again with an empty log, before or after that of this replica.
+    OtherLog,
 }
 
 fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Relation> {
@@ -51,8 +53,8 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
     };
 
     check_writer(manifest.cluster, identity.cluster)?;
-    if manifest.log != identity.log.0 {
-        return Err(ArchiveError::Foreign);
+    if manifest.current.branch.log != identity.log.0 {
+        return Ok(Relation::OtherLog);
     }
     if manifest.cluster != identity.cluster {
         return Ok(Relation::Inherited);
@@ -196,6 +198,9 @@ impl Uploader {
         if relation == Relation::Behind && is_primary {
             return Err(ArchiveError::Diverged);
         }
+        if relation == Relation::OtherLog {
+            return self.replace_log(source, &seen);
+        }
         if relation == Relation::Inherited
             && let Some(confirmed) = confirmed
         {
@@ -222,7 +227,7 @@ impl Uploader {
             Relation::Continues => seen.current.was_clock_ahead(now),
             Relation::Gap => view.is_preferred || now.since(gap.since) >= gap_patience,
             Relation::Forked => true,
-            Relation::Behind | Relation::Inherited => false,
+            Relation::Behind | Relation::Inherited | Relation::OtherLog => false,
         };
         if needs_timeline && let Some(confirmed) = confirmed {
             return self.begin_timeline(source, Some(&seen), confirmed.position);
@@ -368,10 +373,35 @@ impl Uploader {
             let archived = manifest.current.end();
             if archived.lsn > end.lsn || source.position(Lsn(archived.lsn)) != Some(archived) {
                 manifest.origin = origin_of(source, end);
-                manifest.begin_timeline(end, now);
+                manifest.begin_timeline(identity.into(), end, now);
             }
         })?;
         self.keep(source, manifest);
+        Ok(true)
+    }
+
+    /// Begins a timeline with this primary's log, once the coordinator has recorded a position of it.
+    /// That tells it from a log that was given up, whose primary may still run. The earlier
+    /// timelines stay restorable.
+    fn replace_log(&mut self, source: &dyn Source, seen: &Manifest) -> Result<bool> {
+        // Without a coordinator, no shard ever begins again.
+        let period = self.archive.cluster_manifest()?.periods.pop();
+        let period = period.filter(|it| it.layout.map.is_some()).ok_or(ArchiveError::Foreign)?;
+
+        let recorded = period.last.positions.get(&seen.shard);
+        let is_recorded = recorded.is_some_and(|at| source.position(Lsn(at.lsn)) == Some(*at));
+        let Some(confirmed) = self.confirmed.filter(|_| is_recorded) else { return Ok(false) };
+
+        let identity = source.identity();
+        let start = confirmed.position;
+        source.retain(Lsn(start.lsn));
+        self.archive.change_as(identity.cluster, seen.shard, |manifest| {
+            if manifest.current.branch == seen.current.branch {
+                manifest.cluster = identity.cluster;
+                manifest.origin = origin_of(source, start);
+                manifest.begin_timeline(identity.into(), start, source.now());
+            }
+        })?;
         Ok(true)
     }
 
@@ -392,8 +422,6 @@ impl Uploader {
                 return Ok(Manifest {
                     cluster: identity.cluster,
                     shard: identity.shard.0,
-                    log: identity.log.0,
-                    segment_bytes: identity.segment_bytes,
                     origin,
                     series: 1,
                     uptime: Uptime::new(now),
@@ -404,13 +432,13 @@ impl Uploader {
                     wants_snapshot: false,
                     pins: Vec::new(),
                     earlier: Vec::new(),
-                    current: Timeline::new(1, start, now),
+                    current: Timeline::new(1, identity.into(), start, now),
                 });
             };
 
             check_writer(manifest.cluster, identity.cluster)?;
             if seen.is_some_and(|seen| seen.current.tip == manifest.current.tip) {
-                manifest.begin_timeline(start, now);
+                manifest.begin_timeline(manifest.current.branch, start, now);
             }
             Ok(manifest)
         })?;
@@ -479,7 +507,13 @@ impl Uploader {
         }
 
         let adopted = self.archive.read_unlisted(&object.name).and_then(|payload| {
-            for_each_block(&object.name, payload.clone(), seen.log, tip, |_| Ok(()))?;
+            for_each_block(
+                &object.name,
+                payload.clone(),
+                seen.current.branch.log,
+                tip,
+                |_| Ok(()),
+            )?;
             Ok(Some(ObjectRef::new(object.name.clone(), &payload)))
         });
         if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {

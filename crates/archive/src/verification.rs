@@ -93,7 +93,6 @@ pub(crate) fn check(
             listed = trusted.len().max(listed);
             let mut check = ShardCheck {
                 archive,
-                log: manifest.log,
                 progress,
                 trusted,
                 read,
@@ -152,7 +151,6 @@ fn state_name(snapshot: &Snapshot) -> String {
 
 struct ShardCheck<'a> {
     archive: &'a Archive,
-    log: u128,
     progress: &'a mut dyn FnMut(u64),
     /// The objects that count as sound without being read, if their size is right.
     trusted: Listing,
@@ -197,7 +195,7 @@ impl ShardCheck<'_> {
                 }
                 _ => group.to_vec(),
             };
-            self.read_log(&objects, &mut tip)?;
+            self.read_log(timeline.branch.log, &objects, &mut tip)?;
 
             let count = objects.len();
             objects.retain(|extent| !self.found.contains_key(&extent.object.name));
@@ -219,7 +217,7 @@ impl ShardCheck<'_> {
         Ok(())
     }
 
-    fn read_log(&mut self, extents: &[Extent], tip: &mut Tip) -> Result<()> {
+    fn read_log(&mut self, log: u128, extents: &[Extent], tip: &mut Tip) -> Result<()> {
         let is_first = tip.lsn == 0;
         if is_first && let Some(sample) = extents.iter().min_by_key(|extent| extent.object.bytes) {
             self.trusted.remove(name_hash(&sample.object.name));
@@ -233,9 +231,8 @@ impl ShardCheck<'_> {
                 *tip = Tip { lsn: *from, ..Tip::default() };
             }
 
-            let read = payload.and_then(|payload| {
-                for_each_block(&object.name, payload, self.log, tip, |_| Ok(()))
-            });
+            let read = payload
+                .and_then(|payload| for_each_block(&object.name, payload, log, tip, |_| Ok(())));
             if self.record(&object.name, read)?.is_some() {
                 (self.progress)(object.bytes);
             }

@@ -161,10 +161,14 @@ pub(crate) fn replay(
 
     let manifest =
         archive.check_manifest::<Manifest>(&Manifest::name(plan.shard), &mut Vec::new())?;
-    let manifest =
-        manifest.filter(|manifest| manifest.log == plan.log).ok_or(ArchiveError::NoArchive)?;
+    let manifest = manifest.ok_or(ArchiveError::NoArchive)?;
+    let timeline = manifest.timeline(plan.timeline)?;
+    if timeline.branch.log != plan.log {
+        return Err(ArchiveError::NoArchive);
+    }
+
     let mut run = Vec::new();
-    archive.read_log(&manifest, manifest.timeline(plan.timeline)?, from, to, |block| {
+    archive.read_log(&manifest, timeline, from, to, |block| {
         run.append(&mut records(&block, from, to)?);
         let end = block.end().min(Lsn(to));
         if run.len() >= RUN_RECORDS || end.since(store.applied()) >= RUN_BYTES || end.0 == to {

@@ -1,8 +1,8 @@
 //! The archive of a cluster whose lost hosts keep running after a new generation was founded.
 
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, LogId};
 
-use super::site::{Site, time};
+use super::site::{Replica, Site, time};
 use super::{CLUSTER, OPEN};
 use crate::*;
 
@@ -77,4 +77,56 @@ fn the_coordinator_of_an_earlier_generation_is_refused_whatever_its_epoch() {
     record(CLUSTER, 9).unwrap();
     record(second_generation(), 2).unwrap();
     assert!(matches!(record(CLUSTER, 10), Err(ArchiveError::Superseded)));
+}
+
+/// Records the end of a primary's log, as its coordinator does.
+fn record_cut(site: &Site, map: u8) {
+    let RestorePoint { mut layout, cut, .. } = site.point("");
+    layout.map = Some(RowMap { version: map.into(), moves: None, value: vec![map] });
+    site.archive.record_layout(site.replica.cluster, 1, &layout, OPEN, Some(&cut)).unwrap();
+}
+
+/// Returns the primary of the same shard with an empty log, at second 1,030.
+fn begin_empty(old: &Site, generation: ClusterId) -> Site {
+    let mut new = old.copy();
+    new.replica = Replica::default();
+    new.replica.cluster = generation;
+    new.replica.log = LogId(2);
+    new.replica.commit(1, 1030);
+
+    new.round(1030).unwrap();
+    record_cut(&new, 1);
+    new.round(1030).unwrap();
+    new
+}
+
+#[test]
+fn the_last_state_of_a_shard_stays_restorable_after_it_has_begun_empty() {
+    // The first position of the new log is after the first cut, or before it.
+    for rows_before_cut in [0, 3] {
+        let mut old = Site::new();
+        old.write(1006..1006 + rows_before_cut);
+        record_cut(&old, 1);
+        old.write(1010..1020);
+        let point = old.inventory().latest_time_of(0).unwrap();
+
+        let mut new = begin_empty(&old, second_generation());
+        new.write([1040]);
+        record_cut(&new, 2);
+
+        assert_eq!(new.latest(), new.replica.end());
+        let plan = new.inventory().plan(&Target::Time(point)).unwrap();
+        assert_eq!(plan.shards[0].end, old.replica.end());
+        assert!(verify(&new.archive, &mut |_| {}).unwrap().findings.is_empty());
+    }
+}
+
+#[test]
+fn a_log_that_was_given_up_does_not_take_the_archive_back() {
+    let mut old = Site::new();
+    record_cut(&old, 1);
+    let new = begin_empty(&old, CLUSTER);
+
+    old.write([1040]);
+    assert_eq!(new.latest(), new.replica.end());
 }

@@ -127,6 +127,7 @@ impl Objects for Bucket {
 #[derive(Default)]
 pub(super) struct Replica {
     pub(super) cluster: ClusterId,
+    pub(super) log: outrigger_wal::LogId,
     pub(super) is_mirror: bool,
     pub(super) has_mirror: bool,
     pub(super) accepted_loss_epoch: u64,
@@ -141,7 +142,7 @@ pub(super) struct Replica {
 impl Replica {
     /// Commits a row, or the first block of this epoch.
     pub(super) fn commit(&mut self, number: u64, seconds: u64) {
-        let epoch = Epoch { number, nonce: 7 };
+        let epoch = Epoch { number, nonce: 7 + self.log.0 };
         let log = self.identity().log;
         let last =
             self.blocks.last().map(|(epoch, block)| (*epoch, block.end(), block.hash_after()));
@@ -178,7 +179,7 @@ impl Replica {
 impl Source for Replica {
     fn identity(&self) -> Identity {
         let instance = InstanceId(1 + u128::from(self.is_mirror));
-        Identity { cluster: self.cluster, instance, ..Identity::default() }
+        Identity { cluster: self.cluster, log: self.log, instance, ..Identity::default() }
     }
 
     fn now(&self) -> Time {
