@@ -52,8 +52,8 @@ pub use catalog::tables::{
     MAX_ROW_TEXT_BYTES, Rebuild, STATUS_ROW_PREFIX,
 };
 pub use catalog::{
-    Catalog, CatalogBackup, CatalogError, CatalogState, Change, ChangeOutcome, MoveProgress,
-    Operation, PartitionMap, Record, ShardEntry, Ticket,
+    Catalog, CatalogBackup, CatalogError, CatalogState, Change, ChangeOutcome, InSyncSet,
+    MoveProgress, Operation, PartitionMap, Record, ShardEntry, Ticket,
 };
 pub use client::admin_rpc::{ask_coordinator, ask_coordinator_once, locate_shard};
 pub use client::agent_rpc::{AgentTarget, VoterAnswer, ask_agent, read_voters};
@@ -97,8 +97,8 @@ pub use failover::{
     decide_failover,
 };
 pub use founding::{
-    ClusterFounding, ClusterFoundingError, FoundingAction, FoundingInput, FoundingOptions,
-    FoundingOutcome, FoundingPlan,
+    ArchiveLead, ArchivedContent, ClusterFounding, ClusterFoundingError, ContentRisk,
+    FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Survivor,
 };
 pub use service::application::{
     Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,

@@ -592,6 +592,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     let config = support::pair();
     let accepted = ControlState {
         last_upload: None,
+        end: None,
         identity: outrigger_replica::Identity {
             cluster: CLUSTER,
             shard: ShardId(0),

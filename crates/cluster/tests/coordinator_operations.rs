@@ -8,7 +8,8 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{
-    Change, Dbid, DesiredState, ExitCause, Host, Input, Instance, ProcessState,
+    Change, Dbid, DesiredState, ExitCause, Host, Input, Instance, MoveProgress, PartitionMap,
+    ProcessState,
 };
 use outrigger_net::Message;
 use outrigger_wal::{InstanceId, ShardId};
@@ -106,6 +107,59 @@ fn a_shard_is_added_only_after_the_hosts_of_the_others_have_stored_its_place() {
     assert_eq!(fleet.finish(id).outcome, Some(Outcome::Done));
     fleet.settle();
     assert_eq!(fleet.config(2).members().count(), 2);
+}
+
+/// Proposes a map as the service does. With `moved`, rows are on their way to shard 2.
+fn propose_map(fleet: &mut Fleet, expected: u64, moved: Option<u32>) {
+    let moves = moved.map(|moved| MoveProgress { moved, planned: 9 });
+    let shards = (0..if moves.is_some() { 3 } else { 2 }).map(ShardId).collect();
+    let map = PartitionMap { version: expected + 1, shards, moves, value: "rows".into() };
+    fleet.world.step(Input::SetPartitionMap { id: expected, expected, map: map.into() });
+    fleet.run(Duration::from_millis(100));
+}
+
+/// Returns a cluster whose first operation has begun to copy rows, under map 2.
+fn expanding() -> Fleet {
+    let mut fleet = Fleet::mirrored(2, 2);
+    propose_map(&mut fleet, 0, None);
+    fleet.submit(expansion());
+    fleet.run(Duration::from_secs(3));
+    propose_map(&mut fleet, 1, Some(0));
+    fleet
+}
+
+#[test]
+fn no_bucket_moves_after_an_expansion_is_cancelled_and_its_shards_are_removed() {
+    for lost in [&["sdw3", "sdw4"][..], &["sdw3"], &[]] {
+        let mut fleet = expanding();
+        for host in lost {
+            fleet.lose_host(host);
+        }
+        fleet.ask(&Request::Cancel(OperationId(1)));
+
+        propose_map(&mut fleet, 2, Some(1));
+        fleet.restart(4);
+        propose_map(&mut fleet, 2, None);
+
+        assert_eq!(fleet.finish(OperationId(1)).outcome, Some(Outcome::Cancelled));
+        assert!(fleet.state().instances.iter().all(|instance| instance.row.shard != ShardId(2)));
+    }
+}
+
+#[test]
+fn an_expansion_cannot_be_cancelled_once_a_bucket_has_moved() {
+    let mut fleet = expanding();
+    propose_map(&mut fleet, 2, Some(1));
+    assert!(fleet.denied(&Request::Cancel(OperationId(1))).contains("rows have moved"));
+}
+
+#[test]
+fn an_expansion_cannot_be_cancelled_by_a_map_that_comes_from_a_backup() {
+    let mut state = expanding().world.catalog.read(Clone::clone);
+    state.has_inherited_expansion = true;
+
+    let cancel = Change::CancelExpansion(OperationId(1));
+    assert!(state.apply(0, &cancel, outrigger_replica::Rules::all()).is_err());
 }
 
 #[test]

@@ -6,21 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use outrigger_archive::{Location, Time};
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::{MAX_INSTANCES, Role};
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, CATALOG, CatalogBackup, CatalogError, CatalogState, Change,
-    ClusterFounding, ClusterFoundingError, ClusterRunState, ControlState, DataDirState, Dbid,
-    DesiredState, FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan,
-    Host, Instance, InstanceInventory, InstanceSpec, MoveProgress, PartitionMap, ProcessState,
-    ShardEntry, StoredCatalogBackup,
+    AgentRequest, AgentResponse, ArchiveLead, ArchiveSettings, ArchivedContent, CATALOG,
+    CatalogBackup, CatalogError, CatalogState, Change, ClusterFounding, ClusterFoundingError,
+    ClusterRunState, ControlState, DataDirState, Dbid, DesiredState, FoundingAction, FoundingInput,
+    FoundingOptions, FoundingOutcome, FoundingPlan, Host, InSyncSet, Instance, InstanceInventory,
+    InstanceSpec, MoveProgress, PartitionMap, ProcessState, ShardEntry, StoredCatalogBackup,
+    Survivor,
 };
 use outrigger_net::rpc::{Codec, Encoding};
-use outrigger_net::{History, ShardConfig};
+use outrigger_net::{ConfigVersion, History, ShardConfig};
 use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
 use outrigger_replica::{Identity, Register, Rules, first_config};
 use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
 const CLUSTER: ClusterId = ClusterId(7);
 /// The dbid, the content and the host of each instance.
@@ -46,6 +48,9 @@ struct Agents {
     checkpoint: Option<CatalogState>,
     /// The checkpoint that the standby writes when the seal stops it.
     late_checkpoint: Option<CatalogState>,
+    archived: Result<BTreeMap<ShardId, ArchivedContent>, String>,
+    /// The configurations in the control files.
+    configs: BTreeMap<u16, ShardConfig>,
 }
 
 struct Founded {
@@ -128,6 +133,18 @@ fn expanded_rows() -> CatalogState {
     state
 }
 
+fn without(lost: &[&str]) -> FoundingOptions {
+    let lost = lost.iter().map(|host| (*host).to_owned()).collect();
+    FoundingOptions { lost, ..FoundingOptions::default() }
+}
+
+/// Returns the rows after these members of content 0 were recorded, at the time 77.
+fn rows_with_members(members: &[u16]) -> CatalogState {
+    let members = members.iter().copied().map(Dbid).collect();
+    let set = InSyncSet { members, version: ConfigVersion(5), since: 77 };
+    CatalogState { in_sync_sets: [(ShardId(0), set)].into(), revision: 1, ..rows() }
+}
+
 impl Agents {
     /// Returns a cluster whose logs are all equal.
     fn answering(hosts: &[&str]) -> Self {
@@ -140,6 +157,8 @@ impl Agents {
             late: BTreeMap::new(),
             checkpoint: None,
             late_checkpoint: None,
+            archived: Err("no answer".to_owned()),
+            configs: BTreeMap::new(),
         }
     }
 
@@ -148,8 +167,23 @@ impl Agents {
     }
 
     fn found(&mut self, lost: &[&str]) -> Result<Founded, ClusterFoundingError> {
-        let lost = lost.iter().map(|host| (*host).to_owned()).collect();
-        self.found_with(FoundingOptions { lost, ..FoundingOptions::default() })
+        self.found_with(without(lost))
+    }
+
+    /// Returns the plan of a founding that is refused before it has sealed anything.
+    fn refused_plan(&mut self, options: FoundingOptions) -> FoundingPlan {
+        let refusal = self.found_with(options).err();
+        let Some(ClusterFoundingError::NeedsConsent(plan)) = refusal else { panic!("{refusal:?}") };
+        assert!(self.standings.values().all(Standing::is_active));
+        *plan
+    }
+
+    /// Lets these hosts work in a generation, with its first catalog as their backup.
+    fn enter(&mut self, founded: Founded, hosts: &[&str]) {
+        let standing = Standing::new(founded.plan.generation);
+        self.standings = hosts.iter().map(|it| ((*it).to_owned(), standing.clone())).collect();
+        self.rows = founded.outcome.catalog;
+        self.backup = None;
     }
 
     fn found_with(
@@ -163,10 +197,15 @@ impl Agents {
         loop {
             let input = match action {
                 FoundingAction::AskAgents { hosts, request } => {
-                    assert!(request == AgentRequest::Inspect || confirmed.is_some(), "{request:?}");
+                    let only_reads = matches!(
+                        request,
+                        AgentRequest::Inspect | AgentRequest::CheckNewDirs { .. }
+                    );
+                    assert!(only_reads || confirmed.is_some(), "{request:?}");
                     let answers = hosts.iter().map(|host| self.answer(&host.name, &request));
                     FoundingInput::Answers(answers.collect())
                 }
+                FoundingAction::ReadArchive(_) => FoundingInput::Archive(self.archived.clone()),
                 FoundingAction::Confirm(plan) => {
                     assert_eq!(confirmed.replace(*plan), None, "the plan asks once");
                     self.replicas.append(&mut self.late);
@@ -186,6 +225,9 @@ impl Agents {
         let standing = self.standings.get_mut(host).ok_or("it is off")?;
         match request {
             AgentRequest::Inspect => {}
+            AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|(_, dir)| dir == "/used") => {
+                return Ok(AgentResponse::Denied("/used is not empty".to_owned().into()));
+            }
             AgentRequest::Seal(seal) => standing.seal(seal.clone(), Rules::all()).unwrap(),
             _ => return Ok(AgentResponse::Accepted { number: 1 }),
         }
@@ -247,7 +289,8 @@ impl Agents {
                 is_lost: replica.history.is_lost,
                 log: is_sealed.then_some(log),
                 catalog_checkpoint: image.unwrap_or_default(),
-                config: None,
+                config: self.configs.get(&dbid.0).cloned(),
+                end: Some(replica.history.rank()),
                 last_upload: None,
             }))
         });
@@ -307,11 +350,10 @@ fn a_content_that_never_had_a_primary_needs_no_replica_in_a_repeated_founding() 
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.rows = expanded_rows();
     let first = agents.found(&["h1"]).unwrap();
+    assert!(first.outcome.catalog.has_inherited_expansion);
 
     // The command dies after the agents have stored its layout, and before any replica starts.
-    agents.standings.values_mut().for_each(|it| *it = Standing::new(first.plan.generation));
-    agents.rows = first.outcome.catalog;
-    agents.backup = None;
+    agents.enter(first, &["h2", "h3"]);
 
     assert_eq!(agents.found(&["h1"]).unwrap().config(2).primary, InstanceId(8));
 }
@@ -377,7 +419,10 @@ fn nothing_is_sealed_unless_every_host_answers_or_is_named_and_every_content_has
     assert!(matches!(refusal(&["h2", "h3"], &[]), FoundingError::Silent { .. }));
     assert!(matches!(refusal(&["h1", "h2", "h3"], &["h1"]), FoundingError::Answers { .. }));
     assert!(matches!(refusal(&["h2", "h3"], &["h1", "h9"]), FoundingError::UnknownHost { .. }));
-    assert!(matches!(refusal(&["h3"], &["h1", "h2"]), FoundingError::NoReplica { .. }));
+
+    let options = FoundingOptions { accepts_data_loss: true, ..without(&["h1", "h2"]) };
+    let plan = Agents::answering(&["h3"]).refused_plan(options);
+    assert_eq!(plan.consent().unwrap(), "--begin-empty 0");
 }
 
 #[test]
@@ -385,9 +430,107 @@ fn nothing_is_sealed_if_all_hosts_of_a_new_content_are_lost() {
     let mut agents = Agents::answering(&["h2"]);
     agents.rows = expanded_rows();
 
-    let refusal = agents.found(&["h1", "h3"]).err();
-    assert_eq!(refusal, Some(ClusterFoundingError::NoPlace { shard: ShardId(2) }));
+    assert_eq!(agents.refused_plan(without(&["h1", "h3"])).emptied(), [ShardId(2)].into());
+}
+
+#[test]
+fn nothing_is_sealed_if_the_coordinator_cannot_be_created_in_its_directory() {
+    let mut agents = Agents::answering(&["h1", "h2", "h3"]);
+    let options = FoundingOptions { data_dir: Some("/used".to_owned()), ..without(&[]) };
+
+    assert!(agents.found_with(options).err().unwrap().to_string().contains("/used is not empty"));
     assert!(agents.standings.values().all(Standing::is_active));
+}
+
+#[test]
+fn only_a_survivor_that_is_known_to_be_out_of_sync_needs_consent() {
+    let with = |rows| Agents { rows, ..Agents::answering(&["h2", "h3"]) };
+    let survivor = |plan: FoundingPlan| plan.at_risk[&ShardId(0)].survivor;
+    assert_eq!(survivor(with(rows()).found(&["h1"]).unwrap().plan), Survivor::Unknown);
+
+    let mut agents = with(rows_with_members(&[2, 4]));
+    assert_eq!(survivor(agents.found(&["h1"]).unwrap().plan), Survivor::InSync);
+
+    let mut agents = with(rows_with_members(&[2]));
+    let plan = agents.refused_plan(without(&["h1"]));
+    assert_eq!(survivor(plan), Survivor::OutOfSync { since: Some(77) });
+    agents.found_with(FoundingOptions { accepts_data_loss: true, ..without(&["h1"]) }).unwrap();
+}
+
+#[test]
+fn a_replica_may_know_better_than_the_agents_that_it_is_out_of_sync() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.rows = rows_with_members(&[2, 4]);
+    let alone = agents.rows.shards[&ShardId(0)].register.config().unwrap().clone();
+    agents.configs.insert(4, ShardConfig { version: ConfigVersion(6), ..alone });
+
+    let plan = agents.refused_plan(without(&["h1"]));
+    assert_eq!(plan.at_risk[&ShardId(0)].survivor, Survivor::OutOfSync { since: None });
+}
+
+#[test]
+fn a_founding_ends_if_the_seal_shows_a_loss_that_nobody_has_accepted() {
+    let mut agents = Agents::answering(&["h2", "h3"]);
+    agents.late_checkpoint = Some(rows_with_members(&[2]));
+
+    let refusal = agents.found(&["h1"]).err();
+    assert_eq!(refusal, Some(ClusterFoundingError::UnplannedLoss { shard: ShardId(0) }));
+}
+
+#[test]
+fn an_archive_that_is_ahead_needs_consent_and_one_that_is_unreachable_does_not() {
+    let with_archive = |end: Option<u64>| {
+        let location = Some(Location { url: "file:///archive".to_owned(), key_file: None });
+        let mut agents = Agents::answering(&["h2", "h3"]);
+        agents.rows = rows_with_members(&[2, 4]);
+        agents.rows.archive_settings = ArchiveSettings { location, ..Default::default() }.encode();
+
+        if let Some(end) = end {
+            let end = DurableMark { epoch: 1, lsn: Lsn(end) };
+            let content = ArchivedContent { generation: CLUSTER, end, point: Time(9) };
+            agents.archived = Ok([(ShardId(0), content)].into());
+        }
+        agents
+    };
+    let lead = |plan: FoundingPlan| plan.at_risk[&ShardId(0)].archive;
+
+    assert_eq!(lead(with_archive(None).found(&["h1"]).unwrap().plan), ArchiveLead::Unknown);
+    assert_eq!(lead(with_archive(Some(100)).found(&["h1"]).unwrap().plan), ArchiveLead::NoMore);
+    let plan = with_archive(Some(101)).refused_plan(without(&["h1"]));
+    assert_eq!(lead(plan), ArchiveLead::More { point: Time(9) });
+}
+
+fn emptying(lost: &[&str]) -> FoundingOptions {
+    FoundingOptions { may_begin_empty: [ShardId(0), ShardId(1)].into(), ..without(lost) }
+}
+
+#[test]
+fn only_a_content_without_a_replica_begins_empty_and_a_repetition_keeps_its_place() {
+    let mut agents = Agents::answering(&["h3"]);
+    let first = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+    assert_eq!(first.plan.emptied(), [ShardId(0)].into());
+
+    let new = first.row(8).clone();
+    assert_eq!((new.data_dir.as_str(), new.desired_state), ("/data/h3/2", DesiredState::New));
+    assert_eq!(first.config(0).primary, new.instance);
+
+    agents.enter(first, &["h3"]);
+    let second = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+    assert_eq!(second.config(0).primary, new.instance);
+    assert_eq!(second.plan.emptied(), [ShardId(0)].into(), "the plan warns again");
+}
+
+#[test]
+fn no_later_founding_counts_an_old_replica_of_a_content_that_has_begun_empty() {
+    let mut agents = Agents::answering(&["h3"]);
+    let first = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+
+    // The new primary serves, the old hosts return, and then its own host is lost.
+    agents.enter(first, &["h1", "h2"]);
+    agents.rows.shards = rows().shards;
+
+    let plan = agents.refused_plan(without(&["h3"]));
+    assert_eq!(plan.at_risk[&ShardId(0)].survivor, Survivor::None);
 }
 
 #[test]
@@ -447,7 +590,8 @@ fn a_replica_of_an_earlier_generation_stays_there_if_one_of_the_last_turns_up() 
     }
     agents.late = agents.replicas.split_off(&5);
 
-    assert_eq!(agents.found(&[]).unwrap().config(1).primary, InstanceId(5));
+    let options = FoundingOptions { accepts_data_loss: true, ..without(&[]) };
+    assert_eq!(agents.found_with(options).unwrap().config(1).primary, InstanceId(5));
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }
 

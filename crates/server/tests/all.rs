@@ -22,6 +22,7 @@ mod hostile_clients;
 mod identity;
 mod init_interruption;
 mod init_plan;
+mod lost_contents;
 mod min_in_sync;
 mod network_loss;
 mod object_stores;

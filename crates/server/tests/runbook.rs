@@ -599,6 +599,7 @@ fn every_runbook_situation_is_tested() {
     let tests = concat!(
         include_str!("runbook.rs"),
         include_str!("rolling_upgrade.rs"),
+        include_str!("lost_contents.rs"),
         include_str!("identity.rs")
     );
 

@@ -126,6 +126,8 @@ counters! {
     interrupted_foundings [Group Cluster] "foundings of a generation that ended after a seal";
     double_foundings [Group Cluster] "foundings begun while another one was under way";
     two_host_generations [Cluster] "generations founded in a cluster of two hosts";
+    consents [Cluster] "foundings repeated with the consent to a known loss";
+    emptied_shards [] "shards that have begun empty in a new generation";
     abandoned_expansions [] "generations founded without the shard of an expansion";
     seals [] "replicas sealed";
     lossy_generations [Group Cluster] "shards whose new generation lacks commits of lost hosts";

@@ -103,3 +103,22 @@ fn an_agent_that_trusts_its_snapshot_is_detected() {
 fn a_lost_host_that_serves_alone_after_its_boot_is_detected() {
     assert_detected(Bug::ServeAlone, 5_000);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_shard_that_has_begun_empty_converges_without_its_old_logs() {
+    let mut stats = Stats::default();
+    let plans = (0..).map(ClusterPlan::swarm).filter(|plan| plan.faults.lose_hosts > 0);
+
+    // These repeat an interrupted founding, or follow an accepted loss.
+    let rare = [417, 660, 1012].map(ClusterPlan::swarm);
+    for mut plan in plans.take(12).chain(rare) {
+        plan.faults.lose_hosts = 20;
+        plan.faults.exclude_shard = 500;
+
+        let outcome = run_cluster(plan);
+        assert_eq!(outcome.violation, None, "seed {}", outcome.seed);
+        stats.add(&outcome.stats);
+    }
+    assert!(stats.emptied_shards > 0, "{stats:?}");
+}

@@ -8,7 +8,7 @@ use outrigger_net::rpc::{Call, Encoding, Service};
 use outrigger_net::{CodecError, ShardConfig, derive_encoding};
 use outrigger_replica::generation::{Seal, SealedLog, Standing};
 use outrigger_replica::{Denial, Identity};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::certificate::CertificateEnd;
@@ -229,6 +229,8 @@ pub struct ControlState {
     pub coordinator_epoch: u64,
     /// Whether it may lack records that it has acknowledged (S6).
     pub is_lost: bool,
+    /// The last epoch and the end of its log at the moment, if a quick look finds them.
+    pub end: Option<DurableMark>,
     /// The log of a replica of data that is sealed into a new generation.
     pub log: Option<SealedLog>,
     /// The last checkpoint of a replica of the catalog. It is empty if it cannot be read.

@@ -36,6 +36,8 @@ impl CatalogBackup {
         let rows = CatalogState {
             cluster: state.cluster,
             name: state.name.clone(),
+            in_sync_sets: state.in_sync_sets.clone(),
+            emptied_shards: state.emptied_shards.clone(),
             hosts: state.hosts.clone(),
             instances: state.instances.clone(),
             settings: state.settings.clone(),

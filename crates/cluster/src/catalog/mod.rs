@@ -8,7 +8,9 @@
 
 pub(crate) mod addresses;
 mod backup;
+mod cancellation;
 pub(crate) mod image;
+mod in_sync_set;
 mod invariants;
 pub(crate) mod operation;
 mod orders;
@@ -31,6 +33,7 @@ use parking_lot::{Mutex, RwLock};
 
 pub use backup::CatalogBackup;
 pub(crate) use image::{decode as decode_image, encode_within};
+pub use in_sync_set::InSyncSet;
 pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};

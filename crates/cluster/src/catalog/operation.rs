@@ -86,6 +86,8 @@ pub(crate) enum Step {
     StopCluster,
     StartCluster,
     AwaitStarted,
+    /// Undoes an expansion that was cancelled.
+    RemoveShards,
 }
 
 /// How an operation has finished.

@@ -58,12 +58,19 @@ impl CatalogState {
             return Err(CatalogError::NoShard { shard: *shard });
         }
 
+        let is_undoing = self.is_undoing_expansion();
+        if is_undoing && new.moves.is_some() {
+            return Err(CatalogError::ExpansionCancelled);
+        }
+
         let before = self.partition_map.replace(Arc::clone(new)).and_then(|map| map.moves);
         let text = match (before, new.moves) {
             (None, Some(MoveProgress { planned, .. })) => {
                 format!("expansion begun: {planned} buckets of rows are to move")
             }
+            (Some(_), None) if is_undoing => "expansion cancelled: no rows have moved".to_owned(),
             (Some(MoveProgress { planned, .. }), None) => {
+                self.has_inherited_expansion = false;
                 format!("expansion ended: {planned} buckets of rows have moved")
             }
             _ => return Ok(()),

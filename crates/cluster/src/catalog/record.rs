@@ -9,7 +9,7 @@ use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::operation::Operation;
+use super::operation::{Operation, OperationId};
 use super::partition_map::PartitionMap;
 use super::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 
@@ -138,10 +138,16 @@ pub enum Change {
     },
     /// Adds or replaces operations, all at once.
     PutOperations(Vec<Operation>),
+    /// Lets the operation of an expansion undo it, unless rows have moved.
+    CancelExpansion(OperationId),
+    /// Removes a shard of a cancelled expansion, and orders the removal of its instances.
+    RemoveShard {
+        shard: ShardId,
+    },
 }
 
 impl Change {
-    /// Returns whether the change concerns what the agents keep a backup of.
+    /// Returns whether the change always concerns what the agents keep a backup of.
     pub(super) const fn affects_backup(&self) -> bool {
         !matches!(
             self,
@@ -150,6 +156,7 @@ impl Change {
                 | Self::RecordReports { .. }
                 | Self::Note { .. }
                 | Self::PutOperations(_)
+                | Self::CancelExpansion(_)
         )
     }
 }

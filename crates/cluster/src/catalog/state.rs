@@ -14,6 +14,7 @@ use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::in_sync_set::InSyncSet;
 use super::invariants::check_succession;
 use super::operation::{Operation, OperationId};
 use super::partition_map::{MoveProgress, PartitionMap};
@@ -118,6 +119,12 @@ pub enum CatalogError {
         "instance {dbid} was ordered to be rebuilt, and its agent has not reported it running since"
     )]
     MayBeRebuilding { dbid: Dbid },
+    #[error("the expansion cannot be cancelled: {reason}")]
+    NotCancellable { reason: &'static str },
+    #[error("the expansion was cancelled, so no rows may move")]
+    ExpansionCancelled,
+    #[error("content {shard} may hold rows, so it cannot be removed")]
+    ShardInUse { shard: ShardId },
     /// An instance can serve only one shard.
     #[error("instance {instance} already serves content {shard}")]
     ServesOtherShard {
@@ -144,6 +151,11 @@ pub struct CatalogState {
     /// The name by which administrators know the cluster. Unlike its id, it need not be unique.
     pub name: String,
     pub shards: BTreeMap<ShardId, ShardEntry>,
+    /// Of the shards that have had a primary.
+    pub in_sync_sets: BTreeMap<ShardId, InSyncSet>,
+    /// The shards that have begun empty after the loss of all replicas, each with its new log. No
+    /// founding counts a replica with another log.
+    pub emptied_shards: BTreeMap<ShardId, LogId>,
     /// Hosts by name.
     pub hosts: BTreeMap<String, Host>,
     pub instances: BTreeMap<Dbid, Instance>,
@@ -157,6 +169,9 @@ pub struct CatalogState {
     pub dropped_history: u64,
     /// Distribution of rows over shards; `None` until the service sets one.
     pub partition_map: Option<Arc<PartitionMap>>,
+    /// Whether the unfinished expansion began in an earlier generation, so that rows may have moved
+    /// which the partition map does not know of.
+    pub has_inherited_expansion: bool,
     /// The settings of the archive, which only the processes read; empty if it never had any.
     pub archive_settings: Bytes,
     /// The running and the latest finished operations, in the order of their last change.
@@ -298,6 +313,8 @@ impl CatalogState {
                 }
                 Ok(())
             }
+            Change::CancelExpansion(id) => self.cancel_expansion(*id),
+            Change::RemoveShard { shard } => self.remove_shard(at, *shard),
             Change::Restore { body } => self.restore(at, body),
             Change::SetPartitionMap { expected, map } => self.set_partition_map(at, *expected, map),
             Change::Note { dbid, text } => {
@@ -346,6 +363,7 @@ impl CatalogState {
                 if let (Some(before), Some(after)) = (before, after) {
                     check_succession(&before, &after, rules);
                     self.record_status_changes(at, *shard, &before, &after);
+                    self.note_in_sync_set(at, *shard, &after);
                     self.finish_builds(*shard, &before, &after);
                 }
                 Ok(())

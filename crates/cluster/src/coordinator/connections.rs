@@ -209,9 +209,10 @@ impl Connections {
             let Peer { shard, instance, .. } = connection.peer;
             assert_eq!(self.to(shard, instance), Some(link), "{instance} has two connections");
 
+            // The shard of a cancelled expansion has no configuration any more.
             let recorded = catalog.read(|state| Some(catalog.config_in(state, shard)?.version));
             assert!(
-                connection.notified_version <= recorded,
+                recorded.is_none() || connection.notified_version <= recorded,
                 "S1: {instance} was sent a configuration that is not recorded"
             );
         }

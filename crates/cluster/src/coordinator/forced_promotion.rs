@@ -92,7 +92,10 @@ impl Coordinator {
                  to give up its commits",
                 self.catalog.name_of(best)
             ))),
-            None => Err(not_ready(format!("no other replica of content {shard} is up; start one"))),
+            None => Err(not_ready(format!(
+                "no other replica of content {shard} is up; start one, or see `outrigger standby \
+                 activate --lost [HOST,...] --dry-run` if none is left"
+            ))),
         }
     }
 

@@ -225,7 +225,17 @@ fn fence(catalog: &ServedCatalog, peer: &Peer, envelope: &Envelope) -> Result<()
         return contradict(RefusalReason::StaleCoordinator, text);
     }
 
-    let Some(config) = catalog.config(peer.shard) else { return Ok(()) };
+    let config = match catalog.config(peer.shard) {
+        Some(config) => config,
+        None if peer.shard == CATALOG => return Ok(()),
+        // Its expansion was cancelled, and another one may use its number again.
+        None => {
+            return refuse(
+                RefusalReason::WrongShard,
+                format!("content {} was removed", peer.shard),
+            );
+        }
+    };
     if envelope.version > config.version {
         let text = format!(
             "{} has configuration version {}, but the newest one recorded here is {}: {advice}",

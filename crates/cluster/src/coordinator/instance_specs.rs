@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_wal::{InstanceId, Micros};
+use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::{InstanceId, LogId, Micros};
 
 use super::CATALOG;
 use super::agents::{Agents, HostSpecs};
@@ -13,7 +14,7 @@ use super::served_catalog::ServedCatalog;
 use crate::agent::InstanceSpec;
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
-use crate::config::settings::is_process_setting;
+use crate::config::settings::{RESTORED_SHARDS, is_process_setting};
 
 /// The progress of a cluster shutdown, by what stops next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -127,16 +128,24 @@ impl Source<'_> {
         let (log, segment_bytes) = if is_catalog {
             let own = self.catalog.identity();
             (own.log, own.segment_bytes)
-        } else {
-            let shard = self.state.shards.get(&row.shard)?;
+        } else if let Some(shard) = self.state.shards.get(&row.shard) {
             (shard.log, shard.segment_bytes)
+        } else if row.desired_state == DesiredState::Removed {
+            // Its expansion was cancelled, and a removal reads no log.
+            (LogId::default(), DEFAULT_SEGMENT_BYTES)
+        } else {
+            return None;
         };
 
         let config = self.catalog.config_in(self.state, row.shard);
         let source = config.and_then(|config| config.replica(config.primary));
         let voters = if is_catalog { self.catalog.voters().to_vec() } else { Vec::new() };
-        let settings =
-            self.state.settings.iter().filter(|(name, _)| is_process_setting(row.shard, name));
+
+        // A shard that was restored from an archive would refuse to begin empty.
+        let is_emptied = self.state.emptied_shards.contains_key(&row.shard);
+        let settings = self.state.settings.iter().filter(|(name, _)| {
+            is_process_setting(row.shard, name) && !(is_emptied && *name == RESTORED_SHARDS)
+        });
         let settings = settings.map(|(name, value)| (name.clone(), *value)).collect();
 
         let (wanted, run) = self.desired_state(dbid, row)?;

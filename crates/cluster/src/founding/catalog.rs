@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, join_address};
-use outrigger_replica::generation::{Choice, Founding};
+use outrigger_replica::generation::Choice;
 use outrigger_replica::{Register, first_config};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
 
 use super::inventory::Inventory;
+use super::risk::{ArchiveLead, Survivor};
 use super::{Attempt, ClusterFoundingError, FoundingOptions};
-use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance, truncate_text};
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance, truncate_text};
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry};
 use crate::config::settings::{self, ClusterSettings};
 use crate::placement::{CATALOG, Role};
@@ -59,11 +60,7 @@ pub(super) fn choose_seat(
     }
 
     let (_, model) = old.first().ok_or_else(|| unusable("the old coordinator is unknown"))?;
-    let data_dir = options.data_dir.clone().unwrap_or_else(|| {
-        let parts = model.data_dir.split('/');
-        let parts = parts.map(|part| if part == model.host { host.as_str() } else { part });
-        parts.collect::<Vec<_>>().join("/")
-    });
+    let data_dir = options.data_dir.clone().unwrap_or_else(|| dir_on(&host, model));
 
     let port = model.port();
     let is_in_the_way = |row: &Instance| {
@@ -77,7 +74,7 @@ pub(super) fn choose_seat(
     let row = Instance {
         instance: new_instance,
         preferred_role: Role::Primary,
-        addresses: host_row.addresses.iter().map(|name| join_address(name, port)).collect(),
+        addresses: addresses_on(host_row, port),
         host,
         data_dir,
         ..reissued(model, DesiredState::New)
@@ -85,7 +82,18 @@ pub(super) fn choose_seat(
     Ok(Seat { dbid: Dbid(last_dbid.saturating_add(1)), row })
 }
 
-fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
+pub(super) fn addresses_on(host: &Host, port: u16) -> Vec<String> {
+    host.addresses.iter().map(|name| join_address(name, port)).collect()
+}
+
+/// Returns the directory of an instance with the name of its host replaced.
+pub(super) fn dir_on(host: &str, model: &Instance) -> String {
+    let parts = model.data_dir.split('/');
+    let parts = parts.map(|part| if part == model.host { host } else { part });
+    parts.collect::<Vec<_>>().join("/")
+}
+
+pub(super) fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
     // The agents drop the orders of the old generation.
     let may_be_rebuilding = false;
     let run = row.run.saturating_add(1);
@@ -96,11 +104,16 @@ fn reissued(row: &Instance, desired_state: DesiredState) -> Instance {
 pub(super) fn founded_catalog(
     mut state: CatalogState,
     inventory: &Inventory,
-    Attempt { founding, seat, at_risk, .. }: &Attempt,
+    attempt: &Attempt,
     choices: &BTreeMap<ShardId, Choice>,
     coordinator_epoch: u64,
     random: &mut fastrand::Rng,
 ) -> Result<CatalogState, ClusterFoundingError> {
+    let Attempt { founding, seat, emptied, .. } = attempt;
+    for content in emptied.values() {
+        content.record(&mut state, seat.dbid);
+    }
+
     let survivors = founding.survivors();
     let cluster_settings: ClusterSettings = settings::of(&state);
     let min_in_sync =
@@ -114,6 +127,7 @@ pub(super) fn founded_catalog(
     let mut specs = shards.values().flatten().filter_map(|row| inventory.spec(row));
     let any_size = specs.next().map_or(DEFAULT_SEGMENT_BYTES, |spec| spec.segment_bytes);
 
+    let mut configs = Vec::new();
     for (shard, mut rows) in shards {
         let choice = choices.get(&shard);
         let primary = match choice {
@@ -129,12 +143,13 @@ pub(super) fn founded_catalog(
             Some(spec) => (spec.log, spec.segment_bytes),
             None => (LogId(random.u128(..)), any_size),
         };
+        let log = state.emptied_shards.get(&shard).copied().unwrap_or(log);
 
         let mut replicas = Vec::new();
         for row in rows {
             let is_unborn = row.desired_state == DesiredState::New
                 && survivors.contains(&row.host)
-                && inventory.is_blank(row);
+                && inventory.is_blank(row, &state.emptied_shards);
             let wanted = match row.desired_state {
                 _ if is_unborn && replicas.len() < 2 => DesiredState::New,
                 _ if row.instance == primary => DesiredState::Up,
@@ -152,13 +167,21 @@ pub(super) fn founded_catalog(
             Some(choice) => choice.config(replicas, min_in_sync, random.u128(..)),
             None => ShardConfig { replicas, min_in_sync, ..first_config(primary, Vec::new()) },
         };
+        configs.push((shard, config.clone()));
         let register = Register::from_parts(Some(config), BTreeMap::new());
         state.shards.insert(shard, ShardEntry { log, segment_bytes, register });
     }
 
+    state.in_sync_sets.clear();
+    for (shard, config) in configs {
+        state.note_in_sync_set(attempt.began_at, shard, &config);
+    }
+    state.has_inherited_expansion =
+        state.move_progress().is_some() || !state.unused_shards().is_empty();
+
     seat_coordinator(&mut state, seat, survivors);
     raise_map_version(&mut state, coordinator_epoch);
-    add_history(&mut state, founding, at_risk);
+    add_history(&mut state, attempt);
     state.cluster = Some(founding.seal().generation);
     state.run_state = ClusterRunState::Running;
     state.revision = state.revision.saturating_add(1);
@@ -168,7 +191,10 @@ pub(super) fn founded_catalog(
 /// Returns the primary of a shard that was never created.
 fn first_primary(rows: &[&mut Instance], survivors: &BTreeSet<String>) -> Option<InstanceId> {
     let surviving = rows.iter().filter(|row| survivors.contains(&row.host));
-    surviving.min_by_key(|row| row.preferred_role != Role::Primary).map(|row| row.instance)
+    let best = surviving.min_by_key(|row| {
+        (row.desired_state != DesiredState::New, row.preferred_role != Role::Primary)
+    });
+    best.map(|row| row.instance)
 }
 
 /// Returns the entry of a replica that follows the `earlier` ones, of which the first is the primary.
@@ -225,7 +251,7 @@ fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
     }
 }
 
-fn add_history(state: &mut CatalogState, founding: &Founding, at_risk: &BTreeSet<ShardId>) {
+fn add_history(state: &mut CatalogState, Attempt { founding, at_risk, .. }: &Attempt) {
     let lost = state.hosts.keys().filter(|host| !founding.survivors().contains(*host));
     let lost: Vec<_> = lost.map(String::as_str).collect();
     let without =
@@ -234,8 +260,20 @@ fn add_history(state: &mut CatalogState, founding: &Founding, at_risk: &BTreeSet
     state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
 
     if !at_risk.is_empty() {
-        let contents: Vec<_> = at_risk.iter().map(ShardId::to_string).collect();
+        let contents: Vec<_> = at_risk.keys().map(ShardId::to_string).collect();
         let text = format!("these contents may have lost commits: {}", contents.join(", "));
         state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
+    }
+
+    for (shard, risk) in at_risk {
+        let mut text = match risk.survivor {
+            Survivor::None => format!("content {shard} had no replica left, and began empty"),
+            _ if risk.is_stale() => format!("content {shard} went on from a replica out of sync"),
+            _ => continue,
+        };
+        if let ArchiveLead::More { point } = risk.archive {
+            text.push_str(&format!("; the archive has its rows at {point}"));
+        }
+        state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, text);
     }
 }

@@ -4,6 +4,7 @@ use outrigger_net::CodecError;
 use outrigger_replica::generation::FoundingError;
 use outrigger_wal::{ClusterId, ShardId};
 
+use super::FoundingPlan;
 use crate::catalog::tables::Dbid;
 
 /// The reason why a [`ClusterFounding`](super::ClusterFounding) has ended without a generation.
@@ -27,15 +28,33 @@ pub enum ClusterFoundingError {
     NotAReplica { dbid: Dbid },
     #[error("host {host} cannot have the coordinator: {reason}")]
     UnusableHost { host: String, reason: String },
-    #[error("content {shard} was about to be created, but only on hosts that are lost")]
+    #[error(
+        "content {shard} has no replica left, and no place to begin empty; move the files that \
+         cannot be read out of one of its directories"
+    )]
     NoPlace { shard: ShardId },
+    #[error("content {shard} of this second site has no replica left; create the site again")]
+    SecondSite { shard: ShardId },
+    /// The plan gives up commits, and the options do not allow that. Nothing has changed.
+    #[error(
+        "this plan gives up acknowledged commits, so it needs `{}`; to keep them, bring a replica \
+         back, or use `outrigger backup restore` if the archive has more",
+        .0.consent().unwrap_or_default()
+    )]
+    NeedsConsent(Box<FoundingPlan>),
+    /// The standby has saved this record only when the seal stopped it.
+    #[error(
+        "the replica that is left of content {shard} turns out to be out of sync; repeat the \
+         command for a new plan"
+    )]
+    UnplannedLoss { shard: ShardId },
     /// The old coordinator has added a content after the plan was made, and that may lose commits.
     #[error(
         "content {shard} was added after the plan, and may lose commits; repeat the command for a \
          new plan"
     )]
     UnplannedContent { shard: ShardId },
-    /// A survivor has failed or refused after the plan was confirmed.
+    /// A survivor has failed or refused a request.
     #[error("host {host}: {reason}")]
     Interrupted { host: String, reason: String },
     #[error("the new catalog cannot be encoded: {0}")]

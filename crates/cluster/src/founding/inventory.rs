@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_replica::generation::{HostReport, Placement, ReplicaReport, Standing, Survey};
-use outrigger_wal::{ClusterId, InstanceId, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use super::ClusterFoundingError;
 use crate::agent::{AgentResponse, ControlState, DataDirState, InstanceInventory, InstanceSpec};
@@ -94,6 +94,14 @@ impl Inventory {
         Some(Host { name: name.to_owned(), agent_addresses, ..Host::default() })
     }
 
+    /// Forgets the answers of the survivors, and returns the hosts to ask again.
+    pub(super) fn forget_survivors(&mut self) -> Vec<Host> {
+        let names = self.hosts.keys().filter(|name| !self.lost.contains(*name));
+        let survivors = names.filter_map(|name| self.reached_at(name)).collect();
+        self.hosts.retain(|name, _| self.lost.contains(name));
+        survivors
+    }
+
     fn survivors(&self) -> impl Iterator<Item = &HostInventory> {
         self.hosts.iter().filter(|(name, _)| !self.lost.contains(*name)).map(|(_, host)| host)
     }
@@ -135,6 +143,15 @@ impl Inventory {
         if layout.rows.run_state == ClusterRunState::Creating {
             return Err(ClusterFoundingError::Incomplete);
         }
+
+        // The shards of a cancelled expansion are gone, although their files may not be yet.
+        let CatalogBackup { rows, unborn_shards, .. } = &mut layout;
+        let wanted =
+            rows.instances.values().filter(|row| row.desired_state != DesiredState::Removed);
+        let wanted: BTreeSet<_> = wanted.map(|row| row.shard).collect();
+        rows.instances
+            .retain(|_, row| wanted.contains(&row.shard) || !unborn_shards.contains(&row.shard));
+        unborn_shards.retain(|shard| wanted.contains(shard));
         Ok(layout)
     }
 
@@ -144,7 +161,7 @@ impl Inventory {
         let mut survey = Survey::default();
         for name in rows.hosts.keys() {
             let answer = match self.hosts.get(name) {
-                Some(host) => Ok(host.report()),
+                Some(host) => Ok(host.report(&rows.emptied_shards)),
                 None => Err(self.silent.get(name).cloned().unwrap_or_default()),
             };
             survey.hosts.insert(name.clone(), answer);
@@ -155,7 +172,7 @@ impl Inventory {
         let counts = |row: &&Instance| {
             row.shard != CATALOG
                 && !unborn.contains(&row.shard)
-                && (row.desired_state != DesiredState::Removed || self.has_replica(row))
+                && (row.desired_state != DesiredState::Removed || self.control(row).is_some())
         };
 
         let mut replicas: Vec<_> = rows.instances.values().filter(counts).collect();
@@ -174,19 +191,27 @@ impl Inventory {
     /// Returns the shards of which no survivor has a replica, because they were just being created.
     pub(super) fn unborn_shards(&self, layout: &CatalogBackup) -> BTreeSet<ShardId> {
         let mut unborn = layout.unborn_shards.clone();
-        for row in layout.rows.instances.values().filter(|row| !self.is_blank(row)) {
+        let CatalogState { instances, emptied_shards, .. } = &layout.rows;
+        for row in instances.values().filter(|row| !self.is_blank(row, emptied_shards)) {
             unborn.remove(&row.shard);
         }
         unborn
     }
 
-    /// Returns whether no survivor has any file of an instance.
-    pub(super) fn is_blank(&self, row: &Instance) -> bool {
-        self.instance(&row.host, row.instance).is_none_or(|found| found.data == DataDirState::Empty)
+    /// Returns whether no survivor has any file of an instance, except for a log that was given up.
+    pub(super) fn is_blank(&self, row: &Instance, emptied: &BTreeMap<ShardId, LogId>) -> bool {
+        let found = self.instance(&row.host, row.instance);
+        found.is_none_or(|found| found.data == DataDirState::Empty || is_given_up(found, emptied))
     }
 
-    fn has_replica(&self, row: &Instance) -> bool {
-        self.instance(&row.host, row.instance).is_some_and(|found| control_of(found).is_ok())
+    /// Returns whether the directory of an instance is empty, or has files that it can set aside.
+    pub(super) fn is_reusable(&self, row: &Instance) -> bool {
+        let found = self.instance(&row.host, row.instance);
+        found.is_none_or(|found| found.data == DataDirState::Empty || control_of(found).is_ok())
+    }
+
+    pub(super) fn control(&self, row: &Instance) -> Option<&ControlState> {
+        control_of(self.instance(&row.host, row.instance)?).ok()
     }
 
     fn instance(&self, host: &str, instance: InstanceId) -> Option<&InstanceInventory> {
@@ -206,8 +231,13 @@ impl Inventory {
 }
 
 impl HostInventory {
-    fn report(&self) -> HostReport {
+    fn report(&self, emptied: &BTreeMap<ShardId, LogId>) -> HostReport {
         let report_of = |instance: &InstanceInventory| {
+            if is_given_up(instance, emptied) {
+                let reason = "its log was given up when the content began empty".to_owned();
+                return (instance.spec.instance, Err(reason));
+            }
+
             let report = control_of(instance).map(|control| ReplicaReport {
                 generation: control.identity.cluster,
                 is_lost: control.is_lost,
@@ -218,6 +248,12 @@ impl HostInventory {
         let replicas = self.instances.iter().map(report_of).collect();
         HostReport { standing: self.standing.clone(), replicas }
     }
+}
+
+/// Returns whether a replica has the log from before its shard began empty.
+fn is_given_up(instance: &InstanceInventory, emptied: &BTreeMap<ShardId, LogId>) -> bool {
+    let Some(log) = emptied.get(&instance.spec.shard) else { return false };
+    control_of(instance).is_ok_and(|control| control.identity.log != *log)
 }
 
 /// Returns the name of the host that has answered, with its inventory.

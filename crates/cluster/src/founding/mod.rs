@@ -8,24 +8,33 @@
 //! whatever the hosts have recorded.
 
 mod catalog;
+mod empty_content;
 mod error;
 mod inventory;
+mod risk;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outrigger_archive::Location;
 use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Absence, Choice, Founding, FoundingRequest, Progress};
+use outrigger_replica::generation::{
+    Absence, Choice, Founding, FoundingError, FoundingRequest, Progress,
+};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::{Rules, first_config};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
 use self::catalog::{Seat, choose_seat, founded_catalog};
+use self::empty_content::EmptyContent;
 pub use self::error::ClusterFoundingError;
 use self::inventory::Inventory;
+use self::risk::Candidate;
+pub use self::risk::{ArchiveLead, ArchivedContent, ContentRisk, Survivor};
 use crate::admin::Request;
 use crate::agent::{AgentRequest, AgentResponse, InstanceSpec};
+use crate::archive::ArchiveSettings;
 use crate::catalog::tables::{Dbid, Host, Instance};
 use crate::catalog::{CatalogBackup, CatalogState, encode_within};
 use crate::config::settings::is_process_setting;
@@ -45,6 +54,10 @@ pub struct FoundingOptions {
     pub host: Option<String>,
     /// Its directory, if that host had neither. By default it is named like the old one.
     pub data_dir: Option<String>,
+    /// Whether a content may go on from a replica that is known to be out of sync.
+    pub accepts_data_loss: bool,
+    /// The contents that may begin empty, if they have no replica left.
+    pub may_begin_empty: BTreeSet<ShardId>,
 }
 
 /// What a founding will do. Nothing has changed yet.
@@ -56,8 +69,46 @@ pub struct FoundingPlan {
     pub survivors: BTreeSet<String>,
     /// The row of the new coordinator.
     pub coordinator: Instance,
-    /// The contents that may lose commits, each with the replicas that cannot vouch for theirs.
-    pub at_risk: BTreeMap<ShardId, Vec<(String, Absence)>>,
+    /// The contents that may lose commits.
+    pub at_risk: BTreeMap<ShardId, ContentRisk>,
+    /// The new replicas of the contents that begin empty.
+    pub empty_replicas: Vec<Instance>,
+    pub archive: ArchiveSettings,
+    /// Why the archive could not be read.
+    pub archive_failure: Option<String>,
+    /// Whether the contents are those of the key-value server.
+    pub is_key_value: bool,
+    /// Whether an expansion was moving rows between the contents.
+    pub is_expanding: bool,
+}
+
+impl FoundingPlan {
+    /// Returns the contents that begin empty.
+    #[must_use]
+    pub fn emptied(&self) -> BTreeSet<ShardId> {
+        self.empty_replicas.iter().map(|row| row.shard).collect()
+    }
+
+    /// Returns whether a content goes on from a replica that is known to be out of sync.
+    #[must_use]
+    pub fn has_stale_content(&self) -> bool {
+        self.at_risk.values().any(ContentRisk::is_stale)
+    }
+
+    /// Returns the options of the command that this plan needs, if there are any.
+    #[must_use]
+    pub fn consent(&self) -> Option<String> {
+        let mut options = Vec::new();
+        if self.has_stale_content() {
+            options.push("--accept-data-loss".to_owned());
+        }
+
+        let emptied: Vec<_> = self.emptied().iter().map(ShardId::to_string).collect();
+        if !emptied.is_empty() {
+            options.push(format!("--begin-empty {}", emptied.join(",")));
+        }
+        if options.is_empty() { None } else { Some(options.join(" ")) }
+    }
 }
 
 /// The state with which a generation begins.
@@ -75,6 +126,8 @@ pub enum FoundingAction {
     /// Send a request to the agents of these hosts, at once. A host whose name is one of its
     /// addresses stands for whichever agent answers there. [`FoundingInput::Answers`] follows.
     AskAgents { hosts: Vec<Host>, request: AgentRequest },
+    /// Read the manifests of the archive, within a time limit. [`FoundingInput::Archive`] follows.
+    ReadArchive(Location),
     /// Show the plan. [`FoundingInput::Confirmed`] follows if the administrator agrees.
     Confirm(Box<FoundingPlan>),
     /// Send a request to the new coordinator as soon as it serves. That is the last step.
@@ -86,12 +139,20 @@ pub enum FoundingAction {
 pub enum FoundingInput {
     /// The answer of each agent in the order of the hosts, or why there is none.
     Answers(Vec<Result<AgentResponse, String>>),
+    /// The contents that the archive can restore, or why it cannot be read.
+    Archive(Result<BTreeMap<ShardId, ArchivedContent>, String>),
     Confirmed,
 }
 
 #[derive(Debug)]
 enum Phase {
     Surveying,
+    /// A host checks its new directories. The instances of the other hosts follow.
+    Checking {
+        attempt: Box<Attempt>,
+        plan: Box<FoundingPlan>,
+        unchecked: Vec<Instance>,
+    },
     Confirming(Box<Attempt>),
     Sealing(Box<Attempt>),
     /// The coordinator's host is asked. These actions follow, the last one first.
@@ -107,7 +168,10 @@ struct Attempt {
     /// The hosts of the layout that the plan was made from.
     hosts: BTreeSet<String>,
     /// The contents whose risk the plan has shown.
-    at_risk: BTreeSet<ShardId>,
+    at_risk: BTreeMap<ShardId, ContentRisk>,
+    emptied: BTreeMap<ShardId, EmptyContent>,
+    /// In microseconds UTC.
+    began_at: u64,
 }
 
 /// One attempt to found the next generation of a cluster. See the module documentation.
@@ -118,11 +182,14 @@ pub struct ClusterFounding {
     random: fastrand::Rng,
     rules: Rules,
     inventory: Inventory,
+    /// What the archive holds, once it was asked.
+    archived: Option<Result<BTreeMap<ShardId, ArchivedContent>, String>>,
     /// The hosts whose answers are awaited.
     asked: Vec<Host>,
     phase: Phase,
 }
 
+type Absences = Vec<(String, Absence)>;
 type Step = Result<FoundingAction, ClusterFoundingError>;
 
 impl ClusterFounding {
@@ -141,6 +208,7 @@ impl ClusterFounding {
             unix_seconds,
             random: fastrand::Rng::with_seed(seed),
             rules,
+            archived: None,
             asked: Vec::new(),
             phase: Phase::Surveying,
         };
@@ -161,6 +229,19 @@ impl ClusterFounding {
             (Phase::Surveying, FoundingInput::Answers(answers)) => {
                 self.inventory.add_survey(std::mem::take(&mut self.asked), answers)?;
                 self.survey_or_plan()
+            }
+            (Phase::Surveying, FoundingInput::Archive(archived)) => {
+                self.archived = Some(archived);
+
+                // ORDER: the logs are read after the archive, which would otherwise seem to be ahead
+                // of a primary that still commits.
+                let survivors = self.inventory.forget_survivors();
+                self.phase = Phase::Surveying;
+                Ok(self.ask(survivors, AgentRequest::Inspect))
+            }
+            (Phase::Checking { attempt, plan, unchecked }, FoundingInput::Answers(answers)) => {
+                self.check_answers(answers)?;
+                self.check_plan(attempt, plan, unchecked)
             }
             (Phase::Confirming(attempt), FoundingInput::Confirmed) => Ok(self.seal(attempt)),
             (Phase::Sealing(attempt), FoundingInput::Answers(answers)) => {
@@ -196,7 +277,7 @@ impl ClusterFounding {
         std::mem::take(&mut self.asked).into_iter().zip(answers).map(check).collect()
     }
 
-    /// Asks the hosts that the newest layout adds, or else makes the plan.
+    /// Asks the hosts that the newest layout adds and its archive, or else makes the plan.
     fn survey_or_plan(&mut self) -> Step {
         let layout = self.inventory.layout()?;
         let further = self.inventory.unasked(&layout.rows);
@@ -205,37 +286,132 @@ impl ClusterFounding {
             return Ok(self.ask(further, AgentRequest::Inspect));
         }
 
-        let rows = &layout.rows;
-        let request = FoundingRequest {
-            lost: self.options.lost.clone(),
-            excluded: self.excluded_instances(rows)?,
-        };
-        let survey = self.inventory.survey(&layout);
-        let nonce = self.random.u32(..);
-        let founding = Founding::plan(request, &survey, self.unix_seconds, nonce, self.rules)?;
+        let archive = ArchiveSettings::of(&layout.rows).unwrap_or_else(|error| {
+            self.archived = Some(Err(error.to_string()));
+            ArchiveSettings::default()
+        });
+        if let Some(location) = &archive.location
+            && self.archived.is_none()
+        {
+            self.phase = Phase::Surveying;
+            return Ok(FoundingAction::ReadArchive(location.clone()));
+        }
+        self.plan(&layout, archive)
+    }
 
-        // This has to be refused before the seal, which stops the survivors.
-        for shard in self.inventory.unborn_shards(&layout) {
-            let mut replicas = rows.instances.values().filter(|row| row.shard == shard);
-            if !replicas.any(|row| founding.survivors().contains(&row.host)) {
-                return Err(ClusterFoundingError::NoPlace { shard });
+    fn plan(&mut self, layout: &CatalogBackup, archive: ArchiveSettings) -> Step {
+        let rows = &layout.rows;
+        let (founding, without_replica) = self.call_roll(layout)?;
+        let survivors = founding.survivors();
+        let new_instance = InstanceId(self.random.u128(..));
+        let seat = choose_seat(layout, survivors, &self.options, new_instance)?;
+
+        let mut at_risk = self.at_risk(&founding, layout);
+        let mut created = vec![seat.row.clone()];
+        let mut emptied = BTreeMap::new();
+        for (shard, absent) in without_replica {
+            if archive.follow.is_some() {
+                return Err(ClusterFoundingError::SecondSite { shard });
             }
+
+            let Self { inventory, random, .. } = self;
+            let content = EmptyContent::place(shard, rows, &created, inventory, survivors, random)?;
+            created.extend_from_slice(&content.replicas);
+            emptied.insert(shard, content);
+
+            let archive = self.archive_lead(shard, &[], founding.seal().parent);
+            at_risk.insert(shard, ContentRisk { absent, survivor: Survivor::None, archive });
         }
 
-        let new_instance = InstanceId(self.random.u128(..));
-        let seat = choose_seat(&layout, founding.survivors(), &self.options, new_instance)?;
         let plan = FoundingPlan {
             name: rows.name.clone(),
             generation: founding.seal().generation,
-            survivors: founding.survivors().clone(),
+            survivors: survivors.clone(),
             coordinator: seat.row.clone(),
-            at_risk: self.at_risk(&founding, &layout),
+            at_risk: at_risk.clone(),
+            empty_replicas: created.iter().filter(|row| row.shard != CATALOG).cloned().collect(),
+            archive,
+            archive_failure: self.archived.clone().and_then(Result::err),
+            is_key_value: rows.hosts.values().all(|host| host.program.is_empty()),
+            is_expanding: rows.move_progress().is_some(),
         };
 
-        let at_risk = plan.at_risk.keys().copied().collect();
         let hosts = rows.hosts.keys().cloned().collect();
-        self.phase = Phase::Confirming(Box::new(Attempt { founding, seat, hosts, at_risk }));
-        Ok(FoundingAction::Confirm(Box::new(plan)))
+        let began_at = self.unix_seconds.saturating_mul(1_000_000);
+        let attempt = Attempt { founding, seat, hosts, at_risk, emptied, began_at };
+        self.check_plan(Box::new(attempt), Box::new(plan), created)
+    }
+
+    /// Plans the founding for the contents that have a replica left, and returns the others too.
+    fn call_roll(
+        &mut self,
+        layout: &CatalogBackup,
+    ) -> Result<(Founding, BTreeMap<ShardId, Absences>), ClusterFoundingError> {
+        let replicas_of =
+            |shard| layout.rows.instances.values().filter(move |row| row.shard == shard);
+        let mut request = FoundingRequest {
+            lost: self.options.lost.clone(),
+            excluded: self.excluded_instances(&layout.rows)?,
+        };
+        let mut survey = self.inventory.survey(layout);
+        let nonce = self.random.u32(..);
+
+        let absence_of = |row: &Instance| {
+            let reason = "an earlier founding has given its log up".to_owned();
+            let is_lost = self.options.lost.contains(&row.host);
+            (
+                row.host.clone(),
+                if is_lost { Absence::HostLost } else { Absence::Unreadable { reason } },
+            )
+        };
+
+        // If a founding has ended before a content began empty, its repetition shows the same plan.
+        let mut without_replica = BTreeMap::new();
+        for shard in self.inventory.unborn_shards(layout) {
+            if layout.rows.emptied_shards.contains_key(&shard)
+                || replicas_of(shard).all(|row| request.lost.contains(&row.host))
+            {
+                request.excluded.extend(replicas_of(shard).map(|row| row.instance));
+                without_replica.insert(shard, replicas_of(shard).map(absence_of).collect());
+            }
+        }
+
+        loop {
+            match Founding::plan(request.clone(), &survey, self.unix_seconds, nonce, self.rules) {
+                Err(FoundingError::NoReplica { shard, absent, .. }) => {
+                    // Files that turn up before the seal must not get the new generation's id.
+                    request.excluded.extend(replicas_of(shard).map(|row| row.instance));
+                    survey.replicas.retain(|place| place.shard != shard);
+                    without_replica.insert(shard, absent);
+                }
+                planned => return Ok((planned?, without_replica)),
+            }
+        }
+    }
+
+    /// Has the next host check its new directories, or else shows a plan that the options allow.
+    // ORDER: these refusals come before the seal, which stops the survivors.
+    fn check_plan(
+        &mut self,
+        attempt: Box<Attempt>,
+        plan: Box<FoundingPlan>,
+        mut unchecked: Vec<Instance>,
+    ) -> Step {
+        if let Some(host) = unchecked.first().and_then(|row| self.inventory.reached_at(&row.host)) {
+            let own = unchecked.extract_if(.., |row| row.host == host.name);
+            let dirs = own.map(|row| (row.instance, row.data_dir)).collect();
+            self.phase = Phase::Checking { attempt, plan, unchecked };
+            return Ok(self.ask(vec![host], AgentRequest::CheckNewDirs { dirs }));
+        }
+
+        if (plan.has_stale_content() && !self.options.accepts_data_loss)
+            || !plan.emptied().is_subset(&self.options.may_begin_empty)
+        {
+            return Err(ClusterFoundingError::NeedsConsent(plan));
+        }
+
+        self.phase = Phase::Confirming(attempt);
+        Ok(FoundingAction::Confirm(plan))
     }
 
     fn excluded_instances(
@@ -253,7 +429,7 @@ impl ClusterFounding {
         &self,
         founding: &Founding,
         layout: &CatalogBackup,
-    ) -> BTreeMap<ShardId, Vec<(String, Absence)>> {
+    ) -> BTreeMap<ShardId, ContentRisk> {
         let rows = &layout.rows;
         let mut absent: BTreeMap<_, _> =
             founding.absent().iter().map(|(place, absence)| (place.instance, absence)).collect();
@@ -266,13 +442,46 @@ impl ClusterFounding {
             }
         }
 
-        let mut at_risk: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (dbid, row) in &rows.instances {
-            if let Some(&absence) = absent.get(&row.instance) {
-                at_risk.entry(row.shard).or_default().push((row.label(*dbid), absence.clone()));
+        let mut absences: BTreeMap<_, Absences> = BTreeMap::new();
+        let mut candidates: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (&dbid, row) in &rows.instances {
+            let absence = absent.get(&row.instance).copied();
+            if let Some(absence) = absence {
+                absences.entry(row.shard).or_default().push((row.label(dbid), absence.clone()));
+            }
+
+            if matches!(absence, None | Some(Absence::Incomplete | Absence::OtherGeneration))
+                && !unborn.contains(&row.shard)
+                && let Some(control) = self.inventory.control(row)
+            {
+                let candidate = Candidate { dbid, control, is_intact: absence.is_none() };
+                candidates.entry(row.shard).or_default().push(candidate);
             }
         }
-        at_risk
+
+        let parent = founding.seal().parent;
+        let assess = |(shard, absent)| {
+            let candidates = candidates.remove(&shard).unwrap_or_default();
+            let recorded = rows.in_sync_sets.get(&shard).filter(|_| rows.cluster == Some(parent));
+            let survivor = Survivor::of(&candidates, recorded);
+            let archive = self.archive_lead(shard, &candidates, parent);
+            (shard, ContentRisk { absent, survivor, archive })
+        };
+        absences.into_iter().map(assess).collect()
+    }
+
+    fn archive_lead(
+        &self,
+        shard: ShardId,
+        candidates: &[Candidate<'_>],
+        parent: ClusterId,
+    ) -> ArchiveLead {
+        let archived = match &self.archived {
+            Some(Ok(contents)) => contents.get(&shard),
+            Some(Err(_)) => return ArchiveLead::Unknown,
+            None => None,
+        };
+        archived.map_or(ArchiveLead::NotArchived, |it| ArchiveLead::of(*it, candidates, parent))
     }
 
     fn seal(&mut self, attempt: Box<Attempt>) -> FoundingAction {
@@ -292,12 +501,24 @@ impl ClusterFounding {
             return Err(ClusterFoundingError::Interrupted { host: host.clone(), reason });
         }
 
-        let mut at_risk = self.at_risk(&attempt.founding, &layout).into_keys();
-        if let Some(shard) = at_risk.find(|shard| !attempt.at_risk.contains(shard)) {
-            return Err(ClusterFoundingError::UnplannedContent { shard });
+        for (shard, risk) in self.at_risk(&attempt.founding, &layout) {
+            if !attempt.at_risk.contains_key(&shard) {
+                return Err(ClusterFoundingError::UnplannedContent { shard });
+            }
+
+            // The seal itself makes replicas leave their sets, which is no news.
+            if let Survivor::OutOfSync { since: Some(since) } = risk.survivor
+                && since < attempt.began_at
+                && !self.options.accepts_data_loss
+                && !attempt.emptied.contains_key(&shard)
+            {
+                return Err(ClusterFoundingError::UnplannedLoss { shard });
+            }
         }
 
-        match attempt.founding.choose(&self.inventory.survey(&layout))? {
+        let mut sealed = self.inventory.survey(&layout);
+        sealed.replicas.retain(|place| !attempt.emptied.contains_key(&place.shard));
+        match attempt.founding.choose(&sealed)? {
             Progress::SealAgain => Ok(self.seal(attempt)),
             Progress::Chosen(choices) => {
                 let actions = self.creation(&attempt, layout.rows, &choices)?;

@@ -34,6 +34,9 @@ pub struct MoveConditions {
     pub ready_shards: BTreeSet<ShardId>,
     /// Whether all planned shards exist, and the archive knows of them. New moves begin only then.
     pub is_layout_complete: bool,
+    /// Whether the expansion was cancelled, before any row had a new owner. The service then has to
+    /// record a map without moves, also while the shards are down.
+    pub is_cancelled: bool,
     /// In bytes per second; 0 means unlimited.
     pub max_rate_bytes: u64,
 }

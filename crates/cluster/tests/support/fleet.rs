@@ -694,7 +694,7 @@ impl Fleet {
                 continue;
             }
 
-            let named = self.config(fake.shard.0).replica(fake.instance).is_some();
+            let named = self.world.catalog.read(|state| state.shard_of(fake.instance).is_some());
             if !named {
                 continue;
             }

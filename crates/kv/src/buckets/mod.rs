@@ -55,6 +55,8 @@ pub enum MoveStep {
     End,
     /// Make the targets the owners, because their logs say that they are.
     Adopt,
+    /// Leave the buckets with their owners, before any target has become one.
+    Cancel,
 }
 
 /// State of a bucket's migration.
@@ -180,6 +182,7 @@ impl Buckets {
             MoveStep::BeginHandoff => self.begin_handoff(moves),
             MoveStep::FinishHandoff => self.finish_handoff(moves),
             MoveStep::End => self.end_moves(moves),
+            MoveStep::Cancel => self.cancel(moves),
             MoveStep::Adopt => self.adopt(moves),
         }
     }
@@ -234,6 +237,21 @@ impl Buckets {
                 return Err(invalid_step(assignment, planned));
             }
             hand_over(assignment, planned, version)
+        })
+    }
+
+    fn cancel(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
+        let version = self.version.next();
+        self.change(moves, |assignment, planned| {
+            match assignment.moving.take() {
+                Some((_, MoveState::Copying)) => {}
+                // The owner may have released the bucket, and acquires it again under this version.
+                Some((_, MoveState::Handoff)) => assignment.since = version,
+                Some((_, MoveState::Moved)) | None => {
+                    return Err(invalid_step(assignment, planned));
+                }
+            }
+            Ok(())
         })
     }
 

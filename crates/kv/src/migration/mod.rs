@@ -33,6 +33,9 @@
 //! 7. The target acquires the buckets in its log.
 //! 8. Once the whole group has moved, the source deletes its rows.
 //! 9. The end is recorded.
+//!
+//! Until step 6 the source has every row and the target has taken no write, so the moves can be
+//! cancelled.
 
 mod handler;
 mod mover;
@@ -239,6 +242,7 @@ pub(crate) struct BucketMigration {
     check: OwnershipCheck,
     /// Whether the last attempt was a step of the check, and has failed. A move goes first then.
     has_check_failed: bool,
+    is_cancelled: bool,
     in_flight: bool,
     not_before: Micros,
     now: Micros,
@@ -256,6 +260,7 @@ impl BucketMigration {
             task: None,
             check: OwnershipCheck::default(),
             has_check_failed: false,
+            is_cancelled: false,
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
@@ -274,8 +279,19 @@ impl BucketMigration {
         epoch_of: impl Fn(ShardId) -> u64,
     ) -> Option<MigrationAction> {
         self.now = self.now.max(now);
+        if self.is_cancelled && self.task.is_some() && !self.in_flight {
+            self.interrupt();
+        }
         if self.in_flight || self.now < self.not_before {
             return None;
+        }
+
+        if self.is_cancelled && map.moves().next().is_some() {
+            self.check = OwnershipCheck::default();
+            self.in_flight = true;
+
+            let moves = map.moves().map(|(moving, _)| moving).collect();
+            return Some(MigrationAction::Record(MoveStep::Cancel, moves));
         }
 
         if std::mem::take(&mut self.has_check_failed) {
@@ -496,10 +512,11 @@ impl BucketMigration {
         };
     }
 
-    /// Ends the attempt, because rows must not move at the moment.
+    /// Ends the attempt and the pause for its rate limit, because rows must not move at the moment.
     pub(crate) fn interrupt(&mut self) {
         self.task = None;
         self.in_flight = false;
+        self.not_before = self.now;
     }
 
     fn fail(&mut self, text: String) {

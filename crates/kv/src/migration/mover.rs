@@ -64,9 +64,13 @@ impl Mover {
             }
 
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
+            self.steps.is_cancelled = conditions.is_cancelled;
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
-                table.move_conditions.as_ref().map(|newest| newest.epoch) != Some(conditions.epoch)
+                table.move_conditions.as_ref().is_none_or(|newest| {
+                    newest.epoch != conditions.epoch
+                        || newest.is_cancelled != conditions.is_cancelled
+                })
             });
             tokio::select! {
                 biased;
@@ -136,7 +140,8 @@ impl Mover {
         conditions: &MoveConditions,
     ) -> Option<MigrationAction> {
         let counts = map.counts();
-        if map.moves().next().is_some() || shards.iter().all(|shard| counts.contains_key(shard)) {
+        let is_distributed = shards.iter().all(|shard| counts.contains_key(shard));
+        if map.moves().next().is_some() || is_distributed || conditions.is_cancelled {
             let is_ready = |shard| conditions.ready_shards.contains(&shard);
             let epoch_of = |shard| routes.shards.get(&shard).map_or(0, |route| route.epoch);
             return self.steps.next_action(self.now(), map, is_ready, epoch_of);

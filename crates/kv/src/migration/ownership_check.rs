@@ -6,6 +6,8 @@
 //! - A target that has lost commits may no longer know that it owns a bucket. The source may have
 //!   deleted the rows by then, so the map is right, and the target acquires the bucket again.
 //!
+//! The source of a cancelled handoff gets its buckets back in the same way.
+//!
 //! Each receiver is compared once in each of its epochs. No row's safety depends on it, because a
 //! shard refuses whatever contradicts its log.
 
@@ -14,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_wal::ShardId;
 
 use super::{MigrationAction, MigrationRequest};
-use crate::buckets::{Bucket, BucketMove, Buckets, MoveStep};
+use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveStep};
 use crate::store::{Ownership, OwnershipChange};
 
 /// The progress of the comparisons under one coordinator.
@@ -57,9 +59,9 @@ impl OwnershipCheck {
     }
 }
 
-/// Returns the shards that have received a bucket from another one, or are to receive one.
+/// Returns the shards that have received a bucket since the first map, or are to receive one.
 fn receivers(map: &Buckets) -> BTreeSet<ShardId> {
-    let moved = map.iter().filter(|(_, assignment)| !assignment.past_owners.is_empty());
+    let moved = map.iter().filter(|(_, assignment)| assignment.since > MapVersion::FIRST);
     let owners = moved.map(|(_, assignment)| assignment.owner);
     owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
 }
@@ -73,18 +75,23 @@ fn correction(
     let mut adopted = Vec::new();
     let mut forgotten: BTreeMap<u64, Vec<Bucket>> = BTreeMap::new();
 
-    for &(bucket, ownership) in log.iter().filter(|(bucket, _)| bucket.count() == map.count()) {
-        let assignment = map.assignment(bucket);
-        let is_owner = assignment.owner == shard;
+    let log: BTreeMap<_, _> = log.iter().map(|(bucket, owned)| (bucket.number(), *owned)).collect();
+    for (bucket, assignment) in map.iter() {
+        let ownership = log.get(&bucket.number()).copied();
         let since = assignment.since.0;
-        match ownership {
-            Ownership::OwnedSince(acquired) if !is_owner && acquired > since => {
-                adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
+        let logged = match ownership {
+            Some(Ownership::OwnedSince(map_version) | Ownership::NotOwned { map_version, .. }) => {
+                map_version
             }
-            Ownership::NotOwned { map_version: released, .. } if is_owner && released < since => {
+            None => MapVersion::FIRST.0,
+        };
+
+        if assignment.owner == shard {
+            if logged < since {
                 forgotten.entry(since).or_default().push(bucket);
             }
-            _ => {}
+        } else if logged > since && matches!(ownership, Some(Ownership::OwnedSince(_))) {
+            adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
         }
     }
 

@@ -110,7 +110,8 @@ impl Ownership {
                     known
                 }
                 Some(Self::NotOwned { .. }) | None => Some(Self::OwnedSince(map_version)),
-                Some(Self::OwnedSince(_)) => known,
+                // The release of a cancelled handoff may still arrive, and must have no effect.
+                Some(Self::OwnedSince(since)) => Some(Self::OwnedSince(since.max(map_version))),
             },
         }
     }
@@ -518,6 +519,12 @@ mod tests {
         );
         assert_eq!(
             after_changes(&[release(3, 1), acquire(5), receive(9)]),
+            Some(Ownership::OwnedSince(5))
+        );
+
+        // A handoff is cancelled before its release arrives.
+        assert_eq!(
+            after_changes(&[acquire(2), acquire(5), release(3, 1)]),
             Some(Ownership::OwnedSince(5))
         );
 

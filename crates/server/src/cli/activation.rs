@@ -9,6 +9,7 @@ use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::{AgentRequest, Dbid, FoundingOptions, Host, ProcessState, ask_coordinator};
 use outrigger_replica::DenialReason;
+use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
@@ -30,6 +31,12 @@ pub(super) struct ActivateStandby {
     /// Replicas whose logs must not count, such as one that has followed a copied machine
     #[arg(long, value_name = "DBID[,DBID]", value_delimiter = ',', requires = "lost")]
     exclude: Vec<u16>,
+    /// Go on from replicas that are known to be out of sync; the commits that they lack are lost
+    #[arg(long, requires = "lost")]
+    accept_data_loss: bool,
+    /// Let these contents begin without any rows, if they have no replica left
+    #[arg(long, value_name = "N[,N]", value_delimiter = ',', requires = "lost")]
+    begin_empty: Vec<u16>,
     /// Host of the new coordinator [default: that of the coordinator or the standby, else any]
     #[arg(long, value_name = "HOST", requires = "lost")]
     host: Option<String>,
@@ -53,6 +60,8 @@ impl ActivateStandby {
             excluded: self.exclude.into_iter().map(Dbid).collect(),
             host: self.host,
             data_dir: self.data_dir,
+            accepts_data_loss: self.accept_data_loss,
+            may_begin_empty: self.begin_empty.iter().map(|&shard| ShardId(shard.into())).collect(),
         };
         super::founding::run(&self.client, self.confirm, options).await
     }

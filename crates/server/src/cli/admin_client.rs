@@ -336,6 +336,12 @@ impl Confirm {
         self.plan_for(&client.name().await, plan, client.json, question)
     }
 
+    /// Shows a plan without a question. A dry run ends with it.
+    pub(super) fn show(self, name: &str, plan: &Page, json: bool) -> Result<(), Error> {
+        self.dry_run.stop_with(name, plan, json)?;
+        if json { Ok(()) } else { print_plan(name, plan) }
+    }
+
     /// Like [`Self::plan`], where no coordinator can tell the name.
     pub(super) fn plan_for(
         self,
@@ -344,9 +350,9 @@ impl Confirm {
         json: bool,
         question: &str,
     ) -> Result<(), Error> {
-        self.dry_run.stop_with(name, plan, json)?;
+        self.show(name, plan, json)?;
         if self.yes {
-            return if json { Ok(()) } else { print_plan(name, plan) };
+            return Ok(());
         }
         if json {
             return Err(Error::refused(
@@ -355,7 +361,6 @@ impl Confirm {
             ));
         }
 
-        print_plan(name, plan)?;
         if confirm(question)? {
             Ok(())
         } else {

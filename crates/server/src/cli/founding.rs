@@ -3,22 +3,25 @@
 //! [`ClusterFounding`] decides everything. This module carries its requests, shows its plan, and
 //! waits until the new generation serves.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use outrigger_archive::{Archive, Inventory, Location, ShardSummary, detached};
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, ClusterFounding, ClusterFoundingError, FoundingAction,
-    FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Host, Instance, MachineRequest,
-    PROBE_TIMEOUT, ProcessState, ask_agent, ask_coordinator, ask_machine,
+    AgentRequest, AgentResponse, ArchivedContent, ClusterFounding, ClusterFoundingError,
+    FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Host, Instance,
+    MachineRequest, PROBE_TIMEOUT, ProcessState, ask_agent, ask_coordinator, ask_machine,
 };
 use outrigger_net::rpc::RpcClient;
 use outrigger_replica::Rules;
-use outrigger_wal::ClusterId;
-use tokio::time::{Instant, sleep};
+use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
+use super::founding_plan::{add_refill, add_risks, plan_page};
 use super::hosts::agent_of;
-use super::page::{Cell, Label, Page, Row};
+use super::page::Page;
 use super::state::replicas::{data_pairs, pairs};
 use crate::wait_progress::WaitProgress;
 use crate::{Error, Verdict};
@@ -29,8 +32,6 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A seal waits until the instances have exited, which an agent enforces after its `stop_timeout`,
 /// and then reads their logs.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(600);
-
-const AT_RISK: &[Label] = &[("Content", "content"), ("Because", "reasons")];
 
 pub(super) async fn run(
     client: &AdminClient,
@@ -54,6 +55,9 @@ pub(super) async fn run(
                 let cluster = confirmed.as_ref().map(|plan| plan.generation.any_generation());
                 FoundingInput::Answers(ask_agents(client, cluster, hosts, &request).await)
             }
+            (FoundingAction::ReadArchive(location), _) => {
+                FoundingInput::Archive(read_archive(location, client.timeouts.response()).await)
+            }
             (FoundingAction::Confirm(plan), _) => {
                 let question = "Are the lost hosts off, and shall the others restart without them?";
                 confirm.plan_for(&plan.name, &plan_page(&plan), client.json, question)?;
@@ -68,8 +72,32 @@ pub(super) async fn run(
             (FoundingAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
         };
 
-        action = founding.step(input).map_err(|error| failure(&error, confirmed.is_some()))?;
+        let next = founding.step(input);
+        if let Err(ClusterFoundingError::NeedsConsent(plan)) = &next {
+            confirm.show(&plan.name, &plan_page(plan), client.json)?;
+        }
+        action = next.map_err(|error| failure(&error, confirmed.is_some()))?;
     }
+}
+
+/// Reads the archive from this machine, because there may be no coordinator to relay it.
+async fn read_archive(
+    location: Location,
+    max_wait: Duration,
+) -> Result<BTreeMap<ShardId, ArchivedContent>, String> {
+    let read =
+        detached(move || Inventory::read(&Archive::open_with_timeout(&location, SURVEY_TIMEOUT)?));
+    let inventory = match timeout(max_wait, read).await {
+        Ok(read) => read.map_err(|error| error.to_string())?,
+        Err(_) => return Err(format!("no answer within {max_wait:?}")),
+    };
+
+    let describe = |ShardSummary { shard, generation, end, .. }| {
+        let end = DurableMark { epoch: end.epoch, lsn: Lsn(end.lsn) };
+        let point = inventory.latest_time_of(shard)?;
+        Some((ShardId(shard), ArchivedContent { generation, end, point }))
+    };
+    Ok(inventory.shards().filter_map(describe).collect())
 }
 
 /// Refuses the agents of a copied machine, whose backup lists the hosts of its original.
@@ -132,34 +160,6 @@ fn failure(error: &ClusterFoundingError, has_begun: bool) -> Error {
 
 fn unfinished(cause: impl std::fmt::Display) -> Error {
     Error::Partial(format!("{cause}; the cluster may be down until this command has succeeded"))
-}
-
-fn plan_page(plan: &FoundingPlan) -> Page {
-    let Instance { host, data_dir, .. } = &plan.coordinator;
-    let mut page = Page::default();
-    page.line(format!(
-        "plan: restart {} of its hosts as generation {}, with the coordinator on {host} in \
-         {data_dir}",
-        plan.survivors.len(),
-        plan.generation
-    ));
-    page.line("the replica with the best log becomes the primary of each content");
-    add_risks(&mut page, plan, "Contents that may lose commits");
-    page
-}
-
-fn add_risks(page: &mut Page, plan: &FoundingPlan, title: &str) {
-    if plan.at_risk.is_empty() {
-        page.line("no commit is lost");
-        return;
-    }
-
-    let row = |(shard, absent): (&outrigger_wal::ShardId, &Vec<_>)| {
-        let reasons = absent.iter().map(|(replica, absence)| format!("{replica}: {absence}"));
-        Row::new([Cell::Signed(shard.0.into()), reasons.collect::<Vec<_>>().join("; ").into()])
-    };
-    page.rule().rows("at_risk", title, AT_RISK, plan.at_risk.iter().map(row).collect());
-    page.line("a commit is lost only if these replicas alone have acknowledged it");
 }
 
 /// The coordinator of the new generation.
@@ -243,6 +243,9 @@ impl<'a> NewCoordinator<'a> {
 
         if self.client.json {
             add_risks(&mut page, plan, "Contents that may have lost commits");
+            add_refill(&mut page, plan);
+        } else if !plan.empty_replicas.is_empty() {
+            page.line("warning: contents have begun empty; refill them as the plan says");
         }
         if pairs(&state).iter().any(|pair| !pair.is_complete()) {
             page.remark(

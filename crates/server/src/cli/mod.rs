@@ -13,6 +13,7 @@ mod context;
 mod data_owner;
 mod expand;
 mod founding;
+mod founding_plan;
 mod group;
 mod hosts;
 mod init;

@@ -340,6 +340,11 @@ impl ClusterSim {
         }
 
         receiver.pending_requests.insert(op, pending);
+        if matches!(request, AgentRequest::CheckNewDirs { .. }) {
+            // Each simulated instance has a disk of its own.
+            return self.send_agent_response(host, op, AgentResponse::Accepted { number: 0 });
+        }
+
         match self.answer_for_voter(host, &request) {
             Some(response) => self.send_agent_response(host, op, response),
             None => self.step_agent(host, AgentInput::Request { op, request }),

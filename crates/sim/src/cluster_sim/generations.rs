@@ -14,7 +14,7 @@ use outrigger_cluster::{
     FoundingOptions, FoundingOutcome, FoundingPlan, Host, InstanceSpec,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{FoundingError, Standing};
+use outrigger_replica::generation::Standing;
 use outrigger_wal::{ClusterId, Micros, ShardId};
 
 use super::agents::{Client, host_name};
@@ -46,6 +46,7 @@ pub(super) struct Founder {
 
 struct Command {
     founding: ClusterFounding,
+    options: FoundingOptions,
     /// The host on which it was typed.
     host: usize,
     lost: BTreeSet<usize>,
@@ -189,7 +190,14 @@ impl ClusterSim {
             agents = vec![agents.swap_remove(host)];
         }
 
+        // The administrator may distrust all replicas of a shard, which then has none left.
+        let mut excluded = BTreeSet::new();
+        if self.happens(self.control.plan.faults.exclude_shard) {
+            excluded.extend(self.shards[DATA_SHARDS.start].nodes.clone().map(dbid));
+        }
+
         let options = FoundingOptions {
+            excluded,
             agents,
             lost: lost.iter().copied().map(host_name).collect(),
             host: Some(host_name(host)),
@@ -197,14 +205,11 @@ impl ClusterSim {
         };
         self.trace(|| format!("the operator founds a generation on h{host}, without {lost:?}"));
 
-        // The clock of an administrator may be wrong.
-        let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
-        let (founding, action) =
-            ClusterFounding::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules);
-
+        let (founding, action) = self.new_founding(options.clone());
         let id = self.control.new_id();
         let command = Command {
             founding,
+            options,
             host,
             lost,
             plan: None,
@@ -218,6 +223,27 @@ impl ClusterSim {
         self.perform_founding_action(id, action);
     }
 
+    fn new_founding(&mut self, options: FoundingOptions) -> (ClusterFounding, FoundingAction) {
+        // The clock of an administrator may be wrong.
+        let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
+        ClusterFounding::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules)
+    }
+
+    /// Types a command again, with the options that its refusal has named.
+    fn consent_to(&mut self, id: u64, plan: &FoundingPlan) {
+        let Some(mut command) = self.control.founder.commands.remove(&id) else { return };
+        if command.plan.is_some() {
+            self.record_violation("a founding asks for consent after its seal");
+        }
+
+        self.stats.consents += 1;
+        command.options.accepts_data_loss |= plan.has_stale_content();
+        command.options.may_begin_empty.extend(plan.emptied());
+        let (founding, action) = self.new_founding(command.options.clone());
+        self.control.founder.commands.insert(id, Command { founding, ..command });
+        self.perform_founding_action(id, action);
+    }
+
     fn step_founding(&mut self, id: u64, input: FoundingInput) {
         let dies = self.happens(self.control.plan.faults.kill_founding);
         let Some(command) = self.control.founder.commands.get_mut(&id) else { return };
@@ -227,6 +253,7 @@ impl ClusterSim {
 
         match command.founding.step(input) {
             Ok(action) => self.perform_founding_action(id, action),
+            Err(ClusterFoundingError::NeedsConsent(plan)) => self.consent_to(id, &plan),
             Err(error) => {
                 self.control.founder.is_impossible = self.is_hopeless(id, &error);
                 self.control.founder.names_all_agents |=
@@ -245,8 +272,7 @@ impl ClusterSim {
         };
 
         match error {
-            ClusterFoundingError::Founding(FoundingError::NoReplica { shard, .. })
-            | ClusterFoundingError::NoPlace { shard } => is_gone(*shard),
+            ClusterFoundingError::NoPlace { shard } => is_gone(*shard),
             // An agent gets the layout with the order to create its first replica.
             ClusterFoundingError::NoBackup { .. } | ClusterFoundingError::Incomplete => {
                 self.shards[DATA_SHARDS].iter().all(|shard| is_gone(shard.id))
@@ -271,7 +297,16 @@ impl ClusterSim {
     fn perform_founding_action(&mut self, id: u64, action: FoundingAction) {
         match action {
             FoundingAction::AskAgents { hosts, request } => self.ask_agents(id, &hosts, &request),
+            FoundingAction::ReadArchive(_) => self.record_violation("the cluster has no archive"),
             FoundingAction::Confirm(plan) => {
+                // Nodes are bound to their hosts here, so no shard can begin on another one.
+                let mut replicas = plan.empty_replicas.iter();
+                if let Some(row) = replicas.find(|row| self.node_of(row.instance).is_none()) {
+                    let error = ClusterFoundingError::NoPlace { shard: row.shard };
+                    self.control.founder.is_impossible = self.is_hopeless(id, &error);
+                    return self.end_founding(id, &error.to_string());
+                }
+
                 self.trace(|| format!("the operator confirms {plan:?}"));
                 if let Some(command) = self.control.founder.commands.get_mut(&id) {
                     command.plan = Some(plan);
@@ -362,13 +397,21 @@ impl ClusterSim {
                 continue;
             };
 
+            let new_log = outcome.catalog.emptied_shards.get(&shard_id);
+            let is_given_up = |node: usize| {
+                let control = self.nodes[node].read_control();
+                new_log.zip(control).is_some_and(|(log, control)| control.identity.log != *log)
+            };
+
             let survives = |node: &usize| {
                 !lost.contains(&self.nodes[*node].host)
+                    && !is_given_up(*node)
                     && self.has_files(*node)
                     && config.replica(instance(*node)).is_some()
             };
             let survivors: Vec<_> = shard.nodes.clone().filter(survives).collect();
 
+            self.stats.emptied_shards += u64::from(plan.emptied().contains(&shard_id));
             let lossy_before = self.stats.lossy_generations;
             self.found_generation(number, plan.generation, config, &survivors);
             if self.stats.lossy_generations > lossy_before
@@ -458,6 +501,7 @@ impl ClusterSim {
             epoch: control.epoch,
             coordinator_epoch: control.coordinator_epoch,
             is_lost: control.is_lost,
+            end: None,
             log: None,
             catalog_checkpoint: bytes::Bytes::new(),
             config: control.config,

@@ -191,6 +191,16 @@ impl ClusterSim {
             return self.exit(node, exit);
         }
 
+        let primary =
+            self.node_of(self.shard_of(node).config.primary).filter(|it| self.core(*it).is_some());
+        let own = self.nodes[node].identity;
+        if let Some(theirs) = primary.map(|primary| self.nodes[primary].identity)
+            && theirs.cluster == own.cluster
+            && theirs.log != own.log
+        {
+            self.record_violation(format!("n{node} runs with a log that was given up"));
+        }
+
         match self.open_log(node) {
             Ok(()) => {}
             Err(OpenError::Disk(_)) => self.exit(node, Exit::Failed("its disk failed")),

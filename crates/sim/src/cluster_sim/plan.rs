@@ -97,6 +97,8 @@ pub struct ClusterFaults {
     pub lose_hosts: u32,
     /// Kills the command that founds a generation, drawn at each of its steps.
     pub kill_founding: u32,
+    /// Excludes all replicas of a shard, so that it begins empty; drawn at each founding.
+    pub exclude_shard: u32,
 
     // The operator draws the rest at each of its checks.
     /// Sends a request beyond recovery: another operation, a promotion, or an invalid one.
@@ -170,6 +172,7 @@ impl ClusterPlan {
                 kill_agent_saving: rng.rate(250, 5..40),
                 late_order: rng.rate(500, 20..300),
                 kill_founding: rng.rate(500, 30..200),
+                exclude_shard: if seed % 4 == 3 { 400 } else { 0 },
                 ..ClusterFaults::default()
             },
             auto_rejoin_millis: rng.chance_per_mille(400).then(|| rng.range(100..3_000)),

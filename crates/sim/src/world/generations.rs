@@ -187,7 +187,11 @@ impl<C: ControlPlane> World<C> {
         let Some(primary) = self.node_of(config.primary) else { return };
         let (parent, log) = self.nodes[primary].log_before(generation);
         let sealed = self.nodes[primary].sealed_logs.get(&generation);
-        let mut chosen = sealed.map_or(log, |(_, log)| log).clone();
+        let mut chosen = match config.epoch.number {
+            // The shard begins empty, and its primary sets any old files aside.
+            0 => Shadow::default(),
+            _ => sealed.map_or(log, |(_, log)| log).clone(),
+        };
         let end = config.replica(config.primary).map_or(Lsn::ZERO, |it| it.durable.lsn);
         chosen.truncate(end);
 

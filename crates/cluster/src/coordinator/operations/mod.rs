@@ -231,7 +231,11 @@ impl Coordinator {
         self.operations.attempts.insert(id, Attempt { waits, ..attempt });
         if operation.steps.is_empty() {
             let has_failed = !operation.failures.is_empty();
-            operation.outcome = Some(if has_failed { Outcome::Failed } else { Outcome::Done });
+            operation.outcome.get_or_insert(if has_failed {
+                Outcome::Failed
+            } else {
+                Outcome::Done
+            });
         }
 
         if operation != *row {
@@ -250,6 +254,7 @@ impl Coordinator {
             Step::Recover(recoveries) => self.recover(recoveries, turn),
             Step::Remove(instances) => self.remove(instances, turn)?,
             Step::AddShards(spec) => self.add_shards(spec, turn)?,
+            Step::RemoveShards => self.remove_shards(turn),
             Step::AwaitRows => turn.waits.extend(super::expansion::remaining(state)),
             Step::AwaitVotes => match self.pending_vote_change() {
                 Some(text) if self.now.since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
@@ -275,6 +280,7 @@ impl Coordinator {
             Step::Recover(_) => "bringing replicas in sync".to_owned(),
             Step::Remove(_) => "removing replicas".to_owned(),
             Step::AddShards(_) => "creating contents".to_owned(),
+            Step::RemoveShards => "removing the new contents".to_owned(),
             Step::AwaitRows => "moving rows".to_owned(),
             Step::AwaitVotes => "placing the votes".to_owned(),
             Step::Switchover { to, .. } => format!("switching over to {}", name(*to)),

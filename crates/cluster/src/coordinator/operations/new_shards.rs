@@ -1,4 +1,4 @@
-//! The step of an expansion that creates its shards.
+//! The steps of an expansion that create its shards, and remove them if it is cancelled.
 //!
 //! A founding takes the layout from the backups of the surviving agents (S11). If none of them
 //! listed a shard that already has rows, the plan would not warn of their loss, and their buckets
@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use outrigger_replica::Rule;
 
 use super::Turn;
-use crate::admin::{ClusterSpec, Wait};
+use crate::admin::{ClusterSpec, Outcome, Wait};
+use crate::agent::ProcessState;
 use crate::catalog::tables::DesiredState;
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::{CATALOG, Coordinator};
@@ -54,6 +55,40 @@ impl Coordinator {
         }
         turn.changes = changes;
         Ok(())
+    }
+
+    pub(super) fn remove_shards(&self, turn: &mut Turn<'_>) {
+        let state = turn.state;
+        if state.move_progress().is_some() {
+            return turn.wait("the buckets have not returned to their contents yet");
+        }
+
+        let unused = state.unused_shards();
+        if unused.is_empty() {
+            turn.operation.outcome = Some(Outcome::Cancelled);
+        }
+
+        for shard in unused {
+            turn.wait(format!("content {shard} is being removed"));
+            let rows = state.instances.iter().filter(|(_, row)| row.shard == shard);
+            let is_ordered =
+                rows.clone().all(|(_, row)| row.desired_state == DesiredState::Removed);
+            if !is_ordered || state.shards.contains_key(&shard) {
+                turn.changes.push(Change::RemoveShard { shard });
+                continue;
+            }
+
+            for (&dbid, row) in rows {
+                let is_removed = self.agents.status(dbid, row).is_some_and(|status| {
+                    status.run == row.run && status.process == ProcessState::Removed
+                });
+
+                // A host that is down keeps its files, and its instances are refused if it returns.
+                if is_removed || !self.agents.is_cooperating(&row.host) {
+                    turn.changes.push(Change::RemoveInstance { dbid });
+                }
+            }
+        }
     }
 }
 

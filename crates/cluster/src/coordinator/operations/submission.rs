@@ -2,6 +2,7 @@
 
 use super::planning::Plan;
 use crate::admin::{Answer, OperationId, Outcome, Task};
+use crate::archive::ArchiveSettings;
 use crate::catalog::operation::{Operation, OperationKind, RecoveryStage, Step};
 use crate::catalog::tables::{Host, truncate_text};
 use crate::catalog::{CatalogState, Change};
@@ -129,7 +130,7 @@ impl Coordinator {
     }
 
     /// Ends an operation before its next step, and removes the replicas that it has created but not
-    /// completed.
+    /// completed. An expansion goes on until it is undone.
     fn cancel(
         &self,
         state: &CatalogState,
@@ -139,9 +140,20 @@ impl Coordinator {
         let found = state.running_operations().find(|operation| operation.id == id);
         let operation = found.ok_or_else(|| format!("operation {id} is not running"))?;
         if operation.kind == OperationKind::Expansion {
-            return Err(
-                "an expansion cannot be cancelled, because its rows cannot move back".into()
-            );
+            if ArchiveSettings::of(state).map_err(|error| error.to_string())?.follow.is_some() {
+                return Err("the expansion of a second site cannot be cancelled, because its new \
+                            contents follow those of its source"
+                    .to_owned());
+            }
+
+            state.check_cancellable(id).map_err(|error| {
+                format!(
+                    "{error}; if a new content has lost all its replicas, see `outrigger standby \
+                     activate --lost HOST,... --dry-run`"
+                )
+            })?;
+            changes.push(Change::CancelExpansion(id));
+            return Ok(Answer::Submitted(id));
         }
 
         let created =

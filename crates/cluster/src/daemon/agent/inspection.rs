@@ -4,12 +4,17 @@
 //! nothing is locked or written for that. Only a seal changes the directories, after all processes
 //! have exited.
 
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_node::{Error, directory_entries, is_without_data, replica_error, seal_replica};
 use outrigger_replica::generation::Standing;
-use outrigger_replica::{ControlFile, Replica};
+use outrigger_replica::{ControlFile, Identity, Replica};
+use outrigger_wal::disk::FileId;
+use outrigger_wal::format::{Block, BlockError};
+use outrigger_wal::{DurableMark, Lsn, PAGE_BYTES};
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use crate::archive::InstanceArchive;
@@ -21,6 +26,8 @@ use crate::placement::CATALOG;
 /// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
 /// happen this often in a row.
 const MAX_ATTEMPTS: usize = 5;
+/// How far the end of a log is searched for, so that a busy replica does not delay the answer.
+const MAX_TAIL_BYTES: u64 = 16 << 20;
 
 pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState)> {
     specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
@@ -99,10 +106,45 @@ fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
         epoch: control.epoch,
         coordinator_epoch: control.coordinator_epoch,
         is_lost: control.is_lost,
+        end: log_end(dir, &control),
         log: None,
         catalog_checkpoint,
         config: control.config,
         // Without it, the upload is reported as unknown.
         last_upload: InstanceArchive::saved(dir).ok().and_then(|saved| saved.last_upload),
+    }
+}
+
+/// Follows the blocks after the durable mark of a control file, which is up to a second old.
+fn log_end(dir: &Path, control: &ControlFile) -> Option<DurableMark> {
+    let start = control.durable.lsn;
+    let last = control.epochs.iter().rfind(|entry| entry.start < start);
+    let mut end = DurableMark { epoch: last.map_or(0, |entry| entry.epoch.number), lsn: start };
+
+    while end.lsn.since(start) < MAX_TAIL_BYTES {
+        match read_block(dir, control.identity, end.lsn) {
+            Ok(Some(block)) => end = DurableMark { epoch: block.epoch(), lsn: block.end() },
+            Ok(None) => return Some(end),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Some(end),
+            Err(_) => return None,
+        }
+    }
+    None
+}
+
+/// Returns the block at an LSN, if a valid one is there.
+fn read_block(dir: &Path, identity: Identity, at: Lsn) -> io::Result<Option<Block>> {
+    let segment = at.0.checked_div(identity.segment_bytes).ok_or(ErrorKind::InvalidData)?;
+    let mut file = File::open(dir.join("wal").join(FileId::Segment(segment).name()))?;
+    let mut open = |len| -> io::Result<_> {
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(at.0 % identity.segment_bytes))?;
+        file.by_ref().take(len).read_to_end(&mut bytes)?;
+        Ok(Block::open(bytes.into(), at, identity.log))
+    };
+
+    match open(PAGE_BYTES)? {
+        Err(BlockError::TooShort { need }) => Ok(open(need)?.ok()),
+        block => Ok(block.ok()),
     }
 }

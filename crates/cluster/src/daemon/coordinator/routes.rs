@@ -39,19 +39,22 @@ pub(super) fn from_catalog(
             matches!(state.run_state, ClusterRunState::Running | ClusterRunState::Creating)
                 && !archive.is_following();
 
+        let is_cancelled = state.is_undoing_expansion();
+
         RoutingTable {
             cluster,
             instance,
             is_serving: true,
             shards: routes.filter(|(shard, _)| shard.0 >= 0).collect(),
             partition_map: state.partition_map.clone(),
-            move_conditions: may_move.then(|| MoveConditions {
+            move_conditions: (may_move || is_cancelled).then(|| MoveConditions {
                 epoch: ClusterArchive::move_epoch(state, epoch.number),
                 ready_shards: state
                     .data_shards()
                     .filter(|shard| state.is_fully_in_sync(*shard) && !archive.awaits_cut())
                     .collect(),
                 is_layout_complete: is_layout_complete && archive.permits_new_map(state),
+                is_cancelled,
                 max_rate_bytes: settings::of::<settings::ClusterSettings>(state).expand_rate_bytes,
             }),
         }

@@ -181,3 +181,30 @@ fn a_target_that_has_lost_its_acquisition_serves_its_buckets_again() {
     }
     assert!(world.serves_every_row());
 }
+
+#[test]
+fn a_cancelled_expansion_leaves_every_row_with_its_owner_even_in_a_handoff() {
+    for seed in 0..60 {
+        let mut world = World::new(seed, 8);
+        world.begin_expansion();
+        while !world.has_handoff() {
+            world.run_random_steps(1);
+        }
+
+        // The release is not sent yet, is on its way, or is applied.
+        match seed % 3 {
+            0 => {}
+            1 => world.inject(Fault::RequestDelayed),
+            _ => world.step_migration(),
+        }
+        world.cancel_expansion();
+
+        world.run_random_steps(300);
+        world.inject(Fault::ReplyLost);
+        for _ in 0..10 {
+            world.run_to_completion(STEPS);
+        }
+        world.remove_new_shard();
+        world.check();
+    }
+}

@@ -242,6 +242,38 @@ impl World {
         self.record(MoveStep::Begin, &moves, 1).unwrap();
     }
 
+    /// Starts to migrate all buckets with rows to the shard that has none.
+    pub(crate) fn begin_expansion(&mut self) {
+        let buckets: BTreeSet<_> = self.clients.keys().map(|key| bucket_of(key)).collect();
+        let moves = buckets.into_iter().map(|bucket| BucketMove {
+            bucket,
+            from: self.map.assignment(bucket).owner,
+            to: ShardId(2),
+        });
+        self.record(MoveStep::Begin, &moves.collect::<Vec<_>>(), 1).unwrap();
+    }
+
+    pub(crate) fn has_handoff(&self) -> bool {
+        self.map.moves().any(|(_, state)| state == MoveState::Handoff)
+    }
+
+    /// Cancels that expansion. Requests that are in flight may still arrive.
+    pub(crate) fn cancel_expansion(&mut self) {
+        self.lose_reply();
+        if self.mover.task.is_some() {
+            // A low rate limit must not delay the cancellation.
+            self.mover.not_before = self.now.plus(Duration::from_secs(3600));
+        }
+
+        self.mover.is_cancelled = true;
+        self.begin_action();
+        assert!(self.is_finished());
+    }
+
+    pub(crate) fn remove_new_shard(&mut self) {
+        self.shards.pop();
+    }
+
     fn record(&mut self, step: MoveStep, moves: &[BucketMove], epoch: u64) -> Result<(), String> {
         let mut map = self.map.clone();
         map.take_step(step, moves, MapVersion(epoch << 32)).map_err(|error| error.to_string())?;

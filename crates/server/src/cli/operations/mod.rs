@@ -4,10 +4,10 @@ mod follow;
 mod streamed_bytes;
 
 use clap::{Args, Subcommand};
-use outrigger_cluster::admin::{OperationId, OperationState, Outcome, Request};
+use outrigger_cluster::admin::{Answer, OperationId, OperationState, Outcome, Request};
 
 pub(super) use self::follow::{Follow, submit};
-use super::admin_client::{AdminClient, Confirm};
+use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::page::{Label, Page, Row, UNTITLED};
 use super::time::utc;
 use crate::{Error, Verdict};
@@ -71,13 +71,37 @@ impl Operations {
                 let OperationState { id, title, .. } = find(id)?;
                 page.line(format!("plan: cancel operation {id} ({title})"));
                 page.line("replicas that it has created and not brought in sync are removed");
+                page.line(
+                    "so are the contents of an expansion, with anything written directly to them",
+                );
                 confirm.plan(&page, client, "Cancel it?").await?;
-                client.print_done(&client.execute(&Request::Cancel(*id)).await?)?;
+                return cancel(client, *id).await;
             }
         }
 
         Ok(Verdict::Good)
     }
+}
+
+async fn cancel(client: &AdminClient, id: OperationId) -> Result<Verdict, Error> {
+    let text = match client.ask_until_ready(&Request::Cancel(id)).await? {
+        Answer::Done { text } => text,
+        // An expansion takes further steps to undo itself.
+        Answer::Submitted(id) => {
+            let report = Follow::default().follow(client, Some(id)).await?;
+            if report.operation.outcome != Some(Outcome::Cancelled) {
+                return report.print(client, "done");
+            }
+            format!(
+                "operation {id} is cancelled, and its contents are removed; next: `outrigger \
+                 remove-host` for each of their hosts"
+            )
+        }
+        answer => return Err(answer_error(answer)),
+    };
+
+    client.print_done(&text)?;
+    Ok(Verdict::Good)
 }
 
 pub(super) fn add_table(page: &mut Page, title: &str, all: &[OperationState]) {

@@ -414,8 +414,10 @@ impl Evidence<'_> {
         let shard = pair.shard;
         let (what, next) = if pair.is_double_fault() {
             let last = format!("`outrigger promote --content {shard} --accept-data-loss`");
-            let next =
-                format!("`outrigger recover`; only if no in-sync replica will return: {last}");
+            let next = format!(
+                "`outrigger recover`; only if no in-sync replica will return: {last}; if no \
+                 replica at all will: `outrigger standby activate --lost [HOST,...] --dry-run`"
+            );
             ("serves no requests", next)
         } else if !pair.is_complete() {
             return None;

@@ -1,0 +1,100 @@
+//! The cancellation of an expansion, as long as the old shards have every row.
+//!
+//! A new shard takes writes for a bucket only after the partition map has recorded that bucket as
+//! moved. The cancellation and the maps are decided in log order, so either the first such map
+//! refuses the cancellation, or the cancellation refuses that map. The service then drops its moves,
+//! and the shards that the map no longer names are removed.
+//!
+//! That argument needs the newest map. A founding takes its map from a backup, so an expansion that
+//! it has inherited cannot be cancelled.
+
+use std::collections::BTreeSet;
+
+use outrigger_wal::ShardId;
+
+use super::operation::{OperationId, Step};
+use super::state::{CatalogError, CatalogState};
+use super::tables::{Dbid, DesiredState};
+use crate::placement::CATALOG;
+
+impl CatalogState {
+    /// Returns whether a cancelled expansion is being undone.
+    pub(crate) fn is_undoing_expansion(&self) -> bool {
+        self.running_operations().any(|operation| operation.steps.contains(&Step::RemoveShards))
+    }
+
+    /// Returns the shards that are only planned, or that the partition map does not name.
+    pub(crate) fn unused_shards(&self) -> BTreeSet<ShardId> {
+        let is_used = |shard: &ShardId| match &self.partition_map {
+            Some(map) => map.shards.contains(shard),
+            None => self.shards.contains_key(shard),
+        };
+        let shards = self.instances.values().map(|row| row.shard);
+        shards.filter(|shard| *shard != CATALOG && !is_used(shard)).collect()
+    }
+
+    /// Checks that no shard of a running expansion can have taken a write.
+    pub(crate) fn check_cancellable(&self, id: OperationId) -> Result<(), CatalogError> {
+        let operation = self.running_operations().find(|operation| operation.id == id);
+        match operation.and_then(|operation| operation.steps.front()) {
+            Some(Step::RemoveShards) => return Ok(()),
+            Some(Step::AddShards(spec))
+                if spec.rows.iter().all(|(_, row)| !self.shards.contains_key(&row.shard))
+                    && self.move_progress().is_none()
+                    && self.unused_shards().iter().all(|it| !self.shards.contains_key(it)) =>
+            {
+                return Ok(());
+            }
+            _ => {}
+        }
+
+        // An embedder's clients write without the map.
+        let is_written_by_map =
+            self.partition_map.is_some() && self.hosts.values().all(|host| host.program.is_empty());
+        let has_moved = match self.move_progress() {
+            Some(progress) => progress.moved > 0,
+            None => self.unused_shards().is_empty(),
+        };
+
+        let reason = if !is_written_by_map {
+            "its contents may have taken writes"
+        } else if has_moved {
+            "rows have moved, and cannot move back"
+        } else if self.has_inherited_expansion {
+            "rows may have moved before this generation was founded"
+        } else {
+            return Ok(());
+        };
+        Err(CatalogError::NotCancellable { reason })
+    }
+
+    pub(super) fn cancel_expansion(&mut self, id: OperationId) -> Result<(), CatalogError> {
+        self.check_cancellable(id)?;
+
+        let mut operations = self.operations.iter_mut();
+        if let Some(operation) = operations.find(|it| it.id == id && it.outcome.is_none()) {
+            operation.steps = [Step::RemoveShards].into();
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_shard(&mut self, at: u64, shard: ShardId) -> Result<(), CatalogError> {
+        if !self.is_undoing_expansion() || !self.unused_shards().contains(&shard) {
+            return Err(CatalogError::ShardInUse { shard });
+        }
+
+        // No agent has had an order for a shard that was only planned.
+        if self.shards.remove(&shard).is_none() {
+            self.instances.retain(|_, row| row.shard != shard);
+        }
+        for row in self.instances.values_mut().filter(|row| row.shard == shard) {
+            row.desired_state = DesiredState::Removed;
+            row.run = row.run.saturating_add(1);
+        }
+
+        self.in_sync_sets.remove(&shard);
+        self.emptied_shards.remove(&shard);
+        self.add_history(at, Dbid::WHOLE_CLUSTER, format!("contentid {shard} was removed"));
+        Ok(())
+    }
+}

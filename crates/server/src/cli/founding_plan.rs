@@ -1,0 +1,168 @@
+//! The plan of `outrigger standby activate --lost`: what each content loses, and how to refill one
+//! that begins empty.
+
+use std::collections::BTreeMap;
+
+use outrigger_archive::{Location, Time};
+use outrigger_cluster::{ArchiveLead, ContentRisk, FoundingPlan, Instance, Survivor};
+use outrigger_wal::ShardId;
+
+use super::page::{Cell, Label, Page, Row};
+use super::time::utc;
+
+const AT_RISK: &[Label] = &[
+    ("Content", "content"),
+    ("Surviving replica", "survivor"),
+    ("Out since", "out_of_sync_since"),
+    ("Archive", "archive"),
+    ("Up to", "archive_point"),
+    ("Because", "reasons"),
+];
+
+/// Loads the rows of `archived.json` whose keys the cluster lacks, unless the scan fails.
+const LOAD_MISSING: &str = "outrigger kv scan --json > present.json && awk -F ',\"value' \
+    'FILENAME == \"present.json\" { has[$1]; next } !($1 in has)' present.json archived.json > \
+    missing.json && outrigger kv load missing.json";
+
+pub(super) fn plan_page(plan: &FoundingPlan) -> Page {
+    let Instance { host, data_dir, .. } = &plan.coordinator;
+    let mut page = Page::default();
+    page.line(format!(
+        "plan: restart {} of its hosts as generation {}, with the coordinator on {host} in \
+         {data_dir}",
+        plan.survivors.len(),
+        plan.generation
+    ));
+    page.line("the replica with the best log becomes the primary of each content");
+    add_risks(&mut page, plan, "Contents that may lose commits");
+    add_refill(&mut page, plan);
+
+    if let Some(options) = plan.consent() {
+        page.line(format!("this plan needs `{options}`"));
+    }
+    page
+}
+
+pub(super) fn add_risks(page: &mut Page, plan: &FoundingPlan, title: &str) {
+    if plan.at_risk.is_empty() {
+        page.line("no commit is lost");
+        return;
+    }
+
+    let rows = plan.at_risk.iter().map(|(shard, risk)| risk_row(*shard, risk));
+    page.rule().rows("at_risk", title, AT_RISK, rows.collect());
+    page.line("any other content has all its replicas, and loses nothing");
+    if plan.at_risk.values().any(|risk| risk.survivor == Survivor::InSync) {
+        page.line(
+            "a replica in sync has every commit, unless the lost hosts went on without it later",
+        );
+    }
+
+    if plan.has_stale_content() {
+        page.remark(
+            "warnings",
+            "warning: the commits that a replica out of sync has missed are LOST",
+        );
+    }
+    if let Some(reason) = &plan.archive_failure {
+        page.remark("warnings", format!("warning: the archive cannot be read from here: {reason}"));
+    }
+}
+
+fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
+    let (survivor, since) = match risk.survivor {
+        Survivor::InSync => ("in sync at the last record", Cell::Missing("-")),
+        Survivor::OutOfSync { since: Some(since) } => ("out of sync", utc(since).into()),
+        Survivor::OutOfSync { since: None } => ("out of sync", Cell::Missing("unknown")),
+        Survivor::Unknown => ("unknown", Cell::Missing("-")),
+        Survivor::None => ("none", Cell::Missing("-")),
+    };
+    let (archive, point) = match risk.archive {
+        ArchiveLead::NotArchived => ("none", Cell::Missing("-")),
+        ArchiveLead::Unknown => ("unknown", Cell::Missing("-")),
+        ArchiveLead::NoMore => ("has no more", Cell::Missing("-")),
+        ArchiveLead::More { point } => ("has more", point.to_string().into()),
+    };
+
+    let reasons = risk.absent.iter().map(|(replica, absence)| format!("{replica}: {absence}"));
+    let reasons = reasons.collect::<Vec<_>>().join("; ");
+    let content = Cell::Signed(shard.0.into());
+    Row::new([content, survivor.into(), since, archive.into(), point, reasons.into()])
+        .bad_if(risk.is_stale() || risk.survivor == Survivor::None)
+}
+
+pub(super) fn add_refill(page: &mut Page, plan: &FoundingPlan) {
+    if plan.empty_replicas.is_empty() {
+        return;
+    }
+
+    page.rule();
+    for row @ Instance { shard, host, data_dir, .. } in &plan.empty_replicas {
+        let text = format!("content {shard} begins EMPTY on {host}:{} in {data_dir}", row.port());
+        page.remark("warnings", text);
+    }
+    page.line("the old replicas can never serve again, and nothing is refilled automatically");
+    page.line("keep writers away until the rows are back, because a load overwrites newer rows");
+
+    let Some(location) = &plan.archive.location else {
+        page.line("the cluster has no archive to refill them from");
+        return;
+    };
+
+    let retention = plan.archive.options.retention();
+    page.line(format!("archived rows stay restorable; the archive keeps {retention}"));
+    if plan.is_key_value {
+        add_refill_commands(page, plan, &source_options(location));
+    } else {
+        page.line("`outrigger backup restore` gives your program a cluster to read them from");
+    }
+}
+
+fn add_refill_commands(page: &mut Page, plan: &FoundingPlan, source: &str) {
+    let mut points = BTreeMap::new();
+    for (shard, risk) in plan.at_risk.iter().filter(|(_, risk)| risk.survivor == Survivor::None) {
+        match risk.archive {
+            ArchiveLead::More { point } => points.insert(shard, Some(point)),
+            ArchiveLead::NotArchived if !plan.is_expanding => continue,
+            _ => points.insert(shard, None),
+        };
+    }
+    let Some(&earliest) = points.values().min() else { return };
+
+    if earliest.is_none() {
+        page.line(format!(
+            "TIME is the last moment before the loss that `outrigger backup list {source}` shows"
+        ));
+    }
+    let export = |point: Option<Time>| {
+        let point = point.map_or("TIME".to_owned(), |point| point.to_string());
+        format!("outrigger backup export {source} --to {point}")
+    };
+
+    // The buckets that have moved last are archived under their previous owners.
+    if plan.is_expanding {
+        page.line(
+            "rows were moving, so refill all missing keys, also those deleted since that point:",
+        );
+        page.remark("refill", format!("{} --nearest --json > archived.json", export(earliest)));
+        page.remark("refill", LOAD_MISSING);
+        return;
+    }
+
+    page.line("to refill:");
+    for (shard, point) in points {
+        page.remark("refill", format!("{} --content {shard} > content-{shard}.tsv", export(point)));
+        page.remark("refill", format!("outrigger kv load content-{shard}.tsv"));
+    }
+}
+
+/// Returns the options that open an archive, quoted for a shell.
+fn source_options(Location { url, key_file }: &Location) -> String {
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    match key_file {
+        Some(file) => {
+            format!("--from {} --key-file {}", quoted(url), quoted(&file.to_string_lossy()))
+        }
+        None => format!("--from {}", quoted(url)),
+    }
+}
