@@ -28,7 +28,6 @@ from presentation import picture, table
 # Each of these modules has `prepare`, `measure`, `draw`, `details` and `summary`.
 FIGURES = {"group": group, "log": log, "stream": stream, "failover": failover}
 RESULTS = ROOT / "docs/design/figures"
-README = ROOT / "README.md"
 PERFORMANCE = ROOT / "docs/design/performance.md"
 MIN_ROUNDS = 5
 
@@ -75,10 +74,11 @@ def pages(results):
     columns = ["date", "commit", "rounds", "beside", "machine"]
     runs = [[name, *(results[name][column] for column in columns)] for name in FIGURES]
     details = {name: FIGURES[name].details(results[name]["cases"]) for name in FIGURES}
-    return {
-        README: filled(README, {"summary": table(["case", "Outrigger", "beside"], summary)}),
-        PERFORMANCE: filled(PERFORMANCE, details | {"runs": table(["figure", *columns], runs)}),
+    overview = {
+        "summary": table(["case", "Outrigger", "beside"], summary),
+        "runs": table(["figure", *columns], runs),
     }
+    return {PERFORMANCE: filled(PERFORMANCE, details | overview)}
 
 
 def filled(page, tables):

@@ -22,8 +22,11 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 /// use outrigger_node::NodeConfig;
 ///
 /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
-/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers).with_init(true);
+/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers);
 /// ```
+///
+/// Use the same configuration at every start, and bootstrap the group once with
+/// [`Node::init`](crate::Node::init).
 ///
 /// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
 /// `NodeConfig::from_args` reads it from the command line.
