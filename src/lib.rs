@@ -22,8 +22,8 @@ pub mod store {
     #[cfg(feature = "conformance")]
     pub use outrigger_node::check_engine;
     pub use outrigger_replica::{
-        FileChunk, FilePosition, FileSource, FingerprintJob, Fingerprinter, RunError, Snapshot,
-        StateStore, StoreError, StoreFile,
+        FileChunk, FilePosition, FileSource, FingerprintJob, Fingerprinter, Panic, RunError,
+        Snapshot, StateStore, StoreCall, StoreError, StoreFault, StoreFile,
     };
 }
 

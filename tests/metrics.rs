@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
 use outrigger_node::{CertificateAuthority, Subject};
+use outrigger_replica::PairStore;
 use outrigger_testkit::{TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,17 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
         }
     }
     assert_eq!(value("commit_seconds_count", &single), Some(5.0));
+
+    let [address, ..] = unused_addresses();
+    let config = NodeConfig::new(dir.path().join("engine"), &address, [&address]).with_init(true);
+    let engine = outrigger::Engine::new(PairStore::open);
+    let node = Node::<outrigger::Engine<PairStore>>::open_with_blocking(config, engine).unwrap();
+    let commit = node.blocking().primary().unwrap().append(PairStore::record("a", "b")).unwrap();
+    assert!(commit.wait().is_committed() && commit.wait().is_committed());
+
+    let group = node.status().borrow().group.unwrap();
+    let counted_once = format!("outrigger_commit_seconds_count{{group=\"{group}\"}} 1\n");
+    assert!(recorder.render().contains(&counted_once));
 
     let (_, section) =
         include_str!("../docs/embedding/groups.md").split_once("\n## Metrics\n").unwrap();

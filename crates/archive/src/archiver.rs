@@ -175,7 +175,10 @@ impl Archiver {
 
     fn spawn(&mut self, name: &str, work: fn(&Shared)) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        self.threads.push(spawn(name, move || work(&shared))?);
+        let thread = spawn(name, move || {
+            shared.source.replica.fail_on_panic(|| work(&shared));
+        })?;
+        self.threads.push(thread);
         Ok(())
     }
 

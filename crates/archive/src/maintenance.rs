@@ -100,7 +100,7 @@ impl Maintenance {
     fn take_snapshot(&mut self, source: &dyn Source, manifest: Manifest, now: Time) -> Result<()> {
         let store = source.store();
         if needs_checkpoint(store, &manifest) {
-            store.checkpoint()?;
+            source.checkpoint()?;
         }
 
         let checkpointed = store.checkpointed();
@@ -113,7 +113,7 @@ impl Maintenance {
         }
 
         // ORDER: the commit LSN is read afterwards, so that the files hold nothing later.
-        let files = store.snapshot()?;
+        let files = source.snapshot()?;
         let from = files.at();
         let at = source.view().commit.max(store.applied());
 

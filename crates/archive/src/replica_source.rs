@@ -5,7 +5,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use outrigger_replica::{Identity, ReadLevel, Replica, RetainReason, StateStore};
+use outrigger_replica::{Identity, ReadLevel, Replica, RetainReason, Snapshot, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DiskExt, FileId, PlainDisk};
 use outrigger_wal::format::{Block, BlockError};
@@ -119,5 +119,13 @@ impl Source for ReplicaSource {
 
     fn store(&self) -> &dyn StateStore {
         &*self.store
+    }
+
+    fn checkpoint(&self) -> Result<()> {
+        Ok(self.replica.checkpoint(&*self.store)?)
+    }
+
+    fn snapshot(&self) -> Result<Snapshot> {
+        Ok(self.replica.snapshot(&*self.store)?)
     }
 }

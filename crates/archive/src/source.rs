@@ -1,6 +1,6 @@
 //! The interface to the replica that is archived.
 
-use outrigger_replica::{Identity, StateStore};
+use outrigger_replica::{Identity, Snapshot, StateStore};
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Block;
 
@@ -48,4 +48,13 @@ pub trait Source {
     fn retain(&self, from: Lsn);
 
     fn store(&self) -> &dyn StateStore;
+
+    fn checkpoint(&self) -> Result<()> {
+        self.store().checkpoint()?;
+        Ok(())
+    }
+
+    fn snapshot(&self) -> Result<Snapshot> {
+        Ok(self.store().snapshot()?)
+    }
 }

@@ -90,7 +90,7 @@ pub use failover::detect::{
 };
 pub use failover::heartbeat::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
-    HeartbeatRequest, InstancePhase, ReplicaProgress,
+    HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary,
 };
 pub use failover::{
     Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView, SwitchoverAnswer,

@@ -354,6 +354,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         process,
         condition: InstanceCondition::Suspect,
         is_silent: false,
+        store_fault: None,
         health_text: seen,
         unreachable_addresses: silent_at,
     });

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use outrigger_cluster::{
     Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat, Mirrors,
-    PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
+    PrimaryChange, ReplicaView, ShardView, StoreFaultSummary, SwitchoverAnswer, decide_failover,
 };
 use outrigger_net::ShardConfig;
+use outrigger_replica::StoreCall;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 
@@ -46,6 +47,8 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
         may_be_rebuilding: false,
         idle_for: Duration::ZERO,
         isolated_for: Duration::ZERO,
+        store_fault: None,
+        unapplied_bytes: 0,
     }
 }
 
@@ -98,6 +101,28 @@ const PROMOTE_B: Decision = Decision::Promote { to: B };
 #[test]
 fn nothing_happens_while_all_replicas_are_healthy() {
     assert_eq!(Case::of(UP, UP).decide(), Decision::Nothing);
+}
+
+#[test]
+fn a_primary_with_a_corrupt_store_switches_over_only_to_a_sound_mirror() {
+    let fault = |calls_for_switchover| {
+        Some(StoreFaultSummary { call: StoreCall::Verify, calls_for_switchover })
+    };
+    let decide = |mut case: Case, primary_fault| {
+        case.replicas[0].store_fault = primary_fault;
+        case.mirror(|mirror| mirror.primary_last_heard = Some(NOW)).decide()
+    };
+    assert_eq!(decide(Case::of(UP, UP), fault(true)), Decision::SwitchoverThrough { mirror: B });
+    assert_eq!(decide(Case::of(UP, UP), fault(false)), Decision::Nothing);
+
+    for case in [
+        Case::out_of_sync(UP, UP),
+        Case::of(UP, suspect()),
+        Case::of(UP, UP).mirror(|mirror| mirror.store_fault = fault(false)),
+        Case::of(UP, UP).mirror(|mirror| mirror.unapplied_bytes = 1 << 30),
+    ] {
+        assert_eq!(decide(case, fault(true)), Decision::Nothing);
+    }
 }
 
 #[test]
@@ -596,6 +621,8 @@ prop_compose! {
         isolated_micros in 0_u64..1_200_000,
     ) -> ReplicaView {
         ReplicaView {
+            store_fault: None,
+            unapplied_bytes: 0,
             instance,
             health,
             health_since: ago(stood),

@@ -5,7 +5,7 @@ mod body;
 
 use outrigger_cluster::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
-    HeartbeatRequest, InstancePhase, ReplicaProgress, Usage,
+    HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary, Usage,
 };
 use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
@@ -43,6 +43,7 @@ const HEARTBEAT: Heartbeat = Heartbeat {
     flapping: None,
     liveness_counter: 0,
     free_mib: None,
+    store_fault: None,
     usage: Usage::NONE,
 };
 
@@ -153,6 +154,14 @@ fn ages() -> impl Strategy<Value = Option<u64>> {
     prop::option::of(0..u64::MAX)
 }
 
+fn store_fault() -> impl Strategy<Value = StoreFaultSummary> {
+    use outrigger_replica::StoreCall::{Apply, Checkpoint, Fingerprint, Snapshot, Verify};
+
+    let call = prop::sample::select(vec![Apply, Checkpoint, Snapshot, Verify, Fingerprint]);
+    (call, any::<bool>())
+        .prop_map(|(call, calls_for_switchover)| StoreFaultSummary { call, calls_for_switchover })
+}
+
 prop_compose! {
     fn progress()(
         (number, nonce, version) in any::<(u64, u128, u64)>(),
@@ -180,6 +189,7 @@ prop_compose! {
         flapping in prop::option::of((any::<u128>(), 1_u32..)),
         liveness_counter in any::<u64>(),
         free_mib in prop::option::of(0..u32::MAX),
+        store_fault in prop::option::of(store_fault()),
     ) -> Heartbeat {
         Heartbeat {
             cluster: ClusterId(cluster),
@@ -197,6 +207,7 @@ replication_age_millis: stream_age_micros.map(|age| (age % 100_000) as u32),
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica: InstanceId(replica), attempts }),
             liveness_counter,
             free_mib,
+            store_fault,
             usage: Usage { commits: 1, commit_micros: 2, disk_bytes: 3 },
         }
     }

@@ -114,8 +114,9 @@ impl RequestDispatcher {
         let (sender, queue) = sync_channel(MAX_QUEUED_REQUESTS);
         let stopping = Arc::new(AtomicBool::new(false));
         let thread_stopping = Arc::clone(&stopping);
+        let served = replica.clone();
         let thread = crate::process::spawn_thread("backup", move || {
-            serve(server, source, &repairs, &queue, &thread_stopping)
+            served.fail_on_panic(|| serve(server, source, &repairs, &queue, &thread_stopping));
         })?;
 
         *self.served.lock() =

@@ -13,7 +13,7 @@ use outrigger_net::rpc::{ConnectionHandler, Services};
 use outrigger_net::{TcpOptions, Tls};
 use outrigger_replica::{
     ClientService, ConfigStore, Event, Identity, Replica, ReplicaError, ReplicaOptions, Role,
-    StateStore, Status,
+    StateStore, Status, StoreFault,
 };
 use outrigger_wal::Micros;
 use outrigger_wal::disk::DirLock;
@@ -248,6 +248,9 @@ pub enum Unhealthy {
     /// No primary streams to it.
     #[error("the mirror does not hear its primary")]
     PrimarySilent,
+    /// A call of its store fails.
+    #[error(transparent)]
+    Store(StoreFault),
 }
 
 impl ReplicaHost {
@@ -286,6 +289,9 @@ impl ReplicaHost {
     pub fn health(&self, status: &Status) -> Result<(), Unhealthy> {
         if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
             return Err(Unhealthy::DiskUnwritable);
+        }
+        if let Some(fault) = &status.store_fault {
+            return Err(Unhealthy::Store(fault.clone()));
         }
 
         let me = self.replica.instance();

@@ -2,8 +2,12 @@
 //! while it runs.
 //!
 //! A mirror with a corrupt store does not follow its primary. It exits and is rebuilt. A marker
-//! file keeps the finding for the next start. A primary goes on with a corrupt store, and a mirror
-//! that has one still becomes primary if no other replica can.
+//! file keeps the finding for the next start. A primary only reports the corruption, so that its
+//! node or coordinator can switch over, and is treated as any mirror after that. A mirror with a
+//! corrupt store still becomes primary if no other replica can.
+//!
+//! A fault shows until the same call succeeds, and nobody else may ever repeat a check or a
+//! snapshot that has failed. So this thread does.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +15,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{ControlFile, Replica, Role, StateStore, StoreError};
+use outrigger_replica::{ControlFile, Replica, Role, StateStore, StoreCall, StoreError};
 use outrigger_wal::disk::write_private;
 
 use crate::error::Error;
@@ -22,6 +26,10 @@ pub(crate) const MARKER_FILE: &str = "outrigger-damaged";
 const STARTUP_CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two passes over the store.
 const PASS_INTERVAL: Duration = Duration::from_secs(3600);
+/// Time until a failed call is first repeated. It doubles, because each attempt may be expensive.
+const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// Time between two looks at the replica's status.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns what is corrupt in the store of the mirror in `dir`, if the marker file or a short check
 /// shows it. Returns `None` for a primary.
@@ -42,7 +50,7 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
     }
 
     let began = Instant::now();
-    match store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT) {
+    match StoreError::catch(|| store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT)) {
         Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&marker, &error)),
         Err(error) => {
             tracing::warn!(%error, "the store cannot be verified; starting without this check");
@@ -86,7 +94,7 @@ impl Drop for StoreCheck {
 }
 
 impl StoreCheck {
-    /// Starts the thread. With a rate of 0 it reads nothing.
+    /// Starts the thread. With a rate of 0 it verifies nothing.
     pub(crate) fn start(
         dir: &Path,
         replica: &Replica,
@@ -94,45 +102,90 @@ impl StoreCheck {
         bytes_per_second: u64,
     ) -> Result<Self, Error> {
         let (running, owner) = mpsc::channel();
-        let marker = marker_path(dir);
-        let replica = replica.clone();
+        let checker = Checker {
+            marker: marker_path(dir),
+            replica: replica.clone(),
+            store,
+            bytes_per_second,
+            owner,
+        };
+        let thread = crate::process::spawn_thread("store-check", move || {
+            checker.replica.fail_on_panic(|| checker.run());
+        })?;
+        Ok(Self { running: Some(running), thread: Some(thread) })
+    }
+}
 
-        // Nothing is ever sent: the channel closes when the owner is dropped.
-        let stops_within = move |pause| owner.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-        let check = move || {
-            if bytes_per_second == 0 {
-                return;
-            }
+struct Checker {
+    marker: PathBuf,
+    replica: Replica,
+    store: Arc<dyn StateStore>,
+    bytes_per_second: u64,
+    /// Nothing is ever sent: the channel closes when the [`StoreCheck`] is dropped.
+    owner: mpsc::Receiver<()>,
+}
 
-            loop {
-                let mut is_stopping = false;
-                let read = store.verify(&mut |bytes| {
-                    let micros = bytes.saturating_mul(1_000_000) / bytes_per_second;
-                    is_stopping = stops_within(Duration::from_micros(micros));
-                    !is_stopping
-                });
+impl Checker {
+    fn run(&self) {
+        let mut next_pass = Instant::now();
+        let mut retry_pause = FIRST_RETRY_PAUSE;
+        let mut retry_at = None;
+        let mut corruption = None;
 
-                if let Err(error) = read {
-                    let role = replica.status().role;
-                    tracing::error!(
-                        %error, ?role,
-                        "the store is corrupt or cannot be read; this replica needs a rebuild"
-                    );
-
-                    let is_needed = !matches!(role, Role::Mirror | Role::Waiting);
-                    if !is_needed && matches!(error, StoreError::Corrupt { .. }) {
-                        replica.mark_store_corrupt(mark_corrupt(&marker, &error));
-                        return;
+        loop {
+            if self.bytes_per_second > 0 && next_pass <= Instant::now() {
+                let result = self.verify();
+                if result != Err(StoreError::Reopening) {
+                    next_pass = Instant::now() + PASS_INTERVAL;
+                    corruption = result.err().filter(|it| matches!(it, StoreError::Corrupt { .. }));
+                    if corruption.is_some() {
+                        tracing::error!("the store is corrupt, so this replica needs a rebuild");
                     }
                 }
+            }
 
-                if is_stopping || stops_within(PASS_INTERVAL) {
-                    return;
+            let status = self.replica.status();
+            if let Some(error) = &corruption
+                && matches!(status.role, Role::Mirror | Role::Waiting)
+            {
+                return self.replica.mark_store_corrupt(mark_corrupt(&self.marker, error));
+            }
+
+            let now = Instant::now();
+            match status.store_fault.map(|fault| fault.call) {
+                Some(call @ (StoreCall::Verify | StoreCall::Snapshot)) => {
+                    if *retry_at.get_or_insert(now + retry_pause) <= now {
+                        retry_at = None;
+                        retry_pause = PASS_INTERVAL.min(retry_pause * 2);
+                        if call == StoreCall::Verify {
+                            next_pass = now;
+                        } else {
+                            // The status shows the outcome.
+                            self.replica.snapshot(&*self.store).ok();
+                        }
+                    }
+                }
+                _ => {
+                    retry_at = None;
+                    retry_pause = FIRST_RETRY_PAUSE;
                 }
             }
-        };
-        let thread = crate::process::spawn_thread("store-check", check)?;
-        Ok(Self { running: Some(running), thread: Some(thread) })
+
+            if self.stops_within(LOOK_INTERVAL) {
+                return;
+            }
+        }
+    }
+
+    fn verify(&self) -> Result<(), StoreError> {
+        self.replica.verify(&*self.store, &mut |bytes| {
+            let micros = bytes.saturating_mul(1_000_000) / self.bytes_per_second;
+            !self.stops_within(Duration::from_micros(micros))
+        })
+    }
+
+    fn stops_within(&self, pause: Duration) -> bool {
+        self.owner.recv_timeout(pause) != Err(RecvTimeoutError::Timeout)
     }
 }
 

@@ -13,7 +13,7 @@ use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardCon
 use outrigger_replica::{
     CommitOutcome, ConfigStore, Event, Fingerprint, FingerprintJob, Identity, LocalCluster,
     PairStore, Replica, ReplicaError, ReplicaOptions, Role, Snapshot, StateStore, Status,
-    StoreError,
+    StoreCall, StoreError,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::format::Record;
@@ -50,6 +50,8 @@ struct GatedStore {
     /// If this is set, a checkpoint waits until `apply` has failed, and then takes a while.
     has_slow_checkpoints: AtomicBool,
     is_in_checkpoint: AtomicBool,
+    /// Locked during a checkpoint.
+    checkpointing: Mutex<()>,
     changed: Condvar,
 }
 
@@ -107,6 +109,9 @@ impl StateStore for GatedStore {
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        let _alone = self.checkpointing.try_lock().expect("two checkpoints overlap");
+        std::thread::sleep(Duration::from_millis(1));
+
         if self.has_slow_checkpoints.load(Ordering::SeqCst) {
             self.is_in_checkpoint.store(true, Ordering::SeqCst);
             self.changed.wait_while(&mut self.gate.lock(), |gate| *gate != Gate::Broken);
@@ -284,8 +289,10 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
     assert!(first.wait().is_committed(), "commits wait only for the log");
     assert!(a.wait_until(TIMEOUT, |_| store.waits.load(Ordering::SeqCst)));
     assert!(a.status().serving_epoch.is_some(), "{:?}", a.status());
+    assert!(a.wait_until(TIMEOUT, |status| status.store_fault.is_some()), "{:?}", a.status());
     store.set(Gate::Open);
     assert!(a.wait_until(TIMEOUT, |status| status.applied >= end), "{:?}", a.status());
+    assert!(a.wait_until(TIMEOUT, |status| status.store_fault.is_none()), "{:?}", a.status());
 
     // A full disk does not prevent a shutdown either.
     store.set(Gate::Full);
@@ -413,11 +420,11 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
             assert!(pending.expect("serves").wait().is_committed());
         }
     };
-    write_until(|status| status.checkpoint_refused.is_some());
+    write_until(|status| status.store_fault.is_some());
     assert_eq!(store.checkpointed(), Lsn::ZERO);
 
     store.set(Gate::Open);
-    write_until(|status| status.checkpoint_refused.is_none());
+    write_until(|status| status.store_fault.is_none());
     assert!(store.checkpointed() > Lsn::ZERO);
     a.close().expect("closes");
 }
@@ -500,6 +507,7 @@ fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
 
     store.set(Gate::PanicInFingerprint);
     assert!(matches!(fingerprint_at(&replica, request()), Fingerprint::Failed(_)));
+    assert_eq!(replica.status().store_fault.unwrap().call, StoreCall::Fingerprint);
 
     store.set(Gate::EndlessFingerprint);
     let endless = request();
@@ -510,4 +518,30 @@ fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
     let round = replica.fingerprint_rounds().borrow().clone();
     assert_eq!(round.at, endless);
     assert_eq!(round.own, Fingerprint::Failed(StoreError::Cancelled.to_string()));
+}
+
+#[test]
+fn checkpoints_never_overlap_and_none_follows_one_that_has_failed() {
+    let dir = tempfile::tempdir().unwrap();
+    let register = Arc::new(Register::default());
+    let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
+    register.serve_alone(&a);
+    assert!(a.wait_serving(TIMEOUT));
+
+    std::thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                for sequence in 0..20 {
+                    assert!(a.append(put(sequence)).unwrap().wait().is_committed());
+                    a.checkpoint(&*store).unwrap();
+                }
+            });
+        }
+    });
+
+    store.set(Gate::PanicInCheckpoint);
+    let error = a.checkpoint(&*store).unwrap_err();
+    store.set(Gate::Open);
+    assert_eq!(a.checkpoint(&*store), Err(error));
+    assert!(a.wait_until(TIMEOUT, |status| status.failed.is_some()));
 }

@@ -188,3 +188,30 @@ fn recovery_survives_an_interruption() {
 fn recovery_survives_ten_interruptions() {
     recovers_from_every_fault(10);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_primary_with_a_corrupt_store_is_reported_and_switches_over_once_its_mirror_is_back() {
+    let mut cluster = Hosts::cluster(1, 2, PATIENT);
+    cluster.write(10_000);
+    let (corrupt, dir) = dbid_and_dir(&cluster.replica(0, "primary"));
+    let (sound, _) = dbid_and_dir(&cluster.replica(0, "mirror"));
+    cluster.kill_if_running(sound);
+    cluster.write(100);
+
+    cluster.ask("stop -a").ok();
+    inject(Fault::CorruptStore, &dir);
+    cluster.ask("start --cluster cluster.toml");
+    let finding = format!("the store of dbid {corrupt} cannot verify its files");
+    eventually("the corruption is reported", || cluster.ask("state -e").out.contains(&finding));
+
+    cluster.ask("recover -a");
+    eventually("the mirror has taken over", || {
+        dbid_and_dir(&cluster.replica(0, "primary")).0 == sound
+    });
+    eventually("the corrupt store is marked", || dir.join("store/outrigger-damaged").exists());
+    cluster.write(100);
+    cluster.ask_until_ok("recover -a");
+    cluster.wait_in_sync();
+    cluster.ask("compare").ok();
+}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::{Fitness, HostFault, Rule, Rules, StreamState};
+use outrigger_replica::{Fitness, Holdup, HostFault, Rule, Rules, StreamState};
 use outrigger_sim::{Latency, Plan, ShardSim, Terrain};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, remove_member, serving};
@@ -634,6 +634,36 @@ fn a_candidate_fetches_a_tail_that_is_longer_than_its_window() {
     shard.restart(2);
     shard.promote_to(2);
     shard.wait_until(PATIENCE, |shard| shard.is_serving(2));
+}
+
+#[test]
+fn a_candidate_that_lags_far_behind_gives_way_and_still_wins_if_nobody_else_stands() {
+    let mut plan = plan_of_three(1);
+    plan.core.window_bytes = 32 << 10;
+    let mut shard = leave_one_behind(started(plan));
+    for _ in 0..100 {
+        assert!(shard.append(0, 20_000));
+        shard.run_for(Duration::from_millis(10));
+    }
+
+    shard.kill(0);
+    shard.restart(2);
+    let slow = Latency { sync_micros: 60_000..60_001, ..Latency::default() };
+    shard.disk(2).set_latency(slow.clone());
+    shard.promote_to(2);
+    shard.wait_until(PATIENCE, |shard| shard.core(2).unwrap().holdup() == Some(Holdup::Log));
+    shard.wait_until(PATIENCE, |shard| {
+        matches!(shard.core(2).unwrap().fitness(), Fitness::SteppedDown(_))
+    });
+
+    // A restart lets the recorded primary stand again, as the voters of a group would.
+    let has_won = (0..20).any(|_| {
+        shard.kill(2);
+        shard.restart(2);
+        shard.disk(2).set_latency(slow.clone());
+        shard.run_while(PATIENCE, |shard| !shard.is_serving(2))
+    });
+    assert!(has_won, "{:?}", shard.violation());
 }
 
 #[test]

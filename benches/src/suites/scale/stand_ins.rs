@@ -239,6 +239,7 @@ impl StandIn {
         let silence = self.other_host.get().map_or(Duration::ZERO, Instant::elapsed);
 
         Heartbeat {
+            store_fault: None,
             cluster: CLUSTER,
             shard: self.row.shard,
             instance: self.row.instance,

@@ -10,6 +10,7 @@ use super::votes::VoteState;
 use crate::agent::ProcessState;
 use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
+use crate::failover::heartbeat::StoreFaultSummary;
 use crate::placement::Role;
 use crate::service::usage::Usage;
 
@@ -73,6 +74,9 @@ pub struct InstanceState {
     pub is_silent: bool,
     /// The addresses at which it does not answer, although it answers at others: a network failed.
     pub unreachable_addresses: Vec<String>,
+    /// The call of its store that fails, while the instance is up.
+    #[serde(default)]
+    pub store_fault: Option<StoreFaultSummary>,
 }
 
 impl InstanceState {

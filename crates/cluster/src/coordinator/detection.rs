@@ -15,7 +15,7 @@ use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use crate::failover::ReplicaView;
 use crate::failover::detect::{self, DetectOptions, Detector, Observation};
-use crate::failover::heartbeat::{FlappingReplica, HeartbeatRequest};
+use crate::failover::heartbeat::{FlappingReplica, HeartbeatRequest, StoreFaultSummary};
 
 /// After this many answers in a row over the connection alone, the state of the cluster reports
 /// that the network drops datagrams.
@@ -163,6 +163,10 @@ impl Detection {
 
     pub(super) fn is_up(&self, instance: InstanceId) -> bool {
         self.observation(instance).is_some_and(|observation| observation.health.is_up())
+    }
+
+    pub(super) fn store_fault(&self, instance: InstanceId) -> Option<StoreFaultSummary> {
+        self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat?.store_fault
     }
 
     pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {

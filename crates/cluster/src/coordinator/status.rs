@@ -105,6 +105,7 @@ impl Coordinator {
             health_text: text,
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
+            store_fault: self.detection.store_fault(row.instance),
             process,
         }
     }

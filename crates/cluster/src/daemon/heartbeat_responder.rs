@@ -265,6 +265,7 @@ impl ResponderState {
                 .and_then(|status| status.free_bytes)
                 .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
             usage: Usage::of_process(),
+            store_fault: status.and_then(|status| status.store_fault.as_ref()).map(Into::into),
         }
     }
 }

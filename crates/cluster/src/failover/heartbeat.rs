@@ -10,7 +10,9 @@
 
 use bytes::{BufMut, BytesMut};
 use outrigger_net::{CodecError, ConfigVersion, FieldReader};
+use outrigger_replica::{StoreCall, StoreFault};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
+use serde::{Deserialize, Serialize};
 
 use crate::service::usage::Usage;
 
@@ -124,6 +126,20 @@ pub struct Heartbeat {
     /// Free space on the log's disk in MiB, at most 2^32 - 2; `None` if unknown.
     pub free_mib: Option<u32>,
     pub usage: Usage,
+    pub store_fault: Option<StoreFaultSummary>,
+}
+
+/// What fits into a heartbeat of a [`StoreFault`]. The instance's health endpoint has the error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StoreFaultSummary {
+    pub call: StoreCall,
+    pub calls_for_switchover: bool,
+}
+
+impl From<&StoreFault> for StoreFaultSummary {
+    fn from(fault: &StoreFault) -> Self {
+        Self { call: fault.call, calls_for_switchover: fault.calls_for_switchover() }
+    }
 }
 
 /// Reason why a datagram is not a valid heartbeat.
@@ -254,6 +270,7 @@ impl Heartbeat {
             out.put_u64_le(self.usage.commits);
             out.put_u64_le(self.usage.commit_micros);
             out.put_u64_le(self.usage.disk_bytes);
+            put_store_fault(out, self.store_fault);
         })
     }
 
@@ -315,6 +332,7 @@ impl Heartbeat {
                 commit_micros: reader.u64()?,
                 disk_bytes: reader.u64()?,
             },
+            store_fault: take_store_fault(&mut reader)?,
         };
         expect_zero_padding(reader)?;
         Ok(heartbeat)
@@ -328,6 +346,35 @@ impl From<CodecError> for HeartbeatError {
             _ => Self::Malformed { what: "a field cannot be read" },
         }
     }
+}
+
+fn put_store_fault(out: &mut BytesMut, fault: Option<StoreFaultSummary>) {
+    out.put_u8(match fault.map(|fault| fault.call) {
+        None => 0,
+        Some(StoreCall::Apply) => 1,
+        Some(StoreCall::Checkpoint) => 2,
+        Some(StoreCall::Snapshot) => 3,
+        Some(StoreCall::Verify) => 4,
+        Some(StoreCall::Fingerprint) => 5,
+    });
+    out.put_u8(fault.is_some_and(|fault| fault.calls_for_switchover).into());
+}
+
+fn take_store_fault(
+    reader: &mut FieldReader<'_>,
+) -> Result<Option<StoreFaultSummary>, HeartbeatError> {
+    let code = reader.u8()?;
+    let switchover = reader.u8()?;
+    let call = match (code, switchover) {
+        (0, 0) => return Ok(None),
+        (1, 0 | 1) => StoreCall::Apply,
+        (2, 0 | 1) => StoreCall::Checkpoint,
+        (3, 0 | 1) => StoreCall::Snapshot,
+        (4, 0 | 1) => StoreCall::Verify,
+        (5, 0 | 1) => StoreCall::Fingerprint,
+        _ => return Err(HeartbeatError::Malformed { what: "its store's fault is unknown here" }),
+    };
+    Ok(Some(StoreFaultSummary { call, calls_for_switchover: switchover == 1 }))
 }
 
 /// Builds a datagram around `fields`, which must be shorter than it.

@@ -26,6 +26,10 @@ pub use view::{Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer}
 
 use detect::{DetectOptions, FailureReason, Health};
 
+/// A switchover pauses writes until the mirror has applied everything. So none is begun without an
+/// administrator while the mirror lacks more than this, as it soon does if its store hangs.
+const MAX_UNAPPLIED_BYTES: u64 = 4 << 20;
+
 /// Returns what to do about a shard now.
 #[must_use]
 pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decision {
@@ -45,7 +49,10 @@ pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decisio
             let since = earlier_by(view.now, primary.isolated_for);
             replace_primary(view, FailureReason::NotServing, since, options)
         }
-        Health::Up => check_mirrors(view, options),
+        Health::Up => match sound_successor(view, primary) {
+            Some(mirror) => Decision::SwitchoverThrough { mirror },
+            None => check_mirrors(view, options),
+        },
         Health::Suspect { .. } => Decision::Nothing,
         Health::Recovering { .. } => Decision::WaitFor { replica: primary.instance },
         Health::Dead { reason, since } => replace_primary(view, reason, since, options),
@@ -56,6 +63,22 @@ pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decisio
 /// replica, declaring it dead would not help.
 fn is_idle(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions) -> bool {
     primary.idle_for >= options.serve_within() && view.mirrors == Mirrors::Configured
+}
+
+/// Returns the mirror that should take over from a primary whose store is corrupt, or cannot supply
+/// a snapshot.
+fn sound_successor(view: &ShardView<'_>, primary: &ReplicaView) -> Option<InstanceId> {
+    if !primary.store_fault?.calls_for_switchover || view.pending_change.is_some() {
+        return None;
+    }
+
+    let successor = view.candidates().into_iter().find(|mirror| {
+        mirror.health.is_up()
+            && mirror.primary_last_heard.is_some()
+            && mirror.store_fault.is_none()
+            && mirror.unapplied_bytes <= MAX_UNAPPLIED_BYTES
+    })?;
+    Some(successor.instance)
 }
 
 /// After the primary has stepped down, the mirror of the switchover is promoted if it is still

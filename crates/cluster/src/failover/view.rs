@@ -6,6 +6,7 @@ use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::detect::{Detector, Health, Observation};
+use super::heartbeat::StoreFaultSummary;
 
 /// A shard as the coordinator sees it. All times are of one clock.
 #[derive(Clone, Copy, Debug)]
@@ -56,6 +57,9 @@ pub struct ReplicaView {
     /// How long the recorded primary has answered datagrams without a connection to the coordinator
     /// or to a healthy mirror. Zero for every other replica.
     pub isolated_for: Duration,
+    pub store_fault: Option<StoreFaultSummary>,
+    /// The committed log that its store has yet to apply.
+    pub unapplied_bytes: u64,
 }
 
 /// A change of primary that was started for a shard.
@@ -104,21 +108,21 @@ impl ReplicaView {
     /// values of a healthy replica.
     #[must_use]
     pub fn from_observation(instance: InstanceId, observation: &Observation) -> Self {
+        let progress = observation.last_heartbeat.and_then(|heartbeat| heartbeat.progress);
         Self {
             instance,
             health: observation.health,
             health_since: observation.health_since,
             was_heard: observation.last_heard.is_some(),
             primary_last_heard: observation.primary_last_heard,
-            durable: observation
-                .last_heartbeat
-                .and_then(|heartbeat| heartbeat.progress)
-                .map(|progress| progress.durable),
+            durable: progress.map(|progress| progress.durable),
             attempts: 0,
             below_floor: false,
             may_be_rebuilding: false,
             idle_for: Duration::ZERO,
             isolated_for: Duration::ZERO,
+            store_fault: observation.last_heartbeat.and_then(|heartbeat| heartbeat.store_fault),
+            unapplied_bytes: progress.map_or(0, |it| it.commit.since(it.applied)),
         }
     }
 }

@@ -60,6 +60,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         flapping: None,
         liveness_counter: 0,
         free_mib: None,
+        store_fault: None,
         usage: outrigger_cluster::Usage::NONE,
     }
 }

@@ -42,6 +42,7 @@ pub(crate) struct FakeInstance {
     pub(crate) disk_hangs: bool,
     pub(crate) flapping: Option<outrigger_cluster::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
+    pub(crate) store_fault: Option<outrigger_cluster::StoreFaultSummary>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
     /// When its process last was a member that could be reached.
@@ -567,6 +568,7 @@ impl Fleet {
             flapping: fake.flapping,
             liveness_counter: 0,
             free_mib: fake.free_mib,
+            store_fault: fake.store_fault,
             usage: outrigger_cluster::Usage::NONE,
         })
     }
@@ -620,6 +622,7 @@ impl Fleet {
             connects: true,
             disk_hangs: false,
             free_mib: None,
+            store_fault: None,
             flapping: None,
             stream_age: Some(0),
             replicated_at: None,

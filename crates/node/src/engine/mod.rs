@@ -87,6 +87,8 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
     type Store = EngineStore<S>;
     type Reader = StoreRef<S>;
 
+    const HAS_COMMANDS: bool = false;
+
     fn open_store(dir: &Path, engine: &Arc<Self>) -> Result<EngineStore<S>, StoreError> {
         make_dir(dir).map_err(StoreError::other)?;
         let open = Arc::clone(&engine.open);

@@ -123,7 +123,22 @@ impl<S: StateStore> EngineStore<S> {
         }
     }
 
-    /// Closes the store, unless somebody still uses it.
+    fn move_to(&self, instance: &Instance<S>, assembly: &Assembly, to: Lsn) {
+        if to <= instance.position() {
+            return;
+        }
+
+        // A checkpoint inside a record would lose its first parts.
+        let complete = assembly.incomplete_from().unwrap_or(to);
+        if complete > instance.store.applied() {
+            instance.store.advance(complete);
+        }
+        instance.position.store(to.0, Ordering::Release);
+        self.applied.store(to.0, Ordering::Release);
+    }
+}
+
+impl<S: StateStore> StoreHooks for EngineStore<S> {
     fn try_close(&self) -> bool {
         let mut slot = self.slot.lock();
         let (Slot::Open(instance) | Slot::Retired(instance)) =
@@ -147,26 +162,8 @@ impl<S: StateStore> EngineStore<S> {
         }
     }
 
-    fn move_to(&self, instance: &Instance<S>, assembly: &Assembly, to: Lsn) {
-        if to <= instance.position() {
-            return;
-        }
-
-        // A checkpoint inside a record would lose its first parts.
-        let complete = assembly.incomplete_from().unwrap_or(to);
-        if complete > instance.store.applied() {
-            instance.store.advance(complete);
-        }
-        instance.position.store(to.0, Ordering::Release);
-        self.applied.store(to.0, Ordering::Release);
-    }
-}
-
-impl<S: StateStore> StoreHooks for EngineStore<S> {
-    fn try_reopen(&self) -> Result<bool, StoreError> {
-        if !self.try_close() {
-            return Ok(false);
-        }
+    fn reopen(&self) -> Result<(), StoreError> {
+        debug_assert!(matches!(*self.slot.lock(), Slot::Empty), "the store is still open");
 
         let committed = Lsn(self.applied.load(Ordering::Acquire));
         let store = (self.open)()?;
@@ -183,7 +180,7 @@ impl<S: StateStore> StoreHooks for EngineStore<S> {
 
         self.applied.store(store.applied().0, Ordering::Release);
         *self.slot.lock() = Slot::Open(Instance::new(store, committed));
-        Ok(true)
+        Ok(())
     }
 
     fn on_epoch_applied(&self, start: Lsn) {
@@ -198,7 +195,7 @@ impl<S: StateStore> StoreHooks for EngineStore<S> {
 
 impl<S: StateStore + 'static> StateStore for EngineStore<S> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
-        let instance = self.instance().ok_or_else(not_open)?;
+        let instance = self.instance().ok_or(StoreError::Reopening)?;
         let is_own = instance.ahead_in.get().is_some();
 
         // The run comes again after a full disk, so the assembly changes only with the store.
@@ -252,7 +249,7 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
 
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         // Only this instance knows that it must leave the files alone.
-        let instance = self.instance().ok_or_else(not_open)?;
+        let instance = self.instance().ok_or(StoreError::Reopening)?;
         Ok(instance.store.snapshot()?.revocable(move || instance.is_retired()))
     }
 
@@ -275,17 +272,16 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
         self.runs_ahead
     }
 
-    /// An engine that waits in an append may hold a lock that its `advance` needs. The replica also
-    /// sees no progress from the end of an epoch to the end of the replay.
     fn is_busy(&self) -> bool {
-        self.instance().is_none_or(|it| {
-            it.appending.is_locked() || it.position() < it.replay_end || it.store.is_busy()
-        })
+        self.instance().is_some_and(|instance| instance.store.is_busy())
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        let Some(instance) = self.instance() else { return Ok(()) };
-        instance.store.verify(&mut |bytes| keep_going(bytes) && !instance.is_retired())
+        let instance = self.instance().ok_or(StoreError::Reopening)?;
+        instance.store.verify(&mut |bytes| keep_going(bytes) && !instance.is_retired())?;
+
+        // A check that was interrupted has not shown that the files are sound.
+        if instance.is_retired() { Err(StoreError::Reopening) } else { Ok(()) }
     }
 
     fn rewritten_bytes(&self) -> Option<u64> {
@@ -375,8 +371,4 @@ impl<S> fmt::Debug for StoreRef<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StoreRef").finish_non_exhaustive()
     }
-}
-
-fn not_open() -> StoreError {
-    StoreError::other("the store is being reopened, because its epoch has ended")
 }

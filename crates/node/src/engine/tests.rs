@@ -110,12 +110,13 @@ fn nobody_reads_from_the_end_of_an_epoch_until_the_reopened_store_has_caught_up(
     assert_eq!(entries(&store), None);
 
     let mut snapshot = store.snapshot().unwrap();
-    assert_eq!(store.try_reopen(), Ok(false));
+    assert!(!store.try_close());
     drop(transaction);
-    assert_eq!(store.try_reopen(), Ok(false));
+    assert!(!store.try_close());
     snapshot.next_chunk(1).expect_err("an upload would go on to its end");
     drop(snapshot);
-    assert_eq!(store.try_reopen(), Ok(true));
+    assert!(store.try_close());
+    store.reopen().unwrap();
     assert!(store.for_primary(EPOCH, || None).is_none());
 
     store.apply(&log.0[..1]).unwrap();
@@ -132,5 +133,6 @@ fn a_store_that_reopens_after_the_commit_lsn_is_corrupt() {
     store.advance(Lsn(10));
     store.for_primary(EPOCH, || Some(EPOCH)).unwrap().advance(Lsn(11));
     store.checkpoint().unwrap();
-    assert!(matches!(store.try_reopen(), Err(StoreError::Corrupt { .. })));
+    assert!(store.try_close());
+    assert!(matches!(store.reopen(), Err(StoreError::Corrupt { .. })));
 }

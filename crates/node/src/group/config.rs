@@ -127,7 +127,8 @@ pub struct NodeConfig {
     pub plaintext: bool,
     /// The progress that a write waits for: `"durable"` (default), or `"applied"` on both replicas
     /// of a pair; a group with that level accepts no third one. Lower levels are refused, because
-    /// only a committed command has a reply.
+    /// only a committed command has a reply. An [`Engine`](crate::Engine) chooses the level of each
+    /// commit itself, so its node refuses `"applied"` too.
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
     /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of

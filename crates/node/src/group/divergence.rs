@@ -69,7 +69,7 @@ async fn lead_round(
 
     // During a snapshot, a state in memory is hashed without a clone, and writes would wait for
     // that. If the store is busy all the time, they have to.
-    let is_busy = || Some(member.upgrade()?.host.store()?.is_busy());
+    let is_busy = || Some(member.upgrade()?.is_store_busy());
     let idle = async {
         while is_busy() == Some(true) {
             sleep(BUSY_INTERVAL).await;

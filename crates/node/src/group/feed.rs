@@ -76,6 +76,7 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     ///   takes to become stale. Another node may have newer commands then
     /// - [`ErrorKind::NotRetained`] if this node no longer has the command
     /// - [`ErrorKind::CorruptLog`] if it cannot be read
+    /// - [`ErrorKind::Refused`] for an [`Engine`](crate::Engine), which has no commands
     /// - an error of [`Node::changed`]
     ///
     /// Another call tries the same position.
@@ -87,6 +88,11 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     }
 
     fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Result<(Lsn, S::Command), Error>> {
+        if !S::HAS_COMMANDS {
+            let message = "an engine has no change feed, because its log holds no commands";
+            return Poll::Ready(Err(Error::new(ErrorKind::Refused, message)));
+        }
+
         loop {
             if let Some(command) = self.batch.commands.pop_front() {
                 return Poll::Ready(Ok(command));

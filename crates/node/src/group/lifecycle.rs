@@ -6,12 +6,13 @@
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, TransportConfig};
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
-use outrigger_replica::{RequestPort, Role, Rules, StateStore, SyncLevel};
+use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLevel};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -177,7 +178,9 @@ impl<S: ReplicatedState> Shared<S> {
             }
 
             let local = Arc::clone(&self.local);
-            Running::open(local, &self.options, self.control.handle(), || self.close_port())
+            StoreError::catch(|| {
+                Running::open(local, &self.options, self.control.handle(), || self.close_port())
+            })
         });
 
         match opened {
@@ -357,7 +360,16 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
         // Only the embedder's handles keep a node alive between two jobs.
         let Some(shared) = weak.upgrade() else { return };
         let inbox = shared.local.inbox.clone();
-        if let Some(result) = shared.execute(job.clone()).await {
+
+        // Jobs open, import, verify and drop stores. A panic there must not end this task.
+        let mut work = Box::pin(shared.execute(job.clone()));
+        let outcome = std::future::poll_fn(move |context| {
+            match StoreError::catch(|| Ok(work.as_mut().poll(context))) {
+                Ok(polled) => polled,
+                Err(error) => Poll::Ready(Some(Err(error))),
+            }
+        });
+        if let Some(result) = outcome.await {
             inbox.send(Input::FilesDone { job, result });
         }
     }
@@ -372,7 +384,7 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
     // then. With the state saved already, that takes only a moment. A primary must not wait, because
     // no mirror takes over meanwhile. If saving fails, closing reports it.
     if running.member.replica().status().role == Role::Mirror {
-        running.store.checkpoint().ok();
+        running.member.replica().checkpoint(&*running.store).ok();
     }
     if let Err(error) = running.member.close() {
         tracing::warn!(%error, "the replica was not closed cleanly; its log has every commit");
@@ -389,7 +401,7 @@ async fn release<T: Send + Sync + 'static>(store: Option<Arc<T>>) {
 
 pub(super) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {
     let options = Arc::clone(options);
-    Arc::new(move |dir: &Path| Ok(Arc::new(S::open_store(dir, &options)?)))
+    Arc::new(move |dir: &Path| Ok(Arc::new(StoreError::catch(|| S::open_store(dir, &options))?)))
 }
 
 fn log_progress(progress: &RebuildProgress<'_>) {

@@ -65,6 +65,11 @@ impl Member {
         self.replica().status().role == Role::Primary
     }
 
+    pub(super) fn is_store_busy(&self) -> bool {
+        let Some(store) = self.host.store() else { return false };
+        self.replica().fail_on_panic(|| store.is_busy()) == Some(true)
+    }
+
     /// Returns what the replica shows, and why it has failed if it has.
     pub(super) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
@@ -90,12 +95,11 @@ impl Member {
                 is_store_corrupt: need.is_store_corrupt,
             }),
             disk_full: status.disk_full.map(|reason| Error::new(ErrorKind::System, reason)),
-            snapshot_refused: status
-                .checkpoint_refused
-                .map(|reason| Error::new(ErrorKind::UnreadableSnapshot, reason)),
+            store_fault: status.store_fault,
+            holdup: status.holdup,
             probe_delay: self.host.probe_delay(),
             asked_ago: self.local.asked_at.lock().elapsed(),
-            is_store_busy: self.host.store().is_some_and(|store| store.is_busy()),
+            is_store_busy: self.is_store_busy(),
             time_ahead: lead.unwrap_or_default(),
             state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash, build }),
             differs_at,

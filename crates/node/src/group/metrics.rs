@@ -1,7 +1,7 @@
 //! The labels and histograms of a node. docs/embedding/groups.md lists all metrics.
 
 use metrics::{Histogram, Label, counter, histogram};
-use outrigger_replica::{Replica, ReplicaMetrics};
+use outrigger_replica::ReplicaMetrics;
 use outrigger_wal::ClusterId;
 
 pub(super) fn of_replica(group: ClusterId) -> ReplicaMetrics {
@@ -12,10 +12,11 @@ pub(super) fn of_replica(group: ClusterId) -> ReplicaMetrics {
     ReplicaMetrics {
         fsync_seconds: histogram!("outrigger_fsync_seconds", labels.iter()),
         apply_seconds: histogram!("outrigger_apply_seconds", labels.iter()),
+        commit_seconds: commit_seconds(&labels),
         labels,
     }
 }
 
-pub(super) fn commit_seconds(replica: &Replica) -> Histogram {
-    histogram!("outrigger_commit_seconds", replica.metric_labels().iter())
+pub(super) fn commit_seconds(labels: &[Label]) -> Histogram {
+    histogram!("outrigger_commit_seconds", labels.iter())
 }

@@ -77,6 +77,8 @@ mod running;
 #[cfg(test)]
 mod state_tests;
 #[cfg(test)]
+mod store_tests;
+#[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod transfer_tests;
@@ -227,6 +229,13 @@ impl<S: ReplicatedState> Node<S> {
     /// As [`Node::open`].
     pub fn open_with_blocking(config: NodeConfig, options: S::Options) -> Result<Self, Error> {
         config.check()?;
+        if !S::HAS_COMMANDS && config.sync_level != outrigger_replica::SyncLevel::Durable {
+            let message =
+                "`sync_level` does not apply to an engine, which waits for its own commits";
+            let advice = "remove the setting, and pass the level to `PendingCommit::wait_level`";
+            return Err(Error::new(ErrorKind::Config, message).with_advice(advice));
+        }
+
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         let standing = files.standing.clone();

@@ -202,7 +202,7 @@ impl<S: ReplicatedState> Shared<S> {
 /// Answers [`NodeRequest::ReadIndex`]. It is a token, because a bare LSN would also be reached by
 /// a mirror whose log has diverged after a forced failover.
 pub(super) async fn read_index(replica: &Replica, limit: Duration) -> NodeResponse {
-    let confirmed = replica.readable(ReadLevel::Linearizable, limit).await;
+    let confirmed = replica.read_index(limit).await;
     match confirmed.map(|end| (replica.epoch_at(end), end)) {
         Ok((Some(epoch), end)) => NodeResponse::ReadIndex(ReadToken { epoch, end }.into()),
         Ok((None, _)) => NodeResponse::NotWritten("its log is empty".to_owned()),

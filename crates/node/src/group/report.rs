@@ -50,12 +50,11 @@ pub struct NodeReport {
     pub is_short_of_copies: bool,
     /// Whether it is the primary, even if it cannot commit yet.
     pub is_primary: bool,
-    /// Why it has failed or cannot write or archive, or that its state is stale or has diverged.
+    /// Why it or its store fails, why it cannot write or archive, or that its state is stale or has
+    /// diverged.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,
-    /// Why its latest snapshot could not be read back, so that its log grows.
-    pub snapshot_refused: Option<String>,
     /// Why the latest comparison could not check its state. That is no fault.
     pub not_compared: Option<String>,
     /// The version of Outrigger in its program.
@@ -147,7 +146,6 @@ impl NodeReport {
             is_primary,
             trouble: trouble(&node).or_else(|| super::archive::trouble(local)),
             waiting: node.waiting.map(|waiting| waiting.reason),
-            snapshot_refused: node.snapshot_refused.map(|error| error.to_string()),
             not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,
         }
@@ -167,6 +165,9 @@ fn trouble(node: &NodeStatus) -> Option<String> {
     }
     if let Some(error) = &node.disk_full {
         return Some(error.to_string());
+    }
+    if let Some(fault) = &node.store_fault {
+        return Some(fault.to_string());
     }
     if let Some(divergence) = node.diverged {
         return Some(divergence.to_string());

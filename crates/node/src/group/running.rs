@@ -52,7 +52,7 @@ impl<S: ReplicatedState> Running<S> {
         before_listening();
         let member = Member::open::<S>(local, locked, &store, &requests)?;
 
-        let commit_seconds = super::metrics::commit_seconds(member.replica());
+        let commit_seconds = super::metrics::commit_seconds(member.replica().metric_labels());
         super::divergence::watch(&member, tasks);
         let running =
             Arc::new(Self { member, store, caught_up: AtomicBool::new(false), commit_seconds });

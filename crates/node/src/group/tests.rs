@@ -564,7 +564,7 @@ async fn the_status_tells_whether_the_latest_snapshot_was_refused() {
     for (value, is_refused) in [(Some(None), true), (None, false)] {
         first.write(Note::Set(value)).await.unwrap();
         assert_eq!(first.take_snapshot().await.is_err(), is_refused);
-        status.wait_for(|it| it.snapshot_refused.is_some() == is_refused).await.unwrap();
+        status.wait_for(|it| it.store_fault.is_some() == is_refused).await.unwrap();
     }
 }
 

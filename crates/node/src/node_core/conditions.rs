@@ -39,6 +39,10 @@ pub enum WaitingFor {
     Commits,
     /// The node's files cannot be opened at present.
     Files,
+    /// The store cannot serve yet: a reader still holds the old one, or it is opening or replaying.
+    Store,
+    /// The node is to become the primary, and first fetches the log that it lacks.
+    Log,
 }
 
 /// Why the state of a node is not up to date. Its watchers should go to another node.

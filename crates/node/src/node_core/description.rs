@@ -185,6 +185,9 @@ impl NodeCore {
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
             is_troubled: self.status.stale.is_some()
                 || self.status.diverged.is_some()
+                || replica.is_some_and(|replica| {
+                    replica.store_fault.is_some() || replica.holdup.is_some()
+                })
                 || self.status.disk_full.is_some(),
             state_hash: replica.and_then(|replica| replica.state_hash),
             is_replica_open: replica.is_some(),

@@ -7,7 +7,7 @@ use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
 use outrigger_replica::generation::{ReplicaReport, Seal, Standing};
 use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
-use outrigger_replica::{FailureCause, HostFault, Role};
+use outrigger_replica::{FailureCause, Holdup, HostFault, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
@@ -227,7 +227,8 @@ pub struct ReplicaView {
     pub has_caught_up: bool,
     pub rebuild_need: Option<RebuildNeed>,
     pub disk_full: Option<Error>,
-    pub snapshot_refused: Option<Error>,
+    pub store_fault: Option<StoreFault>,
+    pub holdup: Option<Holdup>,
     /// For how long the disk probe is overdue.
     pub probe_delay: Duration,
     /// How long ago another process sent this node a request.

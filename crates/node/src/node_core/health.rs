@@ -101,10 +101,14 @@ impl Health {
             self.target = DurableMark { epoch, lsn: self.target.lsn.min(commit) };
         }
 
+        // A store that runs ahead lacks nothing, even while a transaction holds up its applied LSN.
+        let lacks_nothing = replica.is_serving && replica.position.unapplied_bytes == 0;
+        let applied = if lacks_nothing { replica.commit } else { replica.applied };
+
         // A node that is late for one target counts as lagging until it is in time for another.
         let is_late = now.since(self.target_since) > limit;
-        if replica.applied >= self.target.lsn {
-            self.is_lagging = is_late && replica.applied < commit;
+        if applied >= self.target.lsn {
+            self.is_lagging = is_late && applied < commit;
             self.target.lsn = commit;
             self.target_since = now;
         } else if is_late {

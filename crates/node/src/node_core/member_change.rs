@@ -16,6 +16,7 @@ use super::event::{MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::is_rolled_back_founder;
 use super::requests::Pending;
+use super::switchover::Urgency;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
 #[derive(Debug)]
@@ -196,7 +197,7 @@ impl NodeCore {
             }
             MemberStep::Wait(reason) => reason,
             MemberStep::SwitchOver => {
-                self.begin_departure();
+                self.begin_departure(Urgency::MustLeave);
                 "it is the primary, and no mirror takes over"
             }
             MemberStep::Voters(change) => {

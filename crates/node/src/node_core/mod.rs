@@ -38,6 +38,7 @@ mod rebuilding;
 mod requests;
 mod session;
 mod status;
+mod store_watch;
 mod switchover;
 mod tasks;
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::fmt::{self, Display, Formatter};
 
 use outrigger_net::ReplicaKind;
 use outrigger_replica::voters::RegisterValue;
-use outrigger_replica::{Fitness, Role};
+use outrigger_replica::{Fitness, Role, StoreFault};
 use serde::{Deserialize, Serialize};
 
 use super::conditions::Divergence;
@@ -44,8 +44,8 @@ pub enum Readiness {
     CatchingUp,
     /// [`NodeStatus::stale`] has the reason.
     Stale,
-    /// It runs, but its copy cannot be relied on, as when its disk is full or a majority has
-    /// another state. [`NodeStatus`] has the reason.
+    /// It runs, but its copy cannot be relied on, because its disk is full, its store is corrupt,
+    /// or a majority has another state. [`NodeStatus`] has the reason.
     Impaired,
     /// It has failed, or was shut down.
     Stopped,
@@ -94,12 +94,13 @@ impl NodeCore {
     /// Returns the readiness that goes with the other fields of `status`.
     pub(super) fn readiness(&self, status: &NodeStatus) -> Readiness {
         let is_outvoted = matches!(status.diverged, Some(Divergence::FromMajority { .. }));
+        let is_corrupt = status.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
 
         if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
             Readiness::Stopped
         } else if status.waiting.is_some() {
             Readiness::Waiting
-        } else if status.disk_full.is_some() || is_outvoted {
+        } else if status.disk_full.is_some() || is_outvoted || is_corrupt {
             Readiness::Impaired
         } else if status.stale.is_some() {
             Readiness::Stale

@@ -154,6 +154,9 @@ impl NodeCore {
         self.end_session();
         self.enter(Phase::Rebuilding(Rebuild { cause, source, is_fetching: false }));
         self.show_rebuild();
+        if let Some(waiting) = &mut self.waiting {
+            waiting.reason.push_str("; it first closes its store, which waits for all readers");
+        }
         self.actions.push(Action::Files(FileJob::CloseReplica { outvoted_at }));
     }
 
@@ -164,6 +167,7 @@ impl NodeCore {
         } else {
             self.next_rebuild = self.now.plus(FAILURE_PAUSE);
             self.survey(Task::Phase);
+            self.show_rebuild();
         }
     }
 

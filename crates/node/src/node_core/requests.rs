@@ -6,7 +6,7 @@ use outrigger_wal::Micros;
 
 use super::event::{Action, FileJob, Request, RequestId, Response};
 use super::member_change::Change;
-use super::switchover::Succession;
+use super::switchover::{Succession, Urgency};
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 use super::{NodeCore, Phase};
 
@@ -45,7 +45,7 @@ impl NodeCore {
             Request::ForcePrimary(request) => self.begin_forcing(id, request),
             Request::Leave => {
                 self.requests.insert(id, Pending::Leave);
-                self.begin_departure();
+                self.begin_departure(Urgency::MustLeave);
             }
             Request::Close => {
                 self.requests.insert(id, Pending::Close);

@@ -18,6 +18,7 @@ use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
+use super::store_watch::StoreWatch;
 use super::tasks::Task;
 use super::timeouts::Timeouts;
 use super::{NodeCore, Phase};
@@ -53,6 +54,7 @@ pub(super) struct Session {
     /// Why the voters keep this replica from taking over, until it has a primary again.
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
+    pub(super) store: StoreWatch,
     pub(super) judgement: Option<Judgement>,
     /// When to look next at each voter that does not answer.
     pub(super) absentee_looks: BTreeMap<VoterId, Micros>,
@@ -130,6 +132,7 @@ impl NodeCore {
             does_vote_count: false,
             rollback: None,
             health: Health::new(self.now),
+            store: StoreWatch::default(),
             judgement: None,
             absentee_looks: BTreeMap::new(),
             opened_at: self.now,
@@ -237,6 +240,7 @@ impl NodeCore {
         self.watch_comparison();
         self.watch_rebuild_need();
         self.forget_needless_fetch();
+        self.watch_store();
 
         let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
         if replica.is_serving || replica.primary_heard_ago.is_some() {

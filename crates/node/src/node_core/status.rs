@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_net::rpc::RpcTarget;
-use outrigger_replica::Role;
 use outrigger_replica::voters::{Acceptor, RegisterValue};
+use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -60,9 +60,9 @@ pub struct NodeStatus {
     pub command_version: Option<u32>,
     /// Why the log cannot grow. Writes wait until the disk has space again.
     pub disk_full: Option<Error>,
-    /// Why the node's latest snapshot could not be read back. The node keeps serving, but
-    /// its log grows until a snapshot succeeds.
-    pub snapshot_refused: Option<Error>,
+    /// The most serious error of the store that has not failed the node. It shows until the same
+    /// call succeeds.
+    pub store_fault: Option<StoreFault>,
     /// How this node's state differed from that of others at their latest comparison.
     pub diverged: Option<Divergence>,
     /// Set if the latest comparison could not check this node's state, because builds differed.
@@ -164,8 +164,8 @@ impl NodeCore {
             min_in_sync: config.map_or(0, ShardConfig::required_copies),
             command_version: self.lowest_command_version(),
             disk_full: replica.and_then(|replica| replica.disk_full.clone()),
-            snapshot_refused: replica.and_then(|replica| replica.snapshot_refused.clone()),
             not_compared: self.not_compared(),
+            store_fault: replica.and_then(|replica| replica.store_fault.clone()),
             diverged: match &self.phase {
                 Phase::Rebuilding(rebuild) => rebuild.divergence(),
                 _ => self.divergence(),
@@ -287,6 +287,6 @@ impl NodeCore {
                      it has caught up"
                     .to_owned(),
         });
-        self.waiting.clone().or(lost)
+        self.waiting.clone().or(lost).or_else(|| self.lasting_holdup())
     }
 }

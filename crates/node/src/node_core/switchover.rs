@@ -36,12 +36,21 @@ pub(super) struct Succession {
 #[derive(Debug)]
 pub(super) enum Departure {
     /// The mirrors are asked how far they have come.
-    Choosing,
+    Choosing(Urgency),
     /// One of them is asked to take over. These are next.
     Asking(VecDeque<RpcTarget>),
     /// Writes that a node still forwards here would be in doubt when this one closes. So it waits
     /// until all know its successor, or until this time.
     Announcing(Micros),
+}
+
+/// Whether a primary takes any successor, or only a sound one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Urgency {
+    /// It is about to close or to be removed.
+    MustLeave,
+    /// Its store is faulty, but it can go on serving.
+    MayStay,
 }
 
 impl NodeCore {
@@ -98,8 +107,8 @@ impl NodeCore {
         }
     }
 
-    /// Makes a mirror the primary, if this node is the primary and about to close or be removed.
-    pub(super) fn begin_departure(&mut self) {
+    /// Makes a mirror the primary, if this node is the primary.
+    pub(super) fn begin_departure(&mut self, urgency: Urgency) {
         if self.departure.is_some() {
             return;
         }
@@ -109,13 +118,13 @@ impl NodeCore {
 
         let addresses = self.mirrors().into_iter().filter_map(|it| it.addresses.into_iter().next());
         self.describe_all(Task::Departure, addresses);
-        self.departure = Some(Departure::Choosing);
+        self.departure = Some(Departure::Choosing(urgency));
     }
 
     pub(super) fn continue_departure(&mut self, answers: Option<Answers>) {
         match (self.departure.take(), answers) {
-            (Some(Departure::Choosing), Some(answers)) => {
-                let successors = self.successors(&answers.into_survey());
+            (Some(Departure::Choosing(urgency)), Some(answers)) => {
+                let successors = self.successors(&answers.into_survey(), urgency);
                 self.ask_successor(successors);
             }
             (Some(Departure::Asking(others)), Some(answers)) => match answers.into_response() {
@@ -162,7 +171,7 @@ impl NodeCore {
 
     /// Returns the mirrors that may take over, the best one first: those that answer, have
     /// lost no log, are in no trouble, and have applied most.
-    fn successors(&self, nodes: &Survey) -> VecDeque<RpcTarget> {
+    fn successors(&self, nodes: &Survey, urgency: Urgency) -> VecDeque<RpcTarget> {
         let most = nodes.values().map(|node| node.applied).max().unwrap_or_default();
         let rank = |mirror: &ReplicaInfo| {
             let node = nodes.values().find(|node| node.instance == mirror.instance.0);
@@ -175,6 +184,13 @@ impl NodeCore {
         };
         let mut mirrors = self.mirrors();
         mirrors.sort_by_key(rank);
+
+        if urgency == Urgency::MayStay {
+            mirrors.retain(|mirror| {
+                let node = nodes.values().find(|node| node.instance == mirror.instance.0);
+                node.is_some_and(|node| node.is_intact && !node.is_troubled)
+            });
+        }
 
         let group = self.group().unwrap_or_default();
         mirrors.into_iter().map(|it| target(it.addresses, group, it.instance)).collect()

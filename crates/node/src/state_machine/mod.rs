@@ -114,6 +114,10 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     type Reader: Send + 'static;
 
+    /// Whether the log holds commands, and not the redo of an engine.
+    #[doc(hidden)]
+    const HAS_COMMANDS: bool = true;
+
     /// Opens the store in a directory, and creates the directory if it does not exist.
     ///
     /// # Errors

@@ -139,6 +139,8 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     live: Mutex<Live>,
     applied: AtomicU64,
     checkpointed: AtomicU64,
+    /// A snapshot begins with a checkpoint, which must not overlap with one of the replica.
+    checkpointing: Mutex<()>,
     upkeep: Upkeep,
     pub(super) replies: Replies<M::Reply>,
 }
@@ -200,6 +202,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             live: Mutex::new(Live { history, applied: at, committed: at, failed: None }),
             applied: AtomicU64::new(at.0),
             checkpointed: AtomicU64::new(at.0),
+            checkpointing: Mutex::default(),
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
         })
@@ -395,6 +398,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     }
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        let _checkpointing = self.checkpointing.lock();
         let applied = {
             let mut live = self.live.lock();
             live.check_intact()?;
@@ -405,7 +409,12 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             live.applied
         };
 
-        self.upkeep.run(|| self.machine.sync())?;
+        self.upkeep.run(|| self.machine.sync()).inspect_err(|error| {
+            // A replica outlives the error of a snapshot, but no later sync could be trusted.
+            if !matches!(error, StoreError::DiskFull { .. }) {
+                self.live.lock().failed.get_or_insert_with(|| error.clone());
+            }
+        })?;
         self.checkpointed.fetch_max(applied.0, Ordering::AcqRel);
         Ok(applied)
     }

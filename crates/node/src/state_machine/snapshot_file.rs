@@ -99,6 +99,9 @@ impl SnapshotFile {
         at: Lsn,
         state: T,
     ) -> Result<Checked, StoreError> {
+        // The state is all in memory, so it outlives even the removal of its directory.
+        make_dir(&self.dir).map_err(StoreError::other)?;
+
         let new = self.dir.join(NEW_FILE);
         if self.may_be_read(&new) {
             remove_all(&new).map_err(StoreError::other)?;

@@ -245,3 +245,15 @@ fn keys_of_a_large_map_that_a_restart_would_merge_are_found() {
     let versions = |count| Large((0..count).map(|version| (Key { version }, 0_u8)).collect());
     check_refused(versions(1), versions(2));
 }
+
+#[test]
+fn a_snapshot_is_written_again_after_its_directory_was_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = MachineStore::<Holder<u64>>::open(dir.path()).unwrap();
+    set(&store, 42);
+    store.checkpoint().unwrap();
+    std::fs::remove_dir_all(dir.path()).unwrap();
+
+    assert_eq!(load::<u64>(unpack(store.snapshot().unwrap()).path()), Ok(42));
+    assert_eq!(load::<u64>(dir.path()), Ok(42));
+}

@@ -12,6 +12,8 @@ pub(super) struct ApplyQueue {
     /// Start of the next block to apply.
     next: Lsn,
     applied: Lsn,
+    /// Where the store is, which is before `applied` while a reopened one replays.
+    position: Lsn,
     /// Blocks that the store has not finished yet: (end, stored bytes).
     in_flight: VecDeque<(Lsn, u64)>,
     in_flight_bytes: u64,
@@ -22,11 +24,15 @@ pub(super) struct ApplyQueue {
 impl ApplyQueue {
     pub(super) const fn new(next: Lsn, applied: Lsn) -> Self {
         let in_flight = VecDeque::new();
-        Self { next, applied, in_flight, in_flight_bytes: 0, is_reading: false }
+        Self { next, applied, position: applied, in_flight, in_flight_bytes: 0, is_reading: false }
     }
 
     pub(super) const fn applied(&self) -> Lsn {
         self.applied
+    }
+
+    pub(super) const fn position(&self) -> Lsn {
+        self.position
     }
 
     /// Returns the start of the next block to apply.
@@ -38,10 +44,12 @@ impl ApplyQueue {
     pub(super) fn rewind(&mut self, to: Lsn) {
         debug_assert!(self.in_flight.is_empty() && to <= self.next);
         self.next = to;
+        self.position = to;
     }
 
     pub(super) fn on_applied(&mut self, to: Lsn) {
         self.applied = self.applied.max(to);
+        self.position = self.position.max(to);
         while let Some((end, bytes)) = self.in_flight.front().copied() {
             if end > to {
                 return;

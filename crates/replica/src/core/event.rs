@@ -86,6 +86,8 @@ pub enum Input {
     },
     /// The store's state is durable up to this LSN.
     Checkpointed(Lsn),
+    /// The store has closed for [`Action::ReopenStore`], because its last user has left.
+    StoreClosed,
     /// The store was reopened in response to [`Action::ReopenStore`], and needs the records from
     /// this LSN on again.
     StoreReopened(Lsn),

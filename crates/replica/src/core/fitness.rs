@@ -2,8 +2,13 @@
 //!
 //! Its disk or its store counts as hung only while a mirror is further on. So neither a command
 //! that is slow everywhere nor a stall of shared storage causes a failover, and a primary never
-//! steps down without a successor. A candidate whose election makes no progress gives way too,
-//! because another one may reach more members.
+//! steps down without a successor. A store that runs ahead is not judged at all while its epoch
+//! serves: commits do not wait for it, and a long transaction looks just like a hang.
+//!
+//! A replica that cannot serve yet yields too, even while it makes progress. One that waits for its
+//! store yields to a mirror that could serve at once, so the fastest store always keeps the role. A
+//! candidate yields when its election takes long, because another one may reach more members or
+//! have less to fetch. It keeps what it has fetched, so it still wins if nobody else can.
 //!
 //! With a hung disk it cannot end its epoch durably (S9), so it announces nothing. It stops serving
 //! and closes its connections, which to the others is a crash: a higher epoch fences it (S0), and
@@ -15,8 +20,9 @@ use outrigger_wal::{Epoch, Lsn, Micros};
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
-use super::peers::Peer;
+use super::peers::{ConnectedPeer, Peer};
 use super::phase::Phase;
+use super::store_ahead::StorePhase;
 
 /// A store that is busy with a snapshot may stall this many times longer than the limit.
 const BUSY_FACTOR: u32 = 64;
@@ -37,6 +43,19 @@ pub enum Fitness {
     SteppedDown(Epoch),
 }
 
+/// What a replica has to wait for before it could serve as primary.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Holdup {
+    /// Its store has run ahead in an epoch that has ended, and is still in use.
+    StoreInUse,
+    /// That store is being opened again.
+    StoreOpening,
+    /// It has begun an epoch, and its store still replays the earlier ones.
+    Replay,
+    /// It is a candidate, and fetches the log of a member that is further on.
+    Log,
+}
+
 /// A fault of a replica that only its host can see.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HostFault {
@@ -51,6 +70,7 @@ pub(super) struct Stalls {
     disk: Stall,
     store: Stall,
     busy_store: Stall,
+    start: Stall,
     host: Stall,
     election: Stall,
 }
@@ -95,6 +115,22 @@ impl ReplicaCore {
         }
     }
 
+    /// Returns what this replica has to wait for before it could serve as primary.
+    #[must_use]
+    pub fn holdup(&self) -> Option<Holdup> {
+        if self.committing_epoch().is_some() {
+            return None;
+        }
+
+        match (self.store_phase, &self.phase) {
+            (StorePhase::Ahead { .. } | StorePhase::Closing, _) => Some(Holdup::StoreInUse),
+            (StorePhase::Opening, _) => Some(Holdup::StoreOpening),
+            (_, Phase::Electing(election)) if election.adoption.is_some() => Some(Holdup::Log),
+            (_, Phase::Primary(_)) if self.applied() < self.commit => Some(Holdup::Replay),
+            _ => None,
+        }
+    }
+
     pub(super) fn poll_fitness(&mut self, out: &mut Vec<Action>) {
         if let Some(reason) = self.measure_stalls() {
             self.step_down_as_unfit(reason, out);
@@ -130,11 +166,16 @@ impl ReplicaCore {
         // A log that is paused on purpose does not hang.
         let is_disk_behind = peers.successors(config).any(|peer| peer.observed_durable() > durable)
             && !self.are_writes_paused();
-        let has_applied_more = |peer: &Peer| {
-            peer.connection().is_some_and(|connection| connection.applied() > applied)
-        };
-        let is_store_behind =
-            peers.successors(config).any(has_applied_more) && self.commit > applied;
+
+        let connections = peers.successors(config).filter_map(Peer::connection);
+        let best_applied = connections.map(ConnectedPeer::applied).max().unwrap_or_default();
+        let is_store_behind = !self.options.store_runs_ahead
+            && self.serving_epoch().is_some()
+            && applied < best_applied.min(self.commit);
+        let could_mirror_serve_sooner = self.phase.primary().is_some_and(|primary| {
+            applied < primary.first_block_end && primary.first_block_end <= best_applied
+        });
+        let is_fetching = matches!(&self.phase, Phase::Electing(it) if it.adoption.is_some());
 
         let is_host_faulty = match self.host_fault {
             // Without a disk it may never get as far as streaming to a mirror.
@@ -152,8 +193,14 @@ impl ReplicaCore {
 
         let is_electing = matches!(self.phase, Phase::Electing(_));
         let patience = disk_limit.saturating_mul(1 << self.failed_elections.min(MAX_DOUBLINGS));
-        if stalls.election.measure(now, durable, is_electing) >= patience {
+        if stalls.election.measure(now, Lsn::ZERO, is_electing) >= patience {
+            if is_fetching {
+                return Some("it lags far behind another member");
+            }
             return Some("too few intact members answer, or their logs lack a commit");
+        }
+        if stalls.start.measure(now, Lsn::ZERO, could_mirror_serve_sooner) >= limit {
+            return Some("its store is not ready, and that of a mirror is");
         }
 
         let is_store_stuck = is_store_behind && !self.is_store_busy;

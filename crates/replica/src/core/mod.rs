@@ -91,7 +91,7 @@ use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
-pub use fitness::{Fitness, HostFault};
+pub use fitness::{Fitness, Holdup, HostFault};
 pub use levels::{Levels, SyncLevel};
 #[cfg(feature = "model")]
 pub use model_check::Timer;
@@ -334,6 +334,7 @@ impl ReplicaCore {
                 self.spare_space.on_checkpoint(to.since(self.checkpointed));
                 self.checkpointed = self.checkpointed.max(to);
             }
+            Input::StoreClosed => self.on_store_closed(),
             Input::StoreReopened(checkpointed) => self.on_store_reopened(checkpointed),
             Input::StoreFailed(text) => self.fail(FailureCause::Other, text, out),
             Input::LogTruncated(result) => self.on_log_truncated(*result, out),

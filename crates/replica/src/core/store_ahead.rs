@@ -24,7 +24,9 @@ pub(super) enum StorePhase {
         epoch: Epoch,
         committed: Lsn,
     },
-    Reopening,
+    /// The store is closed as soon as its last user has left.
+    Closing,
+    Opening,
 }
 
 impl StorePhase {
@@ -33,12 +35,24 @@ impl StorePhase {
         match self {
             Self::Replaying => committed,
             Self::Ahead { committed: in_own_epoch, .. } => committed.min(in_own_epoch),
-            Self::Reopening => Lsn::ZERO,
+            Self::Closing | Self::Opening => Lsn::ZERO,
         }
     }
 }
 
 impl ReplicaCore {
+    /// Returns how much committed log the store lacks, in bytes; `None` while it is being reopened.
+    /// Unlike the applied LSN, this counts the replay after a reopening, and leaves out the records
+    /// that a store has written itself.
+    #[must_use]
+    pub fn unapplied_bytes(&self) -> Option<u64> {
+        match self.store_phase {
+            StorePhase::Replaying => Some(self.commit.since(self.apply_queue.position())),
+            StorePhase::Ahead { .. } if self.committing_epoch().is_some() => Some(0),
+            StorePhase::Ahead { .. } | StorePhase::Closing | StorePhase::Opening => None,
+        }
+    }
+
     pub(super) fn poll_store_phase(&mut self, out: &mut Vec<Action>) {
         if !self.options.store_runs_ahead || !self.rules.enforces(Rule::S12Reopen) {
             return;
@@ -57,16 +71,21 @@ impl ReplicaCore {
                 // ORDER: the store's files may hold all that was committed, so it has to know that
                 // LSN in order to tell when its replay is complete.
                 if self.apply_queue.applied() >= committed && !self.is_closing {
-                    self.store_phase = StorePhase::Reopening;
+                    self.store_phase = StorePhase::Closing;
                     out.push(Action::ReopenStore);
                 }
             }
-            (None, StorePhase::Replaying | StorePhase::Reopening) => {}
+            (None, StorePhase::Replaying | StorePhase::Closing | StorePhase::Opening) => {}
         }
     }
 
+    pub(super) fn on_store_closed(&mut self) {
+        debug_assert_eq!(self.store_phase, StorePhase::Closing);
+        self.store_phase = StorePhase::Opening;
+    }
+
     pub(super) fn on_store_reopened(&mut self, checkpointed: Lsn) {
-        debug_assert_eq!(self.store_phase, StorePhase::Reopening);
+        debug_assert_eq!(self.store_phase, StorePhase::Opening);
         self.store_phase = StorePhase::Replaying;
 
         // If the log no longer reaches back that far, the first read there fails and says so.

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 use super::convoy::Convoy;
 use super::driver::Shared;
+use super::metrics::CommitTimer;
 use super::{ReadToken, ReplicaError};
 use crate::core::{Fitness, Input, Levels, SyncLevel};
 
@@ -40,6 +41,7 @@ pub(super) struct EpochHandle {
     /// Number of the last read for which the other replicas confirmed this primary. It counts
     /// reads, where other watermarks count bytes.
     pub(super) confirmed: Arc<Watermark>,
+    pub(super) commit_seconds: metrics::Histogram,
 }
 
 /// Watermarks of the sync levels other than commit.
@@ -145,11 +147,17 @@ impl CommitOutcome {
 pub struct PendingCommit {
     handle: Arc<EpochHandle>,
     range: LsnRange,
+    timer: Option<CommitTimer>,
 }
 
 impl PendingCommit {
     pub(super) const fn new(handle: Arc<EpochHandle>, range: LsnRange) -> Self {
-        Self { handle, range }
+        Self { handle, range, timer: None }
+    }
+
+    pub(super) const fn timed(mut self, timer: CommitTimer) -> Self {
+        self.timer = Some(timer);
+        self
     }
 
     /// Makes this handle cover all records up to the end of a `later` one.
@@ -230,6 +238,7 @@ impl PendingCommit {
             polled
         });
         if in_epoch.await.is_ok() {
+            self.stop_timer();
             return Ok(());
         }
 
@@ -393,7 +402,14 @@ impl PendingCommit {
         } else if level < SyncLevel::Durable && self.handle.commit.reached() < end {
             CommitOutcome::Accepted { epoch, end }
         } else {
+            self.stop_timer();
             CommitOutcome::Committed { epoch, end }
+        }
+    }
+
+    fn stop_timer(&self) {
+        if let Some(timer) = &self.timer {
+            timer.stop(&self.handle.commit_seconds);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The labels and histograms that the owner of a replica gives it.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use metrics::{Histogram, Label};
 use outrigger_wal::Micros;
@@ -16,6 +17,9 @@ pub struct ReplicaMetrics {
     pub fsync_seconds: Histogram,
     /// Gets the time that the store takes for each batch of committed records.
     pub apply_seconds: Histogram,
+    /// Gets the time from [`Replica::append_or_wait`](crate::Replica::append_or_wait) until its
+    /// caller learns of the commit.
+    pub commit_seconds: Histogram,
 }
 
 impl Default for ReplicaMetrics {
@@ -24,7 +28,33 @@ impl Default for ReplicaMetrics {
             labels: Vec::new(),
             fsync_seconds: Histogram::noop(),
             apply_seconds: Histogram::noop(),
+            commit_seconds: Histogram::noop(),
         }
+    }
+}
+
+/// Measures one commit, however often its caller waits for it.
+#[derive(Debug)]
+pub(super) struct CommitTimer {
+    began: Instant,
+    is_stopped: AtomicBool,
+}
+
+impl CommitTimer {
+    pub(super) fn start() -> Self {
+        Self { began: Instant::now(), is_stopped: AtomicBool::new(false) }
+    }
+
+    pub(super) fn stop(&self, histogram: &Histogram) {
+        if !self.is_stopped.swap(true, Ordering::Relaxed) {
+            histogram.record(self.began.elapsed());
+        }
+    }
+}
+
+impl Clone for CommitTimer {
+    fn clone(&self) -> Self {
+        Self { began: self.began, is_stopped: self.is_stopped.load(Ordering::Relaxed).into() }
     }
 }
 

@@ -29,6 +29,7 @@ mod ordered_append;
 mod reads;
 mod request_port;
 pub(crate) mod seeded_log;
+mod store_calls;
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -45,10 +46,10 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
-    BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, HostFault,
-    Input, RetainReason, Role, StreamStatus,
+    BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, Holdup,
+    HostFault, Input, RetainReason, Role, StreamStatus,
 };
-use crate::store::{StateStore, StoreError, StoreHooks};
+use crate::store::{StateStore, StoreFault, StoreHooks};
 
 pub use self::applier::Replay;
 pub use self::commit::{CommitOutcome, PendingCommit};
@@ -149,10 +150,14 @@ pub struct Status {
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.
     pub fitness: Fitness,
+    /// What it has to wait for before it could serve as primary.
+    pub holdup: Option<Holdup>,
     /// The commit LSN, as far as this replica knows it and holds the log durably.
     pub commit: Lsn,
     /// The LSN up to which the store has applied records.
     pub applied: Lsn,
+    /// The committed log that the store lacks, in bytes; `None` while it is being reopened.
+    pub unapplied_bytes: Option<u64>,
     /// The LSN up to which the replica has synced its log.
     pub durable: Lsn,
     /// The end of the log.
@@ -194,9 +199,8 @@ pub struct Status {
     pub last_truncation: Option<SavedRange>,
     /// Why a mirror last needed a base backup since it was opened.
     pub needs_base_backup: Option<BaseBackupNeed>,
-    /// Why the latest checkpoint could not be read back. The replica keeps serving, but recycles no
-    /// log until a later checkpoint succeeds.
-    pub checkpoint_refused: Option<String>,
+    /// The most serious error of the store that is not cured yet, and has not failed the replica.
+    pub store_fault: Option<StoreFault>,
     /// The cause, if the replica has failed.
     pub failed: Option<String>,
     /// The same as a value, for programs. It may be set a moment before `failed`.
@@ -564,23 +568,6 @@ impl Replica {
     /// log. Log from there on is retained when this returns.
     pub fn retain_log(&self, reason: RetainReason, from: Option<Lsn>) -> Lsn {
         self.shared.retain_log(reason, from)
-    }
-
-    /// Writes a checkpoint of this replica's `store` on the calling thread, and shows the outcome
-    /// in [`Status::checkpoint_refused`].
-    ///
-    /// # Errors
-    /// Those of [`StateStore::checkpoint`].
-    pub fn checkpoint(&self, store: &dyn StateStore) -> Result<(), StoreError> {
-        match store.checkpoint() {
-            Ok(_) => self.shared.on_requested_checkpoint(store.checkpointed()),
-            Err(error @ StoreError::UnreadableSnapshot { .. }) => {
-                self.shared.on_checkpoint_refused(&error);
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(())
     }
 
     /// Reports a fault that only the host can see, or its end. A primary steps down for it as

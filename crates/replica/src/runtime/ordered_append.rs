@@ -6,6 +6,7 @@
 
 use outrigger_wal::{Epoch, Error, LsnRange};
 
+use super::metrics::CommitTimer;
 use super::{PendingCommit, Replica, ReplicaError, Status};
 use crate::core::FailureCause;
 
@@ -17,8 +18,9 @@ impl Replica {
     /// # Durability
     /// None, as for [`Replica::append`].
     pub fn append_or_wait(&self, epoch: Epoch, records: &[&[u8]]) -> Option<PendingCommit> {
+        let timer = CommitTimer::start();
         if let Ok(pending) = self.append_batch_in(Some(epoch), records) {
-            return Some(pending);
+            return Some(pending.timed(timer));
         }
 
         let progress =
@@ -31,7 +33,7 @@ impl Replica {
             }
 
             match self.append_batch_in(Some(epoch), records) {
-                Ok(pending) => return Some(pending),
+                Ok(pending) => return Some(pending.timed(timer)),
                 Err(ReplicaError::NotPrimary | ReplicaError::Log(Error::Full { .. })) => {}
                 Err(error) => {
                     let text = format!("the log cannot take a record of the store: {error}");

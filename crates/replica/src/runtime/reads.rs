@@ -107,10 +107,31 @@ impl Replica {
             }
         };
 
+        self.within(timeout, read).await
+    }
+
+    /// Confirms that this replica is the primary, and returns an LSN that covers every commit so
+    /// far. A read on any replica that has applied this LSN is linearizable. This is Raft's
+    /// ReadIndex, and does not wait for the local store.
+    ///
+    /// # Errors
+    /// [`ReplicaError::NotPrimary`], or [`ReplicaError::Timeout`] after `timeout`.
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
+    pub async fn read_index(&self, timeout: Duration) -> Result<Lsn, ReplicaError> {
+        self.within(timeout, confirm_primary(&self.shared)).await
+    }
+
+    async fn within(
+        &self,
+        timeout: Duration,
+        read: impl Future<Output = Result<Lsn, ReplicaError>>,
+    ) -> Result<Lsn, ReplicaError> {
         tokio::select! {
             biased;
             read = read => read,
-            () = shared.links.sleep(timeout) => Err(ReplicaError::Timeout { waited: timeout }),
+            () = self.shared.links.sleep(timeout) => Err(ReplicaError::Timeout { waited: timeout }),
         }
     }
 

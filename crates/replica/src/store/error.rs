@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use outrigger_wal::Lsn;
 
+use crate::panic::{Panic, catch_panic};
+
 /// An error of a [`StateStore`](super::StateStore).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -115,6 +117,12 @@ pub enum StoreError {
     /// A [`FingerprintJob`](super::FingerprintJob) was stopped, because nobody needs its result.
     #[error("the fingerprint was cancelled")]
     Cancelled,
+    /// The store is closed for the moment, which is no fault of its own.
+    #[error("the store is being reopened, because its epoch has ended")]
+    Reopening,
+    /// A call of the store has panicked.
+    #[error("the store panicked: {0}")]
+    Panicked(Panic),
     /// An error of an embedder's own store.
     #[error("{cause}")]
     Other {
@@ -143,6 +151,14 @@ impl StoreError {
             }
             _ => Self::Io { path, operation, cause },
         }
+    }
+
+    /// Calls a store, and turns a panic into [`Self::Panicked`].
+    ///
+    /// # Errors
+    /// `call` has failed or panicked.
+    pub fn catch<T, E: From<Self>>(call: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        catch_panic(call).map_err(Self::Panicked)?
     }
 
     /// Returns whether the caller's run was invalid. The store is unchanged in that case.

@@ -138,6 +138,19 @@ impl Snapshot {
         Self { is_revoked: Box::new(move || earlier() || is_revoked()), ..self }
     }
 
+    /// Checks that each file exists and has a valid name.
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
+        for file in self.files() {
+            check_name(&file.name)?;
+            if let FileSource::OnDisk { path, .. } = &file.source {
+                path.metadata().map_err(|cause| {
+                    StoreError::io(path, "listing a file of a snapshot", &cause)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_revoked(&self) -> bool {
         (self.is_revoked)()
     }

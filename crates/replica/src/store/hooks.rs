@@ -8,13 +8,15 @@ use super::StoreError;
 /// them, and also keeps a primary's own records from a store that runs ahead. They come from the
 /// thread that applies records.
 pub trait StoreHooks: std::fmt::Debug + Send + Sync {
-    /// Takes a store that has [run ahead](super::StateStore::runs_ahead) back to its checkpoint, as
-    /// a crash would. Returns `false` if somebody still uses it, and is then called again a moment
-    /// later.
+    /// Drops a store that has [run ahead](super::StateStore::runs_ahead). Returns `false` if
+    /// somebody still uses it, and is then called again a moment later.
+    fn try_close(&self) -> bool;
+
+    /// Opens the closed store at its checkpoint, as after a crash.
     ///
     /// # Errors
     /// The store cannot be opened. Its replica fails then.
-    fn try_reopen(&self) -> Result<bool, StoreError>;
+    fn reopen(&self) -> Result<(), StoreError>;
 
     /// The log has been applied past `start`, where an epoch begins. Whatever the previous primary
     /// has left incomplete stays so.

@@ -4,6 +4,7 @@
 //! [`crate::core`] decides when records are applied and when checkpoints are made.
 
 mod error;
+mod fault;
 pub(crate) mod files;
 mod fingerprint;
 mod hooks;
@@ -12,6 +13,8 @@ mod pairs;
 pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
+pub(crate) use fault::StoreFaults;
+pub use fault::{StoreCall, StoreFault};
 pub use files::Snapshot;
 pub use fingerprint::{FingerprintJob, Fingerprinter};
 pub use hooks::StoreHooks;
@@ -43,6 +46,12 @@ use outrigger_wal::format::Record;
 ///   error. Nothing is retried, and reopening the store falls back to the checkpoint. Invalid runs
 ///   ([`StoreError::is_invalid_run`]), a full disk ([`StoreError::DiskFull`]) and a checkpoint that
 ///   cannot be read back ([`StoreError::UnreadableSnapshot`]) are exceptions.
+///
+/// # Errors and panics
+/// A panic counts as an error, on whichever thread the replica makes the call. An error of `apply`
+/// or `checkpoint` fails the replica, except for a full disk and a checkpoint that cannot be read
+/// back. So does a panic in a method that cannot return an error. Every other error shows as a
+/// [`StoreFault`] in the status until the same call succeeds.
 pub trait StateStore: Send + Sync {
     /// Applies records in LSN order. The caller leaves out void records and never splits a batch.
     /// Readers see the whole run when this returns.
@@ -62,7 +71,7 @@ pub trait StateStore: Send + Sync {
 
     /// Makes everything applied so far durable and returns its LSN. A later crash falls back to
     /// this state or a newer one. Records are applied concurrently, so slow work here must not
-    /// block `apply`. A call on request may overlap with one that the growth of the log has caused.
+    /// block `apply`. A replica never runs two checkpoints at once.
     ///
     /// A store for which the moment is bad may return the LSN of its previous checkpoint, and the
     /// log from there on is kept.
@@ -85,7 +94,7 @@ pub trait StateStore: Send + Sync {
     /// default, and also suits a store for which the moment is bad.
     ///
     /// # Errors
-    /// Fails if the state cannot be read. That is logged, and has the same effect as `None`.
+    /// Fails if the state cannot be read. The replica then takes no part either.
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
         Ok(None)
     }
@@ -110,13 +119,15 @@ pub trait StateStore: Send + Sync {
     ///   [blocked](crate::PendingCommit::wait_unless_blocked).
     /// - When its epoch ends, it is dropped, opened again, and given the records from its checkpoint
     ///   on.
+    /// - While its epoch serves, it may block `advance` for any time, as a long transaction does.
+    ///   That causes no failover, so the engine has to watch for its own deadlocks.
     fn runs_ahead(&self) -> bool {
         false
     }
 
     /// Returns whether work of the store's own, such as a snapshot, may be holding up
     /// [`StateStore::apply`]. The primary of a group then has much longer before it steps down.
-    /// This must not block.
+    /// A store that [runs ahead](Self::runs_ahead) has no need for that. This must not block.
     fn is_busy(&self) -> bool {
         false
     }

@@ -250,13 +250,14 @@ impl TransferServer {
         // ORDER: the whole log is retained before the snapshot is taken, so that no part that
         // belongs to it is recycled meanwhile.
         let start = source.retain_log(target, Some(Lsn::ZERO));
-        let store = source.store();
-        if log_start(store.checkpointed(), segment_bytes) < start {
+        if log_start(source.store().checkpointed(), segment_bytes) < start {
             // The snapshot may be this checkpoint, and on an idle replica no other would follow.
-            store.checkpoint().map_err(TransferResponse::retry_later)?;
+            source.checkpoint().map_err(TransferResponse::retry_later)?;
         }
 
-        let snapshot = store.snapshot().map_err(TransferResponse::refused)?;
+        let snapshot = source.snapshot().map_err(|error| {
+            TransferResponse::refused(format!("its store cannot supply a snapshot: {error}"))
+        })?;
         let at = snapshot.at();
         let snapshot = ServedSnapshot::new(snapshot).map_err(TransferResponse::refused)?;
 

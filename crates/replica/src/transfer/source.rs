@@ -9,7 +9,7 @@ use outrigger_wal::{InstanceId, Lsn};
 use super::ReplicaSummary;
 use crate::core::{BackupGrant, BackupRefused, RetainReason, Role};
 use crate::runtime::{FingerprintRound, Replica, ReplicaError, UnrepairedRange};
-use crate::store::StateStore;
+use crate::store::{Snapshot, StateStore, StoreError};
 
 /// The log of a replica, which is all that a repair reads.
 pub trait LogSource {
@@ -24,6 +24,22 @@ pub trait LogSource {
 pub trait TransferSource: LogSource {
     /// Returns the store that the log drives.
     fn store(&mut self) -> &dyn StateStore;
+
+    /// Writes a checkpoint of the store.
+    ///
+    /// # Errors
+    /// Those of the store.
+    fn checkpoint(&mut self) -> Result<(), StoreError> {
+        self.store().checkpoint().map(drop)
+    }
+
+    /// Takes a snapshot of the store.
+    ///
+    /// # Errors
+    /// Those of the store.
+    fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
+        self.store().snapshot()
+    }
 
     /// Returns the corrupt ranges of the log that are not repaired yet.
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange>;
@@ -85,6 +101,14 @@ impl LogSource for ReplicaSource {
 impl TransferSource for ReplicaSource {
     fn store(&mut self) -> &dyn StateStore {
         &*self.store
+    }
+
+    fn checkpoint(&mut self) -> Result<(), StoreError> {
+        self.replica.checkpoint(&*self.store)
+    }
+
+    fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
+        self.replica.snapshot(&*self.store)
     }
 
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {

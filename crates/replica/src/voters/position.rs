@@ -24,7 +24,7 @@ pub struct ReplicaPosition {
     /// The commit LSN with its epoch while the replica serves as primary, otherwise
     /// [`DurableMark::NONE`].
     pub commit: DurableMark,
-    /// The committed log that it has yet to apply.
+    /// The committed log that it has yet to apply, or `u64::MAX` while its store is being reopened.
     pub unapplied_bytes: u64,
     /// What the replica does in an epoch in which it is the recorded primary.
     pub fitness: Fitness,
@@ -61,7 +61,7 @@ impl From<&ReplicaCore> for ReplicaPosition {
             end: core.log().end(),
             is_lost: core.control().is_lost,
             commit: served_commit(core.serving_epoch(), core.commit()),
-            unapplied_bytes: core.commit().since(core.applied()),
+            unapplied_bytes: core.unapplied_bytes().unwrap_or(u64::MAX),
             fitness: core.fitness(),
         }
     }
@@ -74,7 +74,7 @@ impl From<&Status> for ReplicaPosition {
             end: status.end,
             is_lost: status.is_lost,
             commit: served_commit(status.serving_epoch, status.commit),
-            unapplied_bytes: status.commit.since(status.applied),
+            unapplied_bytes: status.unapplied_bytes.unwrap_or(u64::MAX),
             fitness: status.fitness,
         }
     }

@@ -290,9 +290,7 @@ fn problem(
             Some("is not in sync; it catches up by itself".to_owned())
         }
         Ok(node) if !node.readiness.is_ready() => Some(format!("is not ready: {}", node.readiness)),
-        Ok(node) => {
-            node.snapshot_refused.as_ref().map(|reason| format!("recycles no log: {reason}"))
-        }
+        Ok(_) => None,
     }
 }
 

@@ -95,6 +95,7 @@ impl ClusterSim {
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
+            store_fault: None,
             usage: outrigger_cluster::Usage::NONE,
         }
     }

@@ -16,6 +16,7 @@ mod ordinary;
 mod process;
 mod questions;
 mod rollback;
+mod slow_stores;
 
 use std::time::Duration;
 
@@ -164,6 +165,12 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
 
     if world.violation.is_none() && Group::must_converge(&world) {
         world.survive_distant_failover();
+    }
+    let has_slow_stores = world.plan.faults.store_slow > 0;
+    if has_slow_stores && world.violation.is_none() && Group::must_converge(&world) {
+        world.start_clients();
+        world.meet_slow_store();
+        world.converge();
     }
     if has_split && world.violation.is_none() && Group::must_converge(&world) {
         world.survive_split();

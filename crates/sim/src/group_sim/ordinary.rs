@@ -31,6 +31,10 @@ enum OrdinaryEvent {
     NodeOutage,
     /// All nodes do.
     NetworkOutage,
+    /// A transaction, a reader or a slow start holds up the store of the primary.
+    SlowStore,
+    /// The stores of the primary and perhaps others fail to supply snapshots for a while.
+    FaultyStores,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +49,8 @@ impl OrdinaryEvent {
         Self::RollingRestart(Disks::Empty),
         Self::NodeOutage,
         Self::NetworkOutage,
+        Self::SlowStore,
+        Self::FaultyStores,
     ];
 
     fn of_seed(seed: u64) -> [Self; EVENTS_PER_RUN] {
@@ -130,6 +136,8 @@ impl GroupSim {
                 self.interrupt_network(&[node]);
             }
             OrdinaryEvent::NetworkOutage => self.interrupt_network(&nodes),
+            OrdinaryEvent::SlowStore => self.meet_slow_store(),
+            OrdinaryEvent::FaultyStores => self.meet_faulty_stores(),
         }
     }
 

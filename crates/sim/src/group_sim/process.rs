@@ -13,7 +13,7 @@ use outrigger_node::node_core::{
 use outrigger_node::{Error, ErrorKind, Failure};
 use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{self, Acceptor, Voter, VoterFile, VoterId, VoterRequest};
-use outrigger_replica::{ConfigError, FailureCause, MemorySlots, SwitchoverRequest};
+use outrigger_replica::{ConfigError, FailureCause, MemorySlots, StoreFault, SwitchoverRequest};
 use outrigger_wal::Micros;
 
 use super::damage::Damage;
@@ -61,6 +61,7 @@ pub(super) struct NodeProcess {
     pub(super) jobs: VecDeque<FileJob>,
     pub(super) is_fetch_cancelled: bool,
     pub(super) rebuild_need: Option<RebuildNeed>,
+    pub(super) store_fault: Option<StoreFault>,
     pub(super) was_outvoted: bool,
     has_failed: bool,
     /// The events that wait until it resumes. Unlike those of its replica, they outlast a rebuild.
@@ -123,6 +124,7 @@ impl GroupSim {
             jobs: VecDeque::new(),
             is_fetch_cancelled: false,
             rebuild_need: None,
+            store_fault: None,
             was_outvoted: false,
             has_failed: false,
             deferred: Vec::new(),
@@ -330,10 +332,11 @@ impl GroupSim {
             has_caught_up: core.has_caught_up(),
             rebuild_need: process.rebuild_need.clone(),
             disk_full: None,
-            snapshot_refused: None,
+            store_fault: process.store_fault.clone(),
+            holdup: core.holdup(),
             probe_delay: Duration::ZERO,
             asked_ago: self.now.since(process.asked_at),
-            is_store_busy: false,
+            is_store_busy: self.is_store_busy(node),
             time_ahead: Duration::ZERO,
             state_hash,
             differs_at,

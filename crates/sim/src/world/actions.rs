@@ -1,5 +1,7 @@
 //! Executes the actions of replica cores on the simulated disk, network and store.
 
+use std::time::Duration;
+
 use outrigger_net::Message;
 use outrigger_replica::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
 use outrigger_wal::disk::{Disk as _, DiskOp, FileId, OpId};
@@ -53,7 +55,7 @@ impl<C: ControlPlane> World<C> {
                 // Every run that was handed to the store takes less than the shortest delay.
                 let delay = self.rng.micros(2_000..300_000);
                 let id = self.process_id(node);
-                self.after_if_alive(delay, id, move |world| world.reopen_store(node));
+                self.after_if_alive(delay, id, move |world| world.close_store(node));
             }
             Action::TruncateLog { at, hash } => self.truncate_log(node, at, hash),
             Action::Event(event) => {
@@ -147,6 +149,11 @@ impl<C: ControlPlane> World<C> {
     }
 
     fn finish_applying(&mut self, node: usize, to: Lsn) {
+        let locked_until = self.store_delays(node).locked_until;
+        if self.now < locked_until {
+            return self.postpone(node, locked_until, move |world| world.finish_applying(node, to));
+        }
+
         // A replica with lost commits still shows records that were accepted as lost.
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;
         match self.nodes[node].store.apply(to) {
@@ -167,7 +174,32 @@ impl<C: ControlPlane> World<C> {
         self.answer_applied(node);
     }
 
+    fn close_store(&mut self, node: usize) {
+        // The runs that have waited for the lock come first.
+        let delays = self.store_delays(node);
+        let unused_at = delays.read_until.max(delays.locked_until).plus(Duration::from_micros(1));
+        if self.now < unused_at {
+            if let Some(engine) = &mut self.nodes[node].store.engine {
+                let verdict = engine.close_beside_reader();
+                self.record_verdict(verdict);
+            }
+            return self.postpone(node, unused_at, move |world| world.close_store(node));
+        }
+
+        if let Some(engine) = &mut self.nodes[node].store.engine {
+            let verdict = engine.close();
+            self.record_verdict(verdict);
+        }
+        self.deliver(node, Input::StoreClosed);
+        self.reopen_store(node);
+    }
+
     fn reopen_store(&mut self, node: usize) {
+        let opens_at = self.store_delays(node).opens_at;
+        if self.now < opens_at {
+            return self.postpone(node, opens_at, move |world| world.reopen_store(node));
+        }
+
         match self.nodes[node].store.reopen() {
             Ok(has_undone) => self.stats.undone_stores += u64::from(has_undone),
             Err(error) => return self.record_violation(format!("node {node}: {error}")),
@@ -181,6 +213,10 @@ impl<C: ControlPlane> World<C> {
         if let Some(process) = &mut self.nodes[node].process {
             process.is_checkpointing = false;
         }
+        if self.nodes[node].store.engine.as_ref().is_some_and(|engine| engine.is_retired) {
+            return;
+        }
+
         match self.nodes[node].store.write_checkpoint() {
             Ok(to) => self.deliver(node, Input::Checkpointed(to)),
             Err(error) => self.record_violation(format!("node {node}: {error}")),

@@ -4,6 +4,7 @@
 //! takes it for committed when it is advanced past it. The rows of the same replica only ever get
 //! committed records, so the two must agree.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -18,6 +19,10 @@ pub(super) struct SimulatedEngine {
     store: Arc<EngineStore<Digests>>,
     saved: Arc<Mutex<State>>,
     live: Arc<Mutex<State>>,
+    /// The epoch of its latest transaction.
+    epoch: Cell<Option<Epoch>>,
+    /// Whether it takes no more calls, because it is about to be reopened.
+    pub(super) is_retired: bool,
 }
 
 #[derive(Clone, Default)]
@@ -46,7 +51,7 @@ impl SimulatedEngine {
             digests.live.lock().clone_from(&digests.saved.lock());
             Ok(digests.clone())
         })?;
-        Ok(Self { store: Arc::new(store), saved, live })
+        Ok(Self { store: Arc::new(store), saved, live, epoch: Cell::new(None), is_retired: false })
     }
 
     pub(super) fn after_crash(&self) -> Result<Self, StoreError> {
@@ -57,6 +62,7 @@ impl SimulatedEngine {
     pub(super) fn execute(&self, epoch: Epoch, start: Lsn, batch: &[&[u8]]) -> Result<(), String> {
         let store = self.store.for_primary(epoch, || Some(epoch));
         let store = store.ok_or("a primary serves with the store of an earlier epoch")?;
+        self.epoch.set(Some(epoch));
         store.live.lock().records.extend(batch.iter().map(|body| (start, xxh3_64(body))));
         Ok(())
     }
@@ -84,12 +90,30 @@ impl SimulatedEngine {
         self.store.checkpoint()
     }
 
-    /// Returns whether changes were discarded that were not committed.
-    pub(super) fn reopen(&self) -> Result<bool, StoreError> {
-        let state = self.live.lock().clone();
-        if !self.store.try_reopen()? {
-            return Err(StoreError::other("the store is still in use"));
+    pub(super) fn is_busy(&self) -> bool {
+        self.store.is_busy()
+    }
+
+    /// Tries to close the store while a read from its epoch is still running.
+    pub(super) fn close_beside_reader(&mut self) -> Result<(), String> {
+        let Some(_reader) = self.store.for_reader(|| self.epoch.get()) else { return Ok(()) };
+        self.is_retired = true;
+        if self.store.try_close() {
+            return Err("a store is closed beneath its reader".to_owned());
         }
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self) -> Result<(), String> {
+        self.is_retired = true;
+        if self.store.try_close() { Ok(()) } else { Err("the store is still in use".to_owned()) }
+    }
+
+    /// Returns whether changes were discarded that were not committed.
+    pub(super) fn reopen(&mut self) -> Result<bool, StoreError> {
+        self.is_retired = false;
+        let state = self.live.lock().clone();
+        self.store.reopen()?;
         Ok(state.committed().count() < state.records.len())
     }
 }

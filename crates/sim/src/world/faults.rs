@@ -217,6 +217,11 @@ impl<C: ControlPlane> World<C> {
             self.slow_down_voter(self.nodes[node].host, save_time, duration);
         }
 
+        if faults.store_slow > 0 && self.happens(faults.store_slow) {
+            let duration = self.fault_duration(50_000, 80);
+            self.slow_down_random_store(duration);
+        }
+
         if self.happens(faults.bit_flip) {
             let node = self.random_node();
             self.corrupt_block(node);

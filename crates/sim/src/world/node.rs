@@ -16,6 +16,7 @@ use super::clients::PendingWrite;
 use super::plan::Plan;
 use super::reads::PendingRead;
 use super::rows::LibraryRows;
+use super::slow_store::StoreDelays;
 use super::store::Store;
 use crate::checker::{Shadow, Verdict};
 use crate::clock::NodeClock;
@@ -72,6 +73,7 @@ pub(crate) struct Process {
     pub(super) disk_at: Option<Micros>,
     pub(super) disk_activity: BTreeMap<OpId, DiskActivity>,
     pub(super) is_checkpointing: bool,
+    pub(super) store_delays: StoreDelays,
     last_incoming: u64,
     /// Writes that are not committed yet.
     pub(super) writes: VecDeque<PendingWrite>,
@@ -81,13 +83,14 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(super) const fn new(core: ReplicaCore) -> Self {
+    pub(super) fn new(core: ReplicaCore) -> Self {
         Self {
             core,
             deadline_at: None,
             disk_at: None,
             disk_activity: BTreeMap::new(),
             is_checkpointing: false,
+            store_delays: StoreDelays::default(),
             last_incoming: 0,
             writes: VecDeque::new(),
             committed: VecDeque::new(),

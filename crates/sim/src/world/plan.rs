@@ -49,6 +49,8 @@ pub struct Faults {
     pub disk_full: u32,
     /// Slows a disk down, and the voter of its host with it.
     pub disk_slow: u32,
+    /// Lets a transaction or a reader hold a store for long, or lets it open slowly.
+    pub store_slow: u32,
     /// Corrupts a durable block, once per run.
     pub bit_flip: u32,
     /// Flips a bit in one slot of a control file, drawn whenever its process exits.
@@ -238,10 +240,11 @@ impl Plan {
         plan
     }
 
-    /// Lets the seed decide whether the stores run ahead on the primary.
+    /// Lets the seed decide whether the stores run ahead on the primary, and whether they are slow.
     #[cfg(feature = "simulators")]
     pub(crate) fn with_drawn_store(mut self) -> Self {
         self.core.store_runs_ahead = Rng::new(self.seed).fork("engine").chance_per_mille(400);
+        self.faults.store_slow = Rng::new(self.seed).fork("slow stores").rate(200, 10..80);
         self
     }
 

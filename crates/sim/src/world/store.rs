@@ -131,7 +131,7 @@ impl Store {
 
     /// Goes back to the last checkpoint. Returns whether that has undone uncommitted changes.
     pub(super) fn reopen(&mut self) -> Result<bool, String> {
-        let engine = self.engine.take().ok_or("a store is reopened that does not run ahead")?;
+        let mut engine = self.engine.take().ok_or("a store is reopened that does not run ahead")?;
         let has_undone = engine.reopen().map_err(|error| error.to_string())?;
         *self = Self { engine: Some(engine), ..self.after_crash()? };
         Ok(has_undone)

@@ -79,6 +79,7 @@ mod tests {
             flapping: None,
             liveness_counter: counter,
             free_mib: None,
+            store_fault: None,
             usage: crate::service::usage::Usage::NONE,
         };
         DetectorInput::Heartbeat { from: instance, heartbeat }

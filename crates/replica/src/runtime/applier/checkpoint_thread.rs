@@ -2,11 +2,9 @@
 //!
 //! One checkpoint is written at a time. The next one is requested once enough log has been applied
 //! since the last. So a restart replays at most about twice that amount. If the disk is full, the
-//! thread waits for free space. Any other error or a panic of the store fails the replica, with one
-//! exception: a checkpoint that cannot be read back. Every replica has that same state, so failing
-//! would stop the whole shard although nothing is lost. The replica keeps its log instead.
+//! thread waits for free space. `store_calls` decides what any other error means.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -14,9 +12,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
 use parking_lot::{Condvar, Mutex};
 
-use crate::panic;
-use crate::runtime::ReplicaError;
-use crate::runtime::driver::Shared;
+use crate::runtime::store_calls::StoreCalls;
 use crate::store::{StateStore, StoreError};
 
 /// Time until the next attempt if the store's disk is full.
@@ -56,13 +52,13 @@ pub(super) struct Checkpointer {
 impl Checkpointer {
     pub(super) fn start(
         store: Arc<dyn StateStore>,
-        shared_cell: Arc<OnceLock<Weak<Shared>>>,
+        calls: Arc<StoreCalls>,
         lock: Arc<DirLock>,
     ) -> std::io::Result<Self> {
         let signal = Arc::new(Signal::default());
         let thread_signal = Arc::clone(&signal);
         let work = move || {
-            run(&*store, &shared_cell, &thread_signal);
+            calls.fail_on_panic(|| run(&*store, &calls, &thread_signal));
             // ORDER: the store is released before the directory that contains it.
             drop(store);
             drop(lock);
@@ -82,11 +78,11 @@ impl Checkpointer {
     }
 
     /// Ends the thread after the current checkpoint.
-    pub(super) fn join(&self) -> Result<(), ReplicaError> {
+    pub(super) fn join(&self) {
         self.close();
-        match self.thread.lock().take().map(JoinHandle::join) {
-            Some(Err(_)) => Err(ReplicaError::Down("the checkpoint thread panicked".to_owned())),
-            _ => Ok(()),
+        if let Some(thread) = self.thread.lock().take() {
+            // The thread reports a panic as a failure of the replica.
+            thread.join().ok();
         }
     }
 
@@ -103,14 +99,13 @@ impl Drop for Checkpointer {
     }
 }
 
-fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Signal) {
+fn run(store: &dyn StateStore, calls: &StoreCalls, signal: &Signal) {
     loop {
         if !signal.wait_until_due() {
             return;
         }
 
-        let result = panic::catch_panic(|| store.checkpoint().map(|_| store.checkpointed()))
-            .unwrap_or_else(|text| Err(StoreError::other(format_args!("it panicked: {text}"))));
+        let result = calls.checkpoint(store);
         match result {
             Ok(at) => signal.state.lock().attempted_at = at,
             Err(StoreError::UnreadableSnapshot { .. }) => {
@@ -122,13 +117,11 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
 
         // Cleared only now: a request that came during the checkpoint is covered by its result.
         signal.state.lock().is_due = false;
-        let Some(shared) = shared_cell.get().and_then(Weak::upgrade) else { return };
+        let Some(shared) = calls.shared() else { return };
 
         match result {
             Ok(at) => shared.on_requested_checkpoint(at),
-            Err(error @ StoreError::UnreadableSnapshot { .. }) => {
-                shared.on_checkpoint_refused(&error)
-            }
+            Err(StoreError::UnreadableSnapshot { .. }) => {}
             Err(StoreError::DiskFull { .. }) => {
                 drop(shared);
                 let mut state = signal.state.lock();
@@ -137,11 +130,7 @@ fn run(store: &dyn StateStore, shared_cell: &OnceLock<Weak<Shared>>, signal: &Si
                     state.is_due = true;
                 }
             }
-            Err(error) => {
-                let text = format!("the store cannot write a checkpoint: {error}");
-                shared.fail(super::failure_cause(&error), text);
-                return;
-            }
+            Err(_) => return,
         }
     }
 }

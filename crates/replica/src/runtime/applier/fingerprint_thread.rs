@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::mark::Mark;
-use crate::panic::catch_panic;
+use crate::runtime::store_calls::StoreCalls;
 use crate::runtime::{Fingerprint, FingerprintRound};
-use crate::store::{FingerprintJob, StateStore, StoreError};
+use crate::store::{FingerprintJob, StateStore, StoreCall, StoreError};
 
 #[derive(Default)]
 pub(super) struct FingerprintThread {
+    calls: Arc<StoreCalls>,
     round: watch::Sender<FingerprintRound>,
     /// A fuzzy checkpoint may have parts of any record that the log had when the store was opened.
     /// Up to there, a correct store can differ from the others.
@@ -28,8 +29,8 @@ pub(super) struct FingerprintThread {
 }
 
 impl FingerprintThread {
-    pub(super) fn new(log_end: Lsn) -> Self {
-        Self { fuzzy_until: log_end.0.into(), ..Self::default() }
+    pub(super) fn new(log_end: Lsn, calls: Arc<StoreCalls>) -> Self {
+        Self { calls, fuzzy_until: log_end.0.into(), ..Self::default() }
     }
 
     /// What is truncated was never committed, so no checkpoint has it.
@@ -73,23 +74,32 @@ impl FingerprintThread {
         });
 
         let began = Instant::now();
-        let outcome = match without_panic(|| store.fingerprint()) {
+        let outcome = match StoreError::catch(|| store.fingerprint()) {
             Ok(Some(job)) => match self.spawn(job, began) {
                 Ok(()) => return,
-                Err(error) => failed(&StoreError::other(error)),
+                Err(error) => self.not_begun(&StoreError::other(error)),
             },
             Ok(None) => Fingerprint::Declined,
-            Err(error) => failed(&error),
+            Err(error) => self.not_begun(&error),
         };
         self.round.send_modify(|round| round.own = outcome);
+    }
+
+    fn not_begun(&self, error: &StoreError) -> Fingerprint {
+        self.calls.on_error(StoreCall::Fingerprint, error);
+        Fingerprint::Failed(error.to_string())
     }
 
     fn spawn(&self, job: FingerprintJob, began: Instant) -> std::io::Result<()> {
         let round = self.round.clone();
         let is_cancelled = Arc::clone(&self.is_cancelled);
+        let calls = Arc::clone(&self.calls);
         let work = move || {
-            let result = without_panic(|| job.run_until(&|| is_cancelled.load(Ordering::Acquire)));
-            let outcome = result.map_or_else(|error| failed(&error), Fingerprint::Taken);
+            let hash = || job.run_until(&|| is_cancelled.load(Ordering::Acquire));
+            let outcome = match calls.call(StoreCall::Fingerprint, hash) {
+                Ok(hash) => Fingerprint::Taken(hash),
+                Err(error) => Fingerprint::Failed(error.to_string()),
+            };
             round.send_modify(|round| {
                 round.own = outcome;
                 round.cost = began.elapsed();
@@ -102,17 +112,6 @@ impl FingerprintThread {
     }
 }
 
-fn without_panic<T>(work: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
-    catch_panic(work).map_err(|text| StoreError::other(format_args!("it panicked: {text}")))?
-}
-
-fn failed(error: &StoreError) -> Fingerprint {
-    if *error != StoreError::Cancelled {
-        tracing::warn!(%error, "the state cannot be hashed, so it is not compared this time");
-    }
-    Fingerprint::Failed(error.to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -121,7 +120,7 @@ mod tests {
     #[test]
     fn a_store_is_not_compared_where_its_checkpoint_may_be_fuzzy() {
         let store = PairStore::default();
-        let fingerprints = FingerprintThread::new(Lsn(100));
+        let fingerprints = FingerprintThread::new(Lsn(100), Arc::default());
         fingerprints.on_mark(&store, Mark::Request, Lsn(50));
         assert_eq!(fingerprints.rounds().borrow().at, Lsn::ZERO);
 

@@ -33,11 +33,11 @@ use self::fingerprint_thread::FingerprintThread;
 pub(crate) use self::mark::Mark;
 pub use self::replay::Replay;
 use super::driver::{Blocks, Shared};
+use super::store_calls::StoreCalls;
 use super::{FingerprintRound, ReplicaError};
+use crate::core::Input;
 use crate::core::checkpoint_schedule::CheckpointSchedule;
-use crate::core::{FailureCause, Input};
-use crate::panic;
-use crate::store::{StateStore, StoreError, StoreHooks};
+use crate::store::{StateStore, StoreCall, StoreError, StoreHooks};
 
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
 /// this thread for each commit would take the CPU from writers that wait for the next one.
@@ -123,6 +123,7 @@ impl Queue {
 
 /// Handle to the apply thread.
 pub(super) struct Applier {
+    pub(super) calls: Arc<StoreCalls>,
     fingerprints: Weak<FingerprintThread>,
     pub(super) rounds: watch::Receiver<FingerprintRound>,
     queue: Arc<Queue>,
@@ -143,10 +144,12 @@ impl Applier {
     ) -> std::io::Result<Self> {
         let queue = Arc::new(Queue::default());
         let thread_queue = Arc::clone(&queue);
+        let calls = Arc::new(StoreCalls::new(shared_cell));
+        let own_calls = Arc::clone(&calls);
         let checkpointer =
-            Checkpointer::start(Arc::clone(&store), Arc::clone(&shared_cell), Arc::clone(&lock))?;
+            Checkpointer::start(Arc::clone(&store), Arc::clone(&calls), Arc::clone(&lock))?;
         let checkpointer = Arc::new(checkpointer);
-        let fingerprints = Arc::new(FingerprintThread::new(log_end));
+        let fingerprints = Arc::new(FingerprintThread::new(log_end, Arc::clone(&calls)));
         let own_fingerprints = Arc::downgrade(&fingerprints);
         let rounds = fingerprints.rounds();
         let work = move || {
@@ -154,7 +157,7 @@ impl Applier {
                 let worker = Worker {
                     store: Arc::clone(&store),
                     hooks,
-                    shared: Arc::clone(&shared_cell),
+                    calls: Arc::clone(&calls),
                     replay: Replay::new(),
                     fingerprints: Arc::clone(&fingerprints),
                     checkpointer: Arc::clone(&checkpointer),
@@ -165,30 +168,29 @@ impl Applier {
                 worker.run(&thread_queue)
             };
 
-            let result = panic::catch_panic(run)
-                .unwrap_or_else(|text| Err(ReplicaError::Down(format!("it panicked: {text}"))));
-            if let Err(error) = &result
-                && let Some(shared) = shared_cell.get().and_then(Weak::upgrade)
-            {
-                let cause = match error {
-                    ReplicaError::Store(error) => failure_cause(error),
-                    _ => FailureCause::Other,
-                };
-                shared.fail(cause, format!("the store failed: {error}"));
+            let result = StoreError::catch(run);
+            if let Err(error) = &result {
+                calls.fail(error, format!("the store failed: {error}"));
             }
 
             // ORDER: a failure is reported first, because a checkpoint may take long. Whoever closes
             // the replica may open it again at once, so those threads have to let go of it too.
             fingerprints.stop();
-            let result = result.and(checkpointer.join());
+            checkpointer.join();
 
             // ORDER: the store is released before the directory that contains it.
             drop(store);
             drop(lock);
-            result
+            Ok(result?)
         };
         let thread = std::thread::Builder::new().name("apply".to_owned()).spawn(work)?;
-        Ok(Self { fingerprints: own_fingerprints, rounds, queue, thread: Mutex::new(Some(thread)) })
+        Ok(Self {
+            calls: own_calls,
+            fingerprints: own_fingerprints,
+            rounds,
+            queue,
+            thread: Mutex::new(Some(thread)),
+        })
     }
 
     /// Queues blocks. The thread takes them once it is woken. If it has exited, it has already
@@ -273,10 +275,7 @@ impl Claim {
 
         let blocks = std::mem::take(&mut state.blocks);
         drop(state);
-        worker.writers_error = match panic::catch_panic(|| worker.apply(&blocks)) {
-            Ok(applied) => applied.err(),
-            Err(text) => Some(StoreError::other(format_args!("it panicked: {text}"))),
-        };
+        worker.writers_error = StoreError::catch(|| worker.apply(&blocks)).err();
 
         let mut state = self.queue.state.lock();
         if worker.writers_error.is_some() {
@@ -297,7 +296,7 @@ impl Drop for Claim {
 struct Worker {
     store: Arc<dyn StateStore>,
     hooks: Option<Arc<dyn StoreHooks>>,
-    shared: Arc<OnceLock<Weak<Shared>>>,
+    calls: Arc<StoreCalls>,
     replay: Replay,
     fingerprints: Arc<FingerprintThread>,
     checkpointer: Arc<Checkpointer>,
@@ -308,7 +307,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, queue: &Queue) -> Result<(), ReplicaError> {
+    fn run(mut self, queue: &Queue) -> Result<(), StoreError> {
         loop {
             let blocks;
             (self, blocks) = queue.take(self);
@@ -320,47 +319,53 @@ impl Worker {
                 continue;
             }
 
-            let mut is_logged = false;
+            let mut was_full = false;
             // A retry skips the blocks that are already applied.
             while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
             {
                 if !matches!(error, StoreError::DiskFull { .. }) {
-                    return Err(error.into());
+                    return Err(error);
                 }
 
-                if !is_logged {
-                    is_logged = true;
-                    tracing::error!(%error, "committed records cannot be applied");
-                }
-
+                was_full = true;
+                self.calls.on_error(StoreCall::Apply, &error);
                 if !queue.pause(RETRY_DELAY) {
                     return Ok(());
                 }
             }
+            if was_full {
+                self.calls.on_success(StoreCall::Apply);
+            }
         }
 
         self.fingerprints.stop();
-        self.checkpointer.join()?;
-        match self.store.checkpoint() {
+        self.checkpointer.join();
+        match self.calls.checkpoint(&*self.store) {
             // Without the checkpoint, the next start replays more log.
             Ok(_) | Err(StoreError::DiskFull { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         }
     }
 
     /// Reopens the store, unless the replica is closed before its last user has left.
     fn reopen_store(&self, queue: &Queue) -> Result<(), StoreError> {
         let hooks = self.hooks.as_ref().ok_or(StoreError::Unsupported { what: "be reopened" })?;
-        while !hooks.try_reopen()? {
+        while !hooks.try_close() {
             if !queue.pause(REOPEN_DELAY) {
                 return Ok(());
             }
         }
 
-        if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
-            shared.push(Input::StoreReopened(self.store.checkpointed()));
-        }
+        self.tell_core(Input::StoreClosed);
+        hooks.reopen()?;
+        self.tell_core(Input::StoreReopened(self.store.checkpointed()));
         Ok(())
+    }
+
+    fn tell_core(&self, input: Input) {
+        if let Some(shared) = self.calls.shared() {
+            shared.push(input);
+        }
     }
 
     fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
@@ -374,7 +379,7 @@ impl Worker {
             hooks.on_epoch_applied(begin.lsn());
         }
 
-        let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return Ok(()) };
+        let Some(shared) = self.calls.shared() else { return Ok(()) };
         shared.metrics.apply_seconds.record(began.elapsed());
         shared.on_applied(end);
 
@@ -388,17 +393,10 @@ impl Worker {
         // Stores may write checkpoints on their own.
         if checkpointed > self.last_checkpoint {
             self.last_checkpoint = checkpointed;
+            self.calls.on_success(StoreCall::Checkpoint);
             shared.on_checkpoint(checkpointed);
             shared.suggest_fingerprints(checkpointed, self.schedule.min_distance_bytes());
         }
         Ok(())
-    }
-}
-
-const fn failure_cause(error: &StoreError) -> FailureCause {
-    match error {
-        StoreError::Corrupt { .. } => FailureCause::CorruptStore,
-        StoreError::Command { lsn, .. } => FailureCause::Command { lsn: *lsn },
-        _ => FailureCause::Other,
     }
 }

@@ -130,6 +130,7 @@ impl Shared {
                     has_switched_over: AtomicBool::new(false),
                     reads: AtomicU64::new(0),
                     confirmed: Arc::default(),
+                    commit_seconds: self.metrics.commit_seconds.clone(),
                 }));
                 tracing::info!(%shard, ?event, "this replica is the primary");
             }

@@ -36,6 +36,7 @@ use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
 use crate::core::checkpoint_schedule::{CheckpointNeed, Turn};
 use crate::core::{Action, FailureCause, Input, ReplicaCore};
+use crate::store::StoreFault;
 
 /// Events that one step processes at most, so that a flood of them does not delay the writers that
 /// wait for a commit.
@@ -421,7 +422,7 @@ impl Shared {
                 last_join: update.last_join.or_else(|| status.last_join.take()),
                 last_truncation: update.last_truncation.or_else(|| status.last_truncation.take()),
                 needs_base_backup: status.needs_base_backup.take(),
-                checkpoint_refused: status.checkpoint_refused.take(),
+                store_fault: status.store_fault.take(),
                 failed: status.failed.take().or(update.failed),
                 failure_cause: status.failure_cause,
                 ..fresh
@@ -605,7 +606,6 @@ impl Shared {
 
     /// Takes note that the store is durable up to `at`, so that log can be recycled.
     pub(super) fn on_checkpoint(self: &Arc<Self>, at: Lsn) {
-        self.status.lock().checkpoint_refused = None;
         self.push(Input::Checkpointed(at));
     }
 
@@ -629,9 +629,8 @@ impl Shared {
         CheckpointNeed { rewritten_bytes, free_bytes: status.free_bytes, turn }
     }
 
-    pub(super) fn on_checkpoint_refused(&self, error: &crate::store::StoreError) {
-        tracing::error!("{error}");
-        self.status.lock().checkpoint_refused = Some(error.to_string());
+    pub(super) fn set_store_fault(&self, fault: Option<StoreFault>) {
+        self.status.lock().store_fault = fault;
         self.notify_status();
     }
 
@@ -658,6 +657,8 @@ fn status_of(core: &ReplicaCore) -> Status {
         is_lost: core.control().is_lost,
         serving_epoch: core.serving_epoch(),
         fitness: core.fitness(),
+        holdup: core.holdup(),
+        unapplied_bytes: core.unapplied_bytes(),
         commit: core.commit(),
         applied: core.applied(),
         durable: core.log().durable(),
@@ -679,7 +680,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         last_join: None,
         last_truncation: None,
         needs_base_backup: None,
-        checkpoint_refused: None,
+        store_fault: None,
         failed: None,
         failure_cause: None,
     }

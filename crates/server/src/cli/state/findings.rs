@@ -8,11 +8,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_rfc3339_seconds;
 use outrigger_cluster::admin::{
-    Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, Subject,
-    VoteState, VoteStatus,
+    Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, InstanceState,
+    Subject, VoteState, VoteStatus,
 };
 use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState};
 use outrigger_node::{EXPIRY_WARNING, Expiry};
+use outrigger_replica::StoreCall;
 use serde::Serialize;
 
 use super::archive::{self, Problem};
@@ -195,6 +196,7 @@ impl Evidence<'_> {
         let data = || self.pairs.iter().filter(|pair| pair.shard != CATALOG);
         found.extend(data().filter_map(|pair| self.shard(pair)));
         found.extend(self.instances());
+        found.extend(state.instances.iter().filter_map(Self::store));
         found.extend(state.hosts.iter().filter_map(|host| self.network(&host.host.name)));
         found.extend(self.roles());
         found
@@ -505,6 +507,22 @@ impl Evidence<'_> {
 
         let found = finding(format!("{name} {what}"), replica.place(), replica.symptom(), next);
         Some(self.explain(&Subject::Instance(replica.dbid().unwrap_or_default()), found))
+    }
+
+    fn store(instance: &InstanceState) -> Option<Finding> {
+        let fault = instance.store_fault?;
+        let what = format!("the store of dbid {} cannot {}", instance.dbid, fault.call);
+        let why = match fault.call {
+            StoreCall::Verify if fault.calls_for_switchover => "they are corrupt",
+            StoreCall::Apply => "its disk is full",
+            _ => "its log and its `/health` have the error",
+        };
+        let next = if fault.calls_for_switchover {
+            "a mirror in sync takes over by itself; then rebuild this replica with `outrigger recover -F`"
+        } else {
+            "remove the cause; the instance tries again by itself"
+        };
+        Some(finding(what, instance.label(), why, next))
     }
 
     fn network(&self, host: &str) -> Option<Finding> {

@@ -50,6 +50,7 @@ fn row(shard: i32, dbid: u16, host: &str, preferred: Role) -> InstanceState {
         condition: InstanceCondition::Other,
         health_text: "up".to_owned(),
         is_silent: false,
+        store_fault: None,
         unreachable_addresses: Vec::new(),
     }
 }

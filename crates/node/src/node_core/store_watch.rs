@@ -1,0 +1,63 @@
+//! What a node does about a store that is slow or faulty, but has not failed: it reports what it
+//! waits for, and as the primary it switches over to a replica whose store is sound.
+
+use std::time::Duration;
+
+use outrigger_replica::{Holdup, StoreFault};
+use outrigger_wal::Micros;
+
+use super::NodeCore;
+use super::conditions::{Waiting, WaitingFor};
+use super::switchover::Urgency;
+
+/// The pause between two attempts to switch over, each of which may hold up writes for a moment.
+const SWITCHOVER_PAUSE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct StoreWatch {
+    held_up_since: Option<Micros>,
+    next_switchover: Micros,
+}
+
+impl NodeCore {
+    pub(super) fn watch_store(&mut self) {
+        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let watch = &mut session.store;
+        if replica.holdup.is_some() {
+            watch.held_up_since.get_or_insert(self.now);
+        } else {
+            watch.held_up_since = None;
+        }
+
+        let is_unfit = replica.store_fault.as_ref().is_some_and(StoreFault::calls_for_switchover);
+        if is_unfit && replica.is_serving && watch.next_switchover <= self.now {
+            watch.next_switchover = self.now.plus(SWITCHOVER_PAUSE);
+            self.begin_departure(Urgency::MayStay);
+        }
+    }
+
+    /// Returns what the replica waits for, unless it is as brief as in every change of primary.
+    pub(super) fn lasting_holdup(&self) -> Option<Waiting> {
+        let since = self.session.as_ref()?.store.held_up_since?;
+        if self.now.since(since) < self.options.takeover {
+            return None;
+        }
+
+        let holdup = self.replica()?.holdup?;
+        let reason = match holdup {
+            Holdup::StoreInUse => {
+                "this node has to reopen its store, but a read, a transaction or a checkpoint \
+                 from its time as the primary still uses it"
+            }
+            Holdup::StoreOpening => {
+                "this node is reopening its store after its time as the primary"
+            }
+            Holdup::Replay => "this node serves as the primary once its store has replayed the log",
+            Holdup::Log => {
+                "this node becomes the primary once it has fetched the log that it lacks"
+            }
+        };
+        let on = if holdup == Holdup::Log { WaitingFor::Log } else { WaitingFor::Store };
+        Some(Waiting { on, reason: reason.to_owned() })
+    }
+}

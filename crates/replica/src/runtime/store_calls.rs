@@ -1,0 +1,168 @@
+//! The one rule for calls into a store, whichever thread makes them: a panic is an error, and an
+//! error either fails the replica or shows in its status until the same call succeeds.
+//!
+//! An error of `apply` or `checkpoint` fails the replica, because the state or its files may be
+//! half changed. There are two exceptions. A full disk has changed nothing, and the disk of a mirror
+//! is likely to be just as full. A checkpoint that cannot be read back comes from a state that every
+//! replica has, so failing would stop the whole shard although nothing is lost.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use outrigger_wal::Lsn;
+use parking_lot::Mutex;
+
+use super::Replica;
+use super::driver::Shared;
+use crate::core::FailureCause;
+use crate::store::{Snapshot, StateStore, StoreCall, StoreError, StoreFaults};
+
+impl Replica {
+    /// Writes a checkpoint of this replica's `store` on the calling thread, after any other one
+    /// that is being written.
+    ///
+    /// # Errors
+    /// Those of [`StateStore::checkpoint`], with the [usual effect](StateStore#errors-and-panics).
+    pub fn checkpoint(&self, store: &dyn StateStore) -> Result<(), StoreError> {
+        let at = self.store_calls().checkpoint(store)?;
+        self.shared.on_requested_checkpoint(at);
+        Ok(())
+    }
+
+    /// Takes a snapshot of this replica's `store` on the calling thread.
+    ///
+    /// # Errors
+    /// Those of [`StateStore::snapshot`], with the [usual effect](StateStore#errors-and-panics). A
+    /// file that is missing or has an invalid name counts as one.
+    pub fn snapshot(&self, store: &dyn StateStore) -> Result<Snapshot, StoreError> {
+        self.store_calls().call(StoreCall::Snapshot, || {
+            let snapshot = store.snapshot()?;
+            snapshot.check()?;
+            Ok(snapshot)
+        })
+    }
+
+    /// Verifies this replica's `store` on the calling thread.
+    ///
+    /// # Errors
+    /// Those of [`StateStore::verify`], with the [usual effect](StateStore#errors-and-panics).
+    pub fn verify(
+        &self,
+        store: &dyn StateStore,
+        keep_going: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StoreError> {
+        self.store_calls().call(StoreCall::Verify, || store.verify(keep_going))
+    }
+
+    /// Runs `work`, which uses this replica's store. If it panics, the replica fails, and the result
+    /// is `None`. Wrap the whole body of a thread in this, so that it cannot vanish unnoticed.
+    pub fn fail_on_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        self.store_calls().fail_on_panic(work)
+    }
+
+    fn store_calls(&self) -> &StoreCalls {
+        &self.shared.applier.calls
+    }
+}
+
+/// What all callers of one store share.
+#[derive(Default)]
+pub(super) struct StoreCalls {
+    shared: Arc<OnceLock<Weak<Shared>>>,
+    /// Locked during a checkpoint. It keeps a fatal error, because a sync that is repeated after a
+    /// failure may succeed without having written anything.
+    checkpoint_failure: Mutex<Option<StoreError>>,
+    faults: Mutex<StoreFaults>,
+}
+
+impl StoreCalls {
+    pub(super) fn new(shared: Arc<OnceLock<Weak<Shared>>>) -> Self {
+        Self { shared, ..Self::default() }
+    }
+
+    /// Returns the replica, unless its last handle is gone.
+    pub(super) fn shared(&self) -> Option<Arc<Shared>> {
+        self.shared.get()?.upgrade()
+    }
+
+    pub(super) fn checkpoint(&self, store: &dyn StateStore) -> Result<Lsn, StoreError> {
+        let mut failure = self.checkpoint_failure.lock();
+        if let Some(error) = &*failure {
+            return Err(error.clone());
+        }
+
+        let result = self.call(StoreCall::Checkpoint, || {
+            store.checkpoint()?;
+            Ok(store.checkpointed())
+        });
+        *failure = result.clone().err().filter(|error| is_fatal(StoreCall::Checkpoint, error));
+        result
+    }
+
+    pub(super) fn call<T>(
+        &self,
+        call: StoreCall,
+        work: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let result = StoreError::catch(work);
+        match &result {
+            Ok(_) => self.on_success(call),
+            Err(error) => self.on_error(call, error),
+        }
+        result
+    }
+
+    pub(super) fn fail_on_panic<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
+        let result = StoreError::catch(|| Ok(work()));
+        result.inspect_err(|error| self.fail(error, error.to_string())).ok()
+    }
+
+    pub(super) fn on_success(&self, call: StoreCall) {
+        let mut faults = self.faults.lock();
+        if faults.cure(call) {
+            tracing::info!("the store can {call} again");
+            self.publish(&faults);
+        }
+    }
+
+    pub(super) fn on_error(&self, call: StoreCall, error: &StoreError) {
+        if is_fatal(call, error) {
+            return self.fail(error, format!("the store cannot {call}: {error}"));
+        }
+        if matches!(error, StoreError::Cancelled | StoreError::Reopening) {
+            return;
+        }
+
+        let mut faults = self.faults.lock();
+        if let Some(fault) = faults.insert(call, error) {
+            tracing::error!("{fault}");
+        }
+        self.publish(&faults);
+    }
+
+    pub(super) fn fail(&self, error: &StoreError, message: String) {
+        let cause = match error {
+            StoreError::Corrupt { .. } => FailureCause::CorruptStore,
+            StoreError::Command { lsn, .. } => FailureCause::Command { lsn: *lsn },
+            _ => FailureCause::Other,
+        };
+        if let Some(shared) = self.shared() {
+            shared.fail(cause, message);
+        }
+    }
+
+    fn publish(&self, faults: &StoreFaults) {
+        if let Some(shared) = self.shared() {
+            shared.set_store_fault(faults.worst().cloned());
+        }
+    }
+}
+
+const fn is_fatal(call: StoreCall, error: &StoreError) -> bool {
+    match call {
+        StoreCall::Apply => !matches!(error, StoreError::DiskFull { .. }),
+        StoreCall::Checkpoint => {
+            !matches!(error, StoreError::DiskFull { .. } | StoreError::UnreadableSnapshot { .. })
+        }
+        StoreCall::Snapshot | StoreCall::Verify | StoreCall::Fingerprint => false,
+    }
+}
