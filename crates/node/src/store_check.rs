@@ -15,7 +15,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{ControlFile, Replica, Role, StateStore, StoreCall, StoreError};
+use outrigger_replica::{ControlFile, Replica, StateStore, StoreCall, StoreError};
 use outrigger_wal::disk::write_private;
 
 use crate::error::Error;
@@ -131,6 +131,7 @@ impl Checker {
         let mut retry_pause = FIRST_RETRY_PAUSE;
         let mut retry_at = None;
         let mut corruption = None;
+        let mut too_little_bytes = None;
 
         loop {
             if self.bytes_per_second > 0 && next_pass <= Instant::now() {
@@ -144,17 +145,28 @@ impl Checker {
                 }
             }
 
+            // Only a replica that has a primary can be rebuilt. Any other may have to serve, and a
+            // later checkpoint may then replace the corrupt file.
             let status = self.replica.status();
             if let Some(error) = &corruption
-                && matches!(status.role, Role::Mirror | Role::Waiting)
+                && status.primary_heard_at.is_some()
             {
                 return self.replica.mark_store_corrupt(mark_corrupt(&self.marker, error));
             }
 
+            // A copy that did not fit would fill the disk again, and hold up the log meanwhile.
+            let fault = status.store_fault;
+            let is_full =
+                fault.as_ref().is_some_and(|it| matches!(it.error, StoreError::DiskFull { .. }));
+            too_little_bytes = too_little_bytes.or(status.free_bytes).filter(|_| is_full);
+            let lacks_space =
+                too_little_bytes.is_some_and(|bytes| status.free_bytes <= Some(bytes + bytes / 4));
+
             let now = Instant::now();
-            match status.store_fault.map(|fault| fault.call) {
+            match fault.map(|fault| fault.call) {
                 Some(call @ (StoreCall::Verify | StoreCall::Snapshot)) => {
-                    if *retry_at.get_or_insert(now + retry_pause) <= now {
+                    if *retry_at.get_or_insert(now + retry_pause) <= now && !lacks_space {
+                        too_little_bytes = None;
                         retry_at = None;
                         retry_pause = PASS_INTERVAL.min(retry_pause * 2);
                         if call == StoreCall::Verify {

@@ -509,6 +509,10 @@ fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
     assert!(matches!(fingerprint_at(&replica, request()), Fingerprint::Failed(_)));
     assert_eq!(replica.status().store_fault.unwrap().call, StoreCall::Fingerprint);
 
+    store.set(Gate::Open);
+    assert_eq!(fingerprint_at(&replica, request()), Fingerprint::Declined);
+    assert_eq!(replica.status().store_fault, None);
+
     store.set(Gate::EndlessFingerprint);
     let endless = request();
     let missed = request();

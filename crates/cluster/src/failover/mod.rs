@@ -75,7 +75,7 @@ fn sound_successor(view: &ShardView<'_>, primary: &ReplicaView) -> Option<Instan
     let successor = view.candidates().into_iter().find(|mirror| {
         mirror.health.is_up()
             && mirror.primary_last_heard.is_some()
-            && mirror.store_fault.is_none()
+            && mirror.store_fault.is_none_or(|fault| fault.call.is_optional())
             && mirror.unapplied_bytes <= MAX_UNAPPLIED_BYTES
     })?;
     Some(successor.instance)

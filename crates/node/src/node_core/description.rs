@@ -186,7 +186,8 @@ impl NodeCore {
             is_troubled: self.status.stale.is_some()
                 || self.status.diverged.is_some()
                 || replica.is_some_and(|replica| {
-                    replica.store_fault.is_some() || replica.holdup.is_some()
+                    replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional())
+                        || replica.holdup.is_some()
                 })
                 || self.status.disk_full.is_some(),
             state_hash: replica.and_then(|replica| replica.state_hash),

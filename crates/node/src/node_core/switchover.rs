@@ -109,6 +109,9 @@ impl NodeCore {
 
     /// Makes a mirror the primary, if this node is the primary.
     pub(super) fn begin_departure(&mut self, urgency: Urgency) {
+        if let Some(Departure::Choosing(earlier @ Urgency::MayStay)) = &mut self.departure {
+            *earlier = urgency;
+        }
         if self.departure.is_some() {
             return;
         }

@@ -50,6 +50,15 @@ impl StoreFault {
     }
 }
 
+impl StoreCall {
+    /// Returns whether a store counts as sound although this call fails. A defect in a fingerprint
+    /// tends to show on all replicas at once, and says nothing about their data.
+    #[must_use]
+    pub const fn is_optional(self) -> bool {
+        matches!(self, Self::Fingerprint)
+    }
+}
+
 impl fmt::Display for StoreCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

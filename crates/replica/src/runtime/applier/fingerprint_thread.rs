@@ -79,7 +79,10 @@ impl FingerprintThread {
                 Ok(()) => return,
                 Err(error) => self.not_begun(&StoreError::other(error)),
             },
-            Ok(None) => Fingerprint::Declined,
+            Ok(None) => {
+                self.calls.on_success(StoreCall::Fingerprint);
+                Fingerprint::Declined
+            }
             Err(error) => self.not_begun(&error),
         };
         self.round.send_modify(|round| round.own = outcome);
