@@ -36,6 +36,10 @@
 //!
 //! Until step 6 the source has every row and the target has taken no write, so the moves can be
 //! cancelled.
+//!
+//! If the target loses its log after step 6, the source may have the last copy of the rows. So an
+//! attempt that begins at step 7 asks the target first, and *refills* the buckets that it has lost.
+//! The target may have taken writes since, so only the keys that it lacks are copied.
 
 mod handler;
 mod mover;
@@ -43,6 +47,7 @@ mod ownership_check;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,6 +75,9 @@ const MAX_CATCH_UP_ROUNDS: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Interval for checking whether a target is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The version under which a target releases buckets while they are refilled. No move releases
+/// under the first map, so a later attempt can tell that the refill is unfinished.
+const REFILL_VERSION: u64 = MapVersion::FIRST.0;
 
 /// Changed rows; `None` means that the row was deleted.
 pub(crate) type Changes = Vec<(Bytes, Option<Bytes>)>;
@@ -200,6 +208,15 @@ enum Stage {
     DrainChanges,
     ReadAllRows(Bytes),
     FinishHandoff,
+    InspectTarget,
+    BeginRefill,
+    ReadRefill(Bytes),
+    /// Drops those `rows` of the source whose keys the target has.
+    FilterRefill {
+        rows: BTreeMap<Bytes, Bytes>,
+        target_start: Bytes,
+        source_next: Option<Bytes>,
+    },
     AcquireTarget,
     RenewSourceToken,
     DeleteFromSource(Bytes),
@@ -219,7 +236,7 @@ struct BucketGroup {
     group: Vec<Bucket>,
     /// Buckets of the group that still have to be handed off.
     remaining: Vec<Bucket>,
-    /// Buckets of the current handoff.
+    /// Buckets of the current handoff or refill.
     batch: Vec<Bucket>,
     /// An earlier attempt released the buckets, so the changes since then are unknown and all rows
     /// are copied.
@@ -363,7 +380,7 @@ impl BucketMigration {
                 group: buckets,
                 source_released: state == MoveState::Handoff,
                 stage: if state == MoveState::Moved {
-                    Stage::AcquireTarget
+                    Stage::InspectTarget
                 } else {
                     Stage::Receive
                 },
@@ -430,11 +447,20 @@ impl BucketMigration {
                 from,
                 set_ownership(OwnershipChange::Release { map_version, token }),
             ),
-            Stage::ReadAllRows(start) => MigrationAction::Send(
+            Stage::ReadAllRows(start) | Stage::ReadRefill(start) => MigrationAction::Send(
                 from,
                 MigrationRequest::ReadRows { buckets: batch(), from: start.clone() },
             ),
             Stage::FinishHandoff => MigrationAction::Record(MoveStep::FinishHandoff, task.moves()),
+            Stage::InspectTarget => MigrationAction::Send(to, MigrationRequest::ReadOwnership),
+            Stage::BeginRefill => MigrationAction::Send(
+                to,
+                set_ownership(OwnershipChange::Release { map_version: REFILL_VERSION, token }),
+            ),
+            Stage::FilterRefill { target_start, .. } => MigrationAction::Send(
+                to,
+                MigrationRequest::ReadRows { buckets: batch(), from: target_start.clone() },
+            ),
             Stage::AcquireTarget => MigrationAction::Send(
                 to,
                 set_ownership(OwnershipChange::Acquire { map_version: task.since(map).0 }),
@@ -469,7 +495,9 @@ impl BucketMigration {
         self.in_flight = false;
         match reply {
             MigrationReply::Failed { text } => return self.fail(text),
-            MigrationReply::Ownership { buckets } => return self.check.answered(buckets),
+            MigrationReply::Ownership { buckets } if self.task.is_none() => {
+                return self.check.answered(buckets);
+            }
             _ => {}
         }
         let Some(task) = &mut self.task else { return };
@@ -540,6 +568,19 @@ impl BucketGroup {
         versions.max().unwrap_or_default()
     }
 
+    /// Narrows the batch to the buckets that the target has lost, according to its `log`.
+    fn plan_refill(&mut self, log: &[(Bucket, Ownership)]) -> Stage {
+        let intact = log.iter().filter(|(_, ownership)| !needs_refill(Some(*ownership)));
+        let intact: BTreeSet<_> = intact.map(|(bucket, _)| bucket).collect();
+        self.batch.retain(|bucket| !intact.contains(bucket));
+        if self.batch.is_empty() { self.end_refill() } else { Stage::BeginRefill }
+    }
+
+    fn end_refill(&mut self) -> Stage {
+        self.batch.clone_from(&self.group);
+        Stage::AcquireTarget
+    }
+
     fn advance(&mut self, reply: MigrationReply) -> Result<(), &'static str> {
         const UNEXPECTED_REPLY: &str = "a content sent an unexpected reply";
 
@@ -597,6 +638,30 @@ impl BucketGroup {
                 self.pending_rows = as_changes(rows);
                 next.map_or(Stage::FinishHandoff, Stage::ReadAllRows)
             }
+            (Stage::InspectTarget, MigrationReply::Ownership { buckets }) => {
+                self.plan_refill(&buckets)
+            }
+            (Stage::BeginRefill, MigrationReply::Done) => Stage::ReadRefill(Bytes::new()),
+            (Stage::ReadRefill(target_start), MigrationReply::Rows { rows, next }) => {
+                let rows = rows.into_iter().collect();
+                Stage::FilterRefill { rows, target_start, source_next: next }
+            }
+            (
+                Stage::FilterRefill { mut rows, source_next, .. },
+                MigrationReply::Rows { rows: present, next },
+            ) => {
+                for (key, _) in &present {
+                    rows.remove(key);
+                }
+
+                if let Some(target_start) = next.filter(|key| Some(key) <= rows.keys().next_back())
+                {
+                    Stage::FilterRefill { rows, target_start, source_next }
+                } else {
+                    self.pending_rows = as_changes(rows);
+                    source_next.map_or_else(|| self.end_refill(), Stage::ReadRefill)
+                }
+            }
             (Stage::AcquireTarget, MigrationReply::Done) if self.remaining.is_empty() => {
                 self.batch.clone_from(&self.group);
                 Stage::RenewSourceToken
@@ -618,7 +683,12 @@ impl BucketGroup {
     }
 }
 
-fn as_changes(rows: Vec<(Bytes, Bytes)>) -> Changes {
+/// Returns whether a target whose log says this about a moved bucket has lost its rows.
+const fn needs_refill(ownership: Option<Ownership>) -> bool {
+    matches!(ownership, None | Some(Ownership::NotOwned { map_version: REFILL_VERSION, .. }))
+}
+
+fn as_changes(rows: impl IntoIterator<Item = (Bytes, Bytes)>) -> Changes {
     rows.into_iter().map(|(key, value)| (key, Some(value))).collect()
 }
 

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_wal::ShardId;
 
-use super::{MigrationAction, MigrationRequest};
-use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveStep};
+use super::{MigrationAction, MigrationRequest, needs_refill};
+use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::store::{Ownership, OwnershipChange};
 
 /// The progress of the comparisons under one coordinator.
@@ -87,7 +87,10 @@ fn correction(
         };
 
         if assignment.owner == shard {
-            if logged < since {
+            // An acquisition would hide from the move that the source has the last copy.
+            let awaits_refill =
+                matches!(assignment.moving, Some((_, MoveState::Moved))) && needs_refill(ownership);
+            if logged < since && !awaits_refill {
                 forgotten.entry(since).or_default().push(bucket);
             }
         } else if logged > since && matches!(ownership, Some(Ownership::OwnedSince(_))) {

@@ -101,7 +101,7 @@ pub(super) fn add_refill(page: &mut Page, plan: &FoundingPlan) {
         let text = format!("content {shard} begins EMPTY on {host}:{} in {data_dir}", row.port());
         page.remark("warnings", text);
     }
-    page.line("the old replicas can never serve again, and nothing is refilled automatically");
+    page.line("the old replicas can never serve again, and no archive is loaded automatically");
     page.line("keep writers away until the rows are back, because a load overwrites newer rows");
 
     let Some(location) = &plan.archive.location else {

@@ -208,3 +208,26 @@ fn a_cancelled_expansion_leaves_every_row_with_its_owner_even_in_a_handoff() {
         world.check();
     }
 }
+
+#[test]
+fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_ones() {
+    for steps in 0..40 {
+        let mut world = World::new(steps, 24);
+        world.begin_expansion();
+        while world.moved == 0 {
+            world.step_migration();
+            world.settle_shards();
+        }
+
+        world.begin_empty(2);
+        world.overwrite_some_rows();
+        for _ in 0..steps {
+            world.step_migration();
+            world.settle_shards();
+        }
+
+        world.inject(Fault::All);
+        world.run_to_completion(STEPS);
+        world.check();
+    }
+}

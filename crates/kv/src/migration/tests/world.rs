@@ -593,6 +593,26 @@ impl World {
         shard.epoch += 1;
     }
 
+    /// Founds a new generation in which a shard has lost its log.
+    pub(crate) fn begin_empty(&mut self, at: usize) {
+        self.found_generation(0);
+        self.accept_loss(at, MemoryStore::default());
+    }
+
+    /// Gives every other row a new value.
+    pub(crate) fn overwrite_some_rows(&mut self) {
+        let keys: Vec<_> = self.clients.keys().step_by(2).cloned().collect();
+        for key in &keys {
+            self.begin_write(key, WriteKind::Put);
+            self.send(key, RouterMap::Newest);
+        }
+
+        while let Some(wire) = self.writes_in_flight.pop() {
+            self.arrive(wire);
+        }
+        self.settle_shards();
+    }
+
     /// Returns whether the owner of each row, according to the map, accepts reads of it.
     pub(crate) fn serves_every_row(&self) -> bool {
         self.clients.keys().all(|key| {
