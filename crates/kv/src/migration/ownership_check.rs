@@ -1,4 +1,4 @@
-//! The comparison of the bucket map with the logs of the shards that receive buckets.
+//! The comparison of the bucket map with the logs of the shards that receive or give up buckets.
 //!
 //! Usually the map records each step before a shard takes it. Two things break that order:
 //! - A new generation takes its map from a backup, which may be older than the logs. A target may
@@ -6,10 +6,11 @@
 //! - A target that has lost commits may no longer know that it owns a bucket. The source may have
 //!   deleted the rows by then, so the map is right, and the target acquires the bucket again.
 //!
-//! The source of a cancelled handoff gets its buckets back in the same way.
+//! The source of a cancelled handoff gets its buckets back in the same way. A past owner that has
+//! lost its log releases its buckets again, because it would accept direct writes to them.
 //!
-//! Each receiver is compared once in each of its epochs. No row's safety depends on it, because a
-//! shard refuses whatever contradicts its log.
+//! Each shard is compared once in each of its epochs. No routed write depends on that for its
+//! safety, because a shard refuses whatever contradicts its log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ use outrigger_wal::ShardId;
 
 use super::{MigrationAction, MigrationRequest, needs_refill};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
-use crate::store::{Ownership, OwnershipChange};
+use crate::store::{MoveToken, Ownership, OwnershipChange};
 
 /// The progress of the comparisons under one coordinator.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +32,7 @@ pub(super) struct OwnershipCheck {
 }
 
 impl OwnershipCheck {
-    /// Returns the next question or correction, or `None` if all receivers agree with the map.
+    /// Returns the next question or correction, or `None` if all shards agree with the map.
     pub(super) fn next_action(
         &mut self,
         map: &Buckets,
@@ -44,7 +45,7 @@ impl OwnershipCheck {
             };
         }
 
-        let mut due = receivers(map);
+        let mut due = participants(map);
         due.retain(|shard| self.agreed.get(shard) != Some(&epoch_of(*shard)));
 
         // The shards take turns, so one that is down does not hold up the others.
@@ -59,10 +60,12 @@ impl OwnershipCheck {
     }
 }
 
-/// Returns the shards that have received a bucket since the first map, or are to receive one.
-fn receivers(map: &Buckets) -> BTreeSet<ShardId> {
+/// Returns the shards that have received or given up a bucket, or are to receive one.
+fn participants(map: &Buckets) -> BTreeSet<ShardId> {
     let moved = map.iter().filter(|(_, assignment)| assignment.since > MapVersion::FIRST);
-    let owners = moved.map(|(_, assignment)| assignment.owner);
+    let owners = moved.flat_map(|(_, assignment)| {
+        assignment.past_owners.iter().copied().chain([assignment.owner])
+    });
     owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
 }
 
@@ -73,6 +76,7 @@ fn correction(
     log: &[(Bucket, Ownership)],
 ) -> Option<MigrationAction> {
     let mut adopted = Vec::new();
+    let mut unreleased = Vec::new();
     let mut forgotten: BTreeMap<u64, Vec<Bucket>> = BTreeMap::new();
 
     let log: BTreeMap<_, _> = log.iter().map(|(bucket, owned)| (bucket.number(), *owned)).collect();
@@ -95,11 +99,21 @@ fn correction(
             }
         } else if logged > since && matches!(ownership, Some(Ownership::OwnedSince(_))) {
             adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
+        } else if ownership.is_none() && assignment.past_owners.contains(&shard) {
+            unreleased.push(bucket);
         }
     }
 
     if !adopted.is_empty() {
         return Some(MigrationAction::Record(MoveStep::Adopt, adopted));
+    }
+
+    if !unreleased.is_empty() {
+        // No attempt has this token, so it lets nobody delete rows.
+        let token = MoveToken::default();
+        let change = OwnershipChange::Release { map_version: map.version().0, token };
+        let request = MigrationRequest::SetOwnership { buckets: unreleased, change };
+        return Some(MigrationAction::Send(shard, request));
     }
 
     let (map_version, buckets) = forgotten.pop_first()?;

@@ -231,3 +231,20 @@ fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_o
         world.check();
     }
 }
+
+#[test]
+fn a_past_owner_that_begins_empty_releases_its_buckets_again() {
+    let mut world = World::new(1, 24);
+    world.begin_expansion();
+    world.run_to_completion(STEPS);
+
+    world.begin_empty(0);
+    assert!(world.accepts_stray_write());
+
+    for _ in 0..20 {
+        world.step_migration();
+        world.settle_shards();
+    }
+    assert!(!world.accepts_stray_write());
+    world.check();
+}

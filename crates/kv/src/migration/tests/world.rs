@@ -613,6 +613,16 @@ impl World {
         self.settle_shards();
     }
 
+    /// Returns whether a shard accepts a direct write of a row that has moved away from it.
+    pub(crate) fn accepts_stray_write(&self) -> bool {
+        self.clients.keys().any(|key| {
+            self.map.assignment_of(key).past_owners.iter().any(|past| {
+                let shard = &self.shards[usize::try_from(past.0).unwrap()];
+                shard.store.bucket_ownership().may_write([key].into_iter(), 0).is_some()
+            })
+        })
+    }
+
     /// Returns whether the owner of each row, according to the map, accepts reads of it.
     pub(crate) fn serves_every_row(&self) -> bool {
         self.clients.keys().all(|key| {
