@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_archive::{Location, Time};
+use outrigger_archive::{Layout, Location, RowMap, Time};
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::{MAX_INSTANCES, Role};
 use outrigger_cluster::{
@@ -487,7 +487,8 @@ fn an_archive_that_is_ahead_needs_consent_and_one_that_is_unreachable_does_not()
 
         if let Some(end) = end {
             let end = DurableMark { epoch: 1, lsn: Lsn(end) };
-            let content = ArchivedContent { generation: CLUSTER, end, point: Time(9) };
+            let content =
+                ArchivedContent { generation: CLUSTER, end, point: Time(9), layout: None };
             agents.archived = Ok([(ShardId(0), content)].into());
         }
         agents
@@ -518,6 +519,31 @@ fn only_a_content_without_a_replica_begins_empty_and_a_repetition_keeps_its_plac
     let second = agents.found_with(emptying(&["h1", "h2"])).unwrap();
     assert_eq!(second.config(0).primary, new.instance);
     assert_eq!(second.plan.emptied(), [ShardId(0)].into(), "the plan warns again");
+}
+
+#[test]
+fn a_plan_says_whether_an_emptied_content_was_archived_under_another_map() {
+    let may_have_moved_rows = |version, archived_map: Option<&str>| {
+        let location = Some(Location { url: "file:///archive".to_owned(), key_file: None });
+        let mut agents = Agents::answering(&["h3"]);
+        agents.rows.archive_settings = ArchiveSettings { location, ..Default::default() }.encode();
+        Arc::make_mut(agents.rows.partition_map.as_mut().unwrap()).version = version;
+
+        if let Some(value) = archived_map {
+            let map = Some(RowMap { version: 1, moves: None, value: value.into() });
+            let layout = Some(Layout { map, ..Layout::default() }.fingerprint());
+            let end = DurableMark { epoch: 1, lsn: Lsn(100) };
+            let content = ArchivedContent { generation: CLUSTER, end, point: Time(9), layout };
+            agents.archived = Ok([(ShardId(0), content)].into());
+        }
+        agents.refused_plan(without(&["h1", "h2"])).may_have_moved_rows
+    };
+
+    let later = PartitionMap::first_version(1);
+    assert!(may_have_moved_rows(later, Some("older map")));
+    assert!(may_have_moved_rows(later, None));
+    assert!(!may_have_moved_rows(later, Some("map")));
+    assert!(!may_have_moved_rows(1, None));
 }
 
 #[test]

@@ -105,6 +105,7 @@ fn a_content_whose_disks_are_lost_begins_empty_in_its_old_directories() {
 
     cluster.expect_refusal(found, "--begin-empty 0");
     let plan = cluster.ask(&format!("{found} --begin-empty 0")).ok();
+    assert!(plan.contains("--content 0"), "no rows have moved: {plan}");
     cluster.ask_until_ok("backup mark emptied");
 
     refill(&cluster, &plan);

@@ -22,3 +22,4 @@ pub use self::relay::Relay;
 pub use self::settings::{
     ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,
 };
+pub(crate) use self::survey::layout;

@@ -129,7 +129,7 @@ impl Surveyor {
     }
 }
 
-pub(super) fn layout(state: &CatalogState) -> Layout {
+pub(crate) fn layout(state: &CatalogState) -> Layout {
     let map = state.partition_map.as_deref();
     Layout {
         shards: map.iter().flat_map(|map| &map.shards).map(|shard| shard.0).collect(),

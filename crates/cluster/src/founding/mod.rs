@@ -36,7 +36,7 @@ use crate::admin::Request;
 use crate::agent::{AgentRequest, AgentResponse, InstanceSpec};
 use crate::archive::ArchiveSettings;
 use crate::catalog::tables::{Dbid, Host, Instance};
-use crate::catalog::{CatalogBackup, CatalogState, encode_within};
+use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, encode_within};
 use crate::config::settings::is_process_setting;
 use crate::placement::CATALOG;
 
@@ -78,8 +78,8 @@ pub struct FoundingPlan {
     pub archive_failure: Option<String>,
     /// Whether the contents are those of the key-value server.
     pub is_key_value: bool,
-    /// Whether an expansion was moving rows between the contents.
-    pub is_expanding: bool,
+    /// Whether rows may have moved since a content that begins empty was last archived.
+    pub may_have_moved_rows: bool,
 }
 
 impl FoundingPlan {
@@ -333,7 +333,7 @@ impl ClusterFounding {
             archive,
             archive_failure: self.archived.clone().and_then(Result::err),
             is_key_value: rows.hosts.values().all(|host| host.program.is_empty()),
-            is_expanding: rows.move_progress().is_some(),
+            may_have_moved_rows: emptied.keys().any(|shard| self.may_have_moved_rows(*shard, rows)),
         };
 
         let hosts = rows.hosts.keys().cloned().collect();
@@ -482,6 +482,21 @@ impl ClusterFounding {
             None => None,
         };
         archived.map_or(ArchiveLead::NotArchived, |it| ArchiveLead::of(*it, candidates, parent))
+    }
+
+    /// Returns whether a content may have had other buckets at its last point in the archive.
+    fn may_have_moved_rows(&self, shard: ShardId, rows: &CatalogState) -> bool {
+        let Some(map) = &rows.partition_map else { return false };
+        if map.moves.is_some() {
+            return true;
+        }
+
+        let contents = self.archived.as_ref().and_then(|read| read.as_ref().ok());
+        match contents.and_then(|contents| contents.get(&shard)?.layout) {
+            Some(archived) => archived != crate::archive::layout(rows).fingerprint(),
+            // Only a cluster's first map has a version below those of all epochs.
+            None => map.version >= PartitionMap::first_version(1),
+        }
     }
 
     fn seal(&mut self, attempt: Box<Attempt>) -> FoundingAction {

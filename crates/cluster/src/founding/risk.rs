@@ -92,6 +92,8 @@ pub struct ArchivedContent {
     pub end: DurableMark,
     /// The newest time to which it can be restored.
     pub point: Time,
+    /// The fingerprint of the layout at that time, if it is known.
+    pub layout: Option<u64>,
 }
 
 /// Whether the archive has commits of a content that no survivor has.

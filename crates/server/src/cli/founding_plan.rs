@@ -123,7 +123,7 @@ fn add_refill_commands(page: &mut Page, plan: &FoundingPlan, source: &str) {
     for (shard, risk) in plan.at_risk.iter().filter(|(_, risk)| risk.survivor == Survivor::None) {
         match risk.archive {
             ArchiveLead::More { point } => points.insert(shard, Some(point)),
-            ArchiveLead::NotArchived if !plan.is_expanding => continue,
+            ArchiveLead::NotArchived if !plan.may_have_moved_rows => continue,
             _ => points.insert(shard, None),
         };
     }
@@ -140,9 +140,9 @@ fn add_refill_commands(page: &mut Page, plan: &FoundingPlan, source: &str) {
     };
 
     // The buckets that have moved last are archived under their previous owners.
-    if plan.is_expanding {
+    if plan.may_have_moved_rows {
         page.line(
-            "rows were moving, so refill all missing keys, also those deleted since that point:",
+            "rows may have moved since that point, so refill all missing keys, also deleted ones:",
         );
         page.remark("refill", format!("{} --nearest --json > archived.json", export(earliest)));
         page.remark("refill", LOAD_MISSING);
