@@ -192,7 +192,7 @@ fn recovery_survives_ten_interruptions() {
 #[test]
 #[ignore = "slow"]
 fn a_primary_with_a_corrupt_store_is_reported_and_switches_over_once_its_mirror_is_back() {
-    let mut cluster = Hosts::cluster(1, 2, PATIENT);
+    let mut cluster = Hosts::cluster(2, 2, PATIENT);
     cluster.write(10_000);
     let (corrupt, dir) = dbid_and_dir(&cluster.replica(0, "primary"));
     let (sound, _) = dbid_and_dir(&cluster.replica(0, "mirror"));
