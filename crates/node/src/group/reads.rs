@@ -5,8 +5,8 @@
 //! that has just opened may be arbitrarily old or even empty, so it does the same once before it
 //! serves any read.
 
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, ReadToken, Replica};
@@ -146,25 +146,33 @@ impl<S: ReplicatedState> Shared<S> {
         let time_left = || deadline.saturating_duration_since(Instant::now());
         let is_open = self.local.outlook.read().is_open;
         let running = self.running().filter(|_| is_open).ok_or_else(super::no_replica)?;
-        let replica = running.member.replica();
+        let replica = running.member.replica().clone();
+        let has_caught_up = running.has_caught_up();
+
+        // A rebuild waits until nobody holds the store, and the primary may be unable to answer
+        // before that rebuild is done. So the store is not held during the waits.
+        let weak = Arc::downgrade(&running);
+        drop(running);
+        let running = || weak.upgrade().ok_or_else(super::no_replica);
+
         let is_linearizable = level == ReadLevel::Linearizable;
-        if is_linearizable || !running.has_caught_up() {
+        if is_linearizable || !has_caught_up {
             // A primary serves only once it has applied all earlier epochs.
-            let latest = if running.member.is_serving() {
+            let latest = if replica.serving_epoch().is_some() {
                 if is_linearizable { level } else { ReadLevel::Local }
             } else {
                 ReadLevel::Token(self.ask_read_index(deadline).await?)
             };
             replica.readable(latest, time_left()).await?;
-            running.caught_up.store(true, Ordering::Release);
+            running()?.caught_up.store(true, Ordering::Release);
         }
         if !is_linearizable {
             replica.readable(level, time_left()).await?;
         }
 
-        let reader = S::reader(&running.store, replica)
+        let reader = S::reader(&running()?.store, &replica)
             .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
-        Ok(Readable { reader, replica: replica.clone() })
+        Ok(Readable { reader, replica })
     }
 
     /// Waits until everything that a reader has seen is committed.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, Snapshot, StateStore, StoreCall, StoreError, SyncLevel};
@@ -271,4 +272,18 @@ async fn an_engine_is_refused_what_only_commands_have() {
 
     let node = open(config(&group, 0)).await.unwrap();
     assert_eq!(node.subscribe(Lsn::ZERO).recv().await.unwrap_err().kind(), ErrorKind::Refused);
+}
+
+#[tokio::test]
+async fn a_read_that_waits_for_the_primary_does_not_hold_up_a_rebuild() {
+    let group = Group::new(3);
+    let [_first, second, _third] = start(&group);
+    let old_store = Arc::downgrade(&second.node.shared.running().unwrap().store);
+
+    // The read asks the primary, and is never polled again.
+    let mut read = std::pin::pin!(second.node.read(ReadLevel::Linearizable, |_| ()));
+    drop(read.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+
+    second.controls.is_corrupt.store(true, Ordering::SeqCst);
+    eventually("the old store is closed", || old_store.strong_count() == 0);
 }
