@@ -196,11 +196,18 @@ fn a_primary_with_a_corrupt_store_is_reported_and_switches_over_once_its_mirror_
     cluster.write(10_000);
     let (corrupt, dir) = dbid_and_dir(&cluster.replica(0, "primary"));
     let (sound, _) = dbid_and_dir(&cluster.replica(0, "mirror"));
-    cluster.kill_if_running(sound);
+
+    // The agent restarts a mirror that is still in sync, which may be in time to keep it there.
+    eventually("the mirror is out of sync", || {
+        cluster.kill_if_running(sound);
+        cluster.in_sync(0) == 1
+    });
     cluster.write(100);
 
     cluster.ask("stop -a").ok();
     inject(Fault::CorruptStore, &dir);
+    let table = largest(&dir.join("store"), "").unwrap();
+    let corrupt_bytes = std::fs::read(&table).ok();
     cluster.ask("start --cluster cluster.toml");
     let finding = format!("the store of dbid {corrupt} cannot verify its files");
     eventually("the corruption is reported", || cluster.ask("state -e").out.contains(&finding));
@@ -209,9 +216,14 @@ fn a_primary_with_a_corrupt_store_is_reported_and_switches_over_once_its_mirror_
     eventually("the mirror has taken over", || {
         dbid_and_dir(&cluster.replica(0, "primary")).0 == sound
     });
-    eventually("the corrupt store is marked", || dir.join("store/outrigger-damaged").exists());
-    cluster.write(100);
+
+    // The old primary may exit before the first recovery has ended, or after it.
+    eventually("the corrupt table is replaced", || {
+        cluster.ask("recover -a");
+        std::fs::read(&table).ok() != corrupt_bytes
+    });
     cluster.ask_until_ok("recover -a");
+    cluster.ask_until_ok("recover -r -a");
     cluster.wait_in_sync();
     cluster.ask("compare").ok();
 }
