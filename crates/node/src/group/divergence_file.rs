@@ -100,15 +100,19 @@ impl Findings {
     }
 
     fn judge(&mut self) {
-        let at = self.round.at;
-        if !self.is_outvoted
-            && let Some(own) = self.round.own.value()
+        if self.is_outvoted {
+            return;
+        }
+
+        if let Some(own) = self.round.own.value()
             && let Some(announced) = self.round.announced
             && announced.build == self.build
         {
-            let is_right = own == announced.value || self.upheld_at == Some(at);
-            self.differs_at = if is_right { None } else { Some(at) };
+            self.differs_at = (own != announced.value).then_some(self.round.at);
         }
+
+        // A majority also settles an earlier difference, which a primary of another build cannot.
+        self.differs_at.take_if(|at| Some(*at) <= self.upheld_at);
     }
 
     /// Returns where the state was found to differ from a majority's. It must not be used again.
@@ -120,5 +124,23 @@ impl Findings {
     pub(crate) fn text(&self) -> Option<String> {
         let prefix = if self.is_outvoted { OUTVOTED } else { "" };
         self.differs_at.map(|at| format!("{prefix}{}\n", at.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_settles_an_earlier_difference_without_the_primary() {
+        let after_upholding = |text, at| {
+            let mut findings = Findings::parse(text);
+            findings.uphold(Lsn(at));
+            findings.differs_at
+        };
+
+        assert_eq!(after_upholding("4096", 8192), None);
+        assert_eq!(after_upholding("4096", 2048), Some(Lsn(4096)));
+        assert_eq!(after_upholding("outvoted 4096", 8192), Some(Lsn(4096)));
     }
 }

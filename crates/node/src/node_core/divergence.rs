@@ -55,8 +55,8 @@ impl NodeCore {
 
         match &mut session.judgement {
             Some(judgement) if judgement.own == own => {
-                let is_wronged =
-                    judgement.verdict == Verdict::Upheld && replica.differs_at == Some(own.at);
+                let is_wronged = judgement.verdict == Verdict::Upheld
+                    && replica.differs_at.is_some_and(|at| at <= own.at);
                 if is_wronged && !judgement.is_store_told {
                     judgement.is_store_told = true;
                     self.actions.push(Action::Files(FileJob::UpholdState { at: own.at }));
@@ -129,7 +129,7 @@ impl NodeCore {
             Some(Judgement { own, verdict: Verdict::Outvoted, .. }) => {
                 Some(Divergence::FromMajority { at: own.at })
             }
-            Some(Judgement { own, verdict: Verdict::Upheld, .. }) if differs_at == Some(own.at) => {
+            Some(Judgement { own, verdict: Verdict::Upheld, .. }) if differs_at <= Some(own.at) => {
                 None
             }
             _ => differs_at.map(|at| Divergence::FromPrimary { at }),
