@@ -245,6 +245,7 @@ impl ClusterPlan {
             stall: rng.rate(350, 4..30),
             write_error: rng.rate(120, 3..10),
             disk_slow: rng.rate(350, 4..30),
+            store_slow: Rng::new(self.world.seed).fork("slow stores").rate(200, 5..40),
             ..self.world.faults
         };
 
