@@ -124,6 +124,15 @@ fn ordinary_events_leave_a_group_with_full_redundancy_and_every_commit() {
 
 #[test]
 #[ignore = "slow"]
+fn an_old_primary_does_not_outrun_its_distant_successor_in_a_switchover() {
+    for seed in [800_024, 800_087] {
+        let summary = Runner::new(Suite::Ordinary).run_seeds(seed..seed + 1, 1);
+        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_takeover_that_never_finishes_is_detected() {
     assert_detected(Suite::Group, Rule::S8OwnEpoch, 200);
 }

@@ -153,6 +153,13 @@ impl Switchover {
 }
 
 impl ReplicaCore {
+    /// Returns whether this replica has ended its epoch in a switchover, and still waits for its
+    /// successor.
+    #[must_use]
+    pub fn has_switched_over(&self) -> bool {
+        self.phase.has_stepped_down()
+    }
+
     /// Handles a request for a switchover, as the primary or as the mirror that is to take over.
     pub(super) fn on_switchover_request(
         &mut self,

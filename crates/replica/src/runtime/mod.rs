@@ -150,6 +150,8 @@ pub struct Status {
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.
     pub fitness: Fitness,
+    /// Whether it has ended its epoch in a switchover, and still waits for its successor.
+    pub has_switched_over: bool,
     /// What it has to wait for before it could serve as primary.
     pub holdup: Option<Holdup>,
     /// The commit LSN, as far as this replica knows it and holds the log durably.
@@ -176,8 +178,8 @@ pub struct Status {
     /// When a mirror last received something from its primary, on the clock of `taken_at`. `None`:
     /// no primary streams to it.
     pub primary_heard_at: Option<Micros>,
-    /// When this replica last was the primary or received something from one, on the clock of
-    /// `taken_at`. `None`: not since it was opened.
+    /// When this replica last heard its primary or one of its mirrors, on the clock of `taken_at`.
+    /// `None` if it has neither followed a primary nor been one since it was opened.
     pub replicated_at: Option<Micros>,
     /// The mirror with the most connections lost without progress, and their number. Only on a
     /// primary.

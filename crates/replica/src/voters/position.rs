@@ -28,6 +28,8 @@ pub struct ReplicaPosition {
     pub unapplied_bytes: u64,
     /// What the replica does in an epoch in which it is the recorded primary.
     pub fitness: Fitness,
+    /// Whether it has ended its epoch in a switchover, and still waits for its successor.
+    pub has_switched_over: bool,
 }
 
 impl ReplicaPosition {
@@ -63,6 +65,7 @@ impl From<&ReplicaCore> for ReplicaPosition {
             commit: served_commit(core.serving_epoch(), core.commit()),
             unapplied_bytes: core.unapplied_bytes().unwrap_or(u64::MAX),
             fitness: core.fitness(),
+            has_switched_over: core.has_switched_over(),
         }
     }
 }
@@ -76,6 +79,7 @@ impl From<&Status> for ReplicaPosition {
             commit: served_commit(status.serving_epoch, status.commit),
             unapplied_bytes: status.unapplied_bytes.unwrap_or(u64::MAX),
             fitness: status.fitness,
+            has_switched_over: status.has_switched_over,
         }
     }
 }

@@ -595,7 +595,8 @@ impl QuorumClient {
             out.push(Action::Event(Event::Undecided));
         }
 
-        let may_start = goal != Goal::ReadAfterRefusal && !self.is_holding_off();
+        let may_start =
+            goal != Goal::ReadAfterRefusal && !self.is_holding_off() && !self.has_switched_over();
         if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
@@ -606,6 +607,12 @@ impl QuorumClient {
 
     fn is_holding_off(&self) -> bool {
         self.succession.as_ref().is_some_and(|succession| succession.is_holding_off(self.now))
+    }
+
+    /// After a switchover, a new epoch of the old primary would outrun that of a distant successor.
+    /// The replica proposes one itself if the successor takes too long.
+    fn has_switched_over(&self) -> bool {
+        self.proposer.position().is_some_and(|position| position.has_switched_over)
     }
 
     fn is_giving_way(&self) -> bool {
@@ -699,6 +706,7 @@ impl QuorumClient {
                 self.goal = Goal::Activate { op, nonce, attempts_left: attempts_left - 1 };
             }
             Goal::Start(_) => {}
+            _ if self.has_switched_over() => return self.set_goal(Goal::Idle),
             Goal::Idle | Goal::Read | Goal::ReadAfterRefusal | Goal::PollSilence => {
                 let nonce = self.next_random();
                 self.goal = Goal::Start(Epoch { number: 0, nonce });

@@ -657,6 +657,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         is_lost: core.control().is_lost,
         serving_epoch: core.serving_epoch(),
         fitness: core.fitness(),
+        has_switched_over: core.has_switched_over(),
         holdup: core.holdup(),
         unapplied_bytes: core.unapplied_bytes(),
         commit: core.commit(),
