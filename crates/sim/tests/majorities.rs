@@ -754,3 +754,17 @@ fn an_unreachable_primary_gives_way_for_a_mirror_that_cannot_fetch_its_base_back
         matches!(shard.core(0).unwrap().fitness(), Fitness::SteppedDown(_))
     });
 }
+
+#[test]
+fn a_primary_that_hears_no_mirror_counts_that_time_as_an_absence() {
+    let mut shard = three_replicas(1);
+    let replicated_later = |shard: &mut ShardSim| {
+        shard.run_for(PATIENCE);
+        shard.core(0).unwrap().replicated_at().unwrap()
+    };
+    assert!(replicated_later(&mut shard) < replicated_later(&mut shard));
+
+    shard.block(1, 0);
+    shard.block(2, 0);
+    assert_eq!(replicated_later(&mut shard), replicated_later(&mut shard));
+}

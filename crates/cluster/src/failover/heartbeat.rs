@@ -111,8 +111,8 @@ pub struct Heartbeat {
     /// On a mirror: microseconds since the last message from its primary. `None` if there is no
     /// stream, or if unknown.
     pub stream_age_micros: Option<u64>,
-    /// Milliseconds since this process last was the primary or heard one, at most 2^32 - 2. `None`
-    /// if it never has.
+    /// Milliseconds since this process last heard its primary or its mirror, at most 2^32 - 2.
+    /// `None` if it has neither followed a primary nor been one.
     pub replication_age_millis: Option<u32>,
     /// Microseconds for which the disk probe is overdue; `None` if there is no probe.
     pub probe_age_micros: Option<u64>,

@@ -285,7 +285,10 @@ impl ReplicaCore {
         self.poll(out);
 
         self.replicated_at = match self.role() {
-            Role::Primary => Some(self.now),
+            Role::Primary => {
+                let mirror_heard_at = self.phase.peers().and_then(peers::Peers::last_heard_at);
+                self.replicated_at.max(mirror_heard_at).or(Some(self.now))
+            }
             _ => self.replicated_at.max(self.primary_heard_at()),
         };
 

@@ -195,6 +195,12 @@ impl Peers {
         self.by_instance.get(&instance)
     }
 
+    /// Returns when the last message has arrived on any of the open connections.
+    pub(super) fn last_heard_at(&self) -> Option<Micros> {
+        let connections = self.by_instance.values().filter_map(Peer::connection);
+        connections.map(|connection| connection.sender.last_received_at()).max()
+    }
+
     pub(super) fn connected(&mut self, instance: InstanceId) -> Option<&mut ConnectedPeer> {
         self.by_instance.get_mut(&instance)?.connected()
     }

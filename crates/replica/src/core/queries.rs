@@ -127,8 +127,8 @@ impl ReplicaCore {
         stream.has_caught_up(self.applied(), config.version)
     }
 
-    /// Returns when this replica last was the primary or received something from one. `None`: not
-    /// since it was opened.
+    /// Returns when this replica last heard its primary or one of its mirrors. `None` if it has
+    /// neither followed a primary nor been one since it was opened.
     #[must_use]
     pub const fn replicated_at(&self) -> Option<Micros> {
         self.replicated_at
