@@ -745,3 +745,17 @@ fn the_only_host_and_one_that_has_kept_running_await_no_witness() {
     assert_eq!(start_only_voter(&["sdw1"], &[]).asked, ["start 2 Up"]);
     assert!(!start_only_voter(TWO_HOSTS, &[(ONE, 7)]).agent.awaits_witness());
 }
+
+#[test]
+fn hosts_that_were_lost_with_the_only_voter_do_not_let_it_start() {
+    for count in [3, 20] {
+        let names: Vec<_> = (1..=count).map(|number| format!("sdw{number}")).collect();
+        let mut host = start_only_voter(&names.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
+
+        host.step(AgentInput::Witnesses(vec![Standing::new(CLUSTER); count - 2]));
+        assert!(host.asked.is_empty(), "the silent one of {count} hosts may have taken over");
+
+        host.step(AgentInput::Witnesses(vec![Standing::new(CLUSTER); count - 1]));
+        assert_eq!(host.asked, ["start 2 Up"]);
+    }
+}

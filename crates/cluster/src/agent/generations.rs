@@ -16,7 +16,7 @@ use crate::placement::CATALOG;
 
 /// The run number of an instance that has had no order in this generation.
 pub(super) const NO_ORDER: u64 = 0;
-/// An agent that starts asks no further hosts than this, because all of a large cluster start at
+/// One of several voters asks no further hosts than this, because all of a large cluster start at
 /// once.
 const MAX_WITNESSES: usize = 16;
 
@@ -34,13 +34,15 @@ impl AgentState {
     }
 
     /// Returns the addresses of the agents that this one asks before its first vote: the other
-    /// voters, and further hosts, because all survivors may be among those.
+    /// voters, and further hosts, because all survivors may be among those. The only voter asks all.
     #[must_use]
     pub fn witnesses(&self, vote: &Acceptor) -> Vec<Vec<String>> {
         let mut witnesses: Vec<_> = vote.other_voters().map(Vec::from).collect();
+        let limit = if witnesses.is_empty() { usize::MAX } else { MAX_WITNESSES };
+
         let backup = CatalogBackup::decode(&self.catalog_backup.body).unwrap_or_default();
         for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
-            if witnesses.len() < MAX_WITNESSES && !witnesses.contains(&host.agent_addresses) {
+            if witnesses.len() < limit && !witnesses.contains(&host.agent_addresses) {
                 witnesses.push(host.agent_addresses);
             }
         }
@@ -49,24 +51,23 @@ impl AgentState {
 }
 
 impl Agent {
-    /// Keeps a host with the only vote from starting any process until it hears from another host,
-    /// or an administrator starts its coordinator. Call it before [`Self::start`].
+    /// Keeps a host with the only vote from starting any process until it hears from all other
+    /// hosts, or an administrator starts its coordinator. Call it before [`Self::start`].
     ///
     /// Such a host needs nobody's consent to serve, although a generation may have been founded
     /// while it was off. What it has last recorded about the others proves nothing, because they may
     /// have returned since. A process that still runs shows that only the agent has restarted.
     pub fn require_witness(&mut self, vote: &Acceptor, is_running: impl Fn(Dbid) -> bool) {
         let has_only_vote = self.state.may_vote(vote) && vote.other_voters().next().is_none();
-        self.lacks_witness = has_only_vote
-            && !self.state.witnesses(vote).is_empty()
-            && !self.state.specs.keys().copied().any(is_running);
+        let must_wait = has_only_vote && !self.state.specs.keys().copied().any(is_running);
+        self.awaited_witnesses = if must_wait { self.state.witnesses(vote).len() } else { 0 };
     }
 
-    /// Returns whether the agent starts nothing before a witness answers. The driver keeps asking
-    /// them meanwhile.
+    /// Returns whether the agent starts nothing before its witnesses answer. The driver keeps
+    /// asking them meanwhile.
     #[must_use]
     pub const fn awaits_witness(&self) -> bool {
-        self.lacks_witness && self.state.standing.is_active()
+        self.awaited_witnesses > 0 && self.state.standing.is_active()
     }
 
     pub(super) fn hear_witnesses(&mut self, standings: &[Standing], out: &mut Vec<AgentAction>) {
@@ -74,12 +75,15 @@ impl Agent {
             self.hear_of(standing.latest_founded(), out);
         }
 
-        // A host that was installed anew knows nothing, and a sealed one is about to take over.
+        // Any silent host may have taken over, and those that answer may have been lost with this
+        // one. A host that was installed anew knows nothing, and a sealed one is about to take over.
         let own = self.state.cluster();
-        let knows_cluster = standings.iter().any(|other| other.generation().is_same_cluster(own));
-        let mut seals = standings.iter().filter_map(Standing::last_seal);
-        if knows_cluster && !seals.any(|seal| seal.generation.is_later_than(own)) {
-            self.lacks_witness = false;
+        let vouching = standings.iter().filter(|other| {
+            other.generation().is_same_cluster(own)
+                && other.last_seal().is_none_or(|seal| !seal.generation.is_later_than(own))
+        });
+        if vouching.count() >= self.awaited_witnesses {
+            self.awaited_witnesses = 0;
         }
     }
 

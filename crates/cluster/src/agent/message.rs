@@ -305,7 +305,7 @@ pub enum AgentResponse {
         coordinator_epoch: u64,
         catalog_backup: StoredCatalogBackup,
         instances: Vec<InstanceInventory>,
-        /// Whether it has the only vote, and starts nothing until it has heard another host.
+        /// Whether it has the only vote, and starts nothing until it has heard all other hosts.
         awaits_witness: bool,
     },
     /// The agent belongs to no cluster any more.

@@ -12,7 +12,7 @@
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
 //! - An agent that is sealed for a new generation, or left out of one, runs nothing (S11).
-//! - A host that has the only vote starts nothing after a boot until it has heard another host.
+//! - A host that has the only vote starts nothing after a boot until it has heard all others.
 //!
 //! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
 //! voter of the host.
@@ -237,8 +237,8 @@ pub struct Agent {
     seal_requests: VecDeque<u64>,
     /// Whether the driver is sealing the data directories for the oldest one.
     is_sealing: bool,
-    /// See [`Self::require_witness`].
-    lacks_witness: bool,
+    /// How many hosts must answer before anything starts. See [`Self::require_witness`].
+    awaited_witnesses: usize,
     rules: Rules,
 }
 
@@ -369,7 +369,7 @@ impl Agent {
                 }
 
                 self.state.coordinator_epoch = coordinator_epoch;
-                self.lacks_witness = false;
+                self.awaited_witnesses = 0;
 
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
                 let stored = &mut self.state.catalog_backup;
@@ -458,7 +458,7 @@ impl Agent {
         }
 
         if up {
-            self.lacks_witness = false;
+            self.awaited_witnesses = 0;
         }
 
         // A removed standby stays removed, because a later one may have its directory and port.
@@ -621,7 +621,7 @@ impl Agent {
         if self.last_durable_save == self.last_save {
             if !self.state.standing.is_active() {
                 self.stand_down(out);
-            } else if !self.lacks_witness {
+            } else if !self.awaits_witness() {
                 self.reconcile(out);
             }
         }

@@ -26,7 +26,7 @@ pub(crate) struct HostSurvey {
     pub(crate) backup: CatalogBackup,
     /// The standing of each agent that has answered, by its host.
     standings: BTreeMap<String, Standing>,
-    /// The hosts that have the only vote, and have heard no other host since they booted.
+    /// The hosts that have the only vote, and have not heard all others since they booted.
     awaiting_witness: BTreeSet<String>,
     cluster: RpcClient,
 }
@@ -164,13 +164,16 @@ impl HostSurvey {
         self.awaiting_witness.contains(&host.name)
     }
 
-    /// Describes the risk of starting a host that has heard no other one since it booted.
+    /// Describes the risk of starting a host that has not heard all others since it booted.
     pub(crate) fn lone_start_risk(&self) -> Option<String> {
         let hosts = self.hosts.iter().map(|(host, _)| host);
         let mut waiting = hosts.clone().filter(|host| self.awaits_witness(host));
         let name = &waiting.find(|host| !self.must_keep_waiting(host))?.name;
 
-        let others = hosts.map(|host| host.name.as_str()).filter(|other| other != name);
+        // If all hosts answer here, it is unknown which of them the waiting one cannot reach.
+        let has_silent = self.hosts.iter().any(|(_, answer)| answer.is_none());
+        let unheard = self.hosts.iter().filter(|(_, answer)| answer.is_none() || !has_silent);
+        let others = unheard.map(|(host, _)| host.name.as_str()).filter(|other| other != name);
         Some(format!(
             "since it booted, {name} has not heard from {}, which may have taken over; in that \
              case {name} would serve old rows, and the writes that it acknowledges would be lost",
@@ -230,7 +233,7 @@ impl HostSurvey {
 
         if let Some(risk) = self.lone_start_risk() {
             return Some(format!(
-                "{risk}. It starts once it reaches another agent; or, if you are sure that no host \
+                "{risk}. It starts once it reaches all agents; or, if you are sure that no host \
                  has taken over: `outrigger start`"
             ));
         }

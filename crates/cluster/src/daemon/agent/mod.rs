@@ -191,7 +191,7 @@ impl AgentLoop {
         }
         if self.agent.awaits_witness() {
             tracing::info!(
-                "this host has the only vote, so it starts nothing until another host answers or \
+                "this host has the only vote, so it starts nothing until all others answer or \
                  an administrator runs `outrigger start`"
             );
         }
