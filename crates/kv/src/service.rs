@@ -6,6 +6,7 @@
 //! - Reads see what is committed and applied on a serving primary, unless the request names another
 //!   read level.
 //! - Rows in buckets that the shard does not own are neither written nor shown.
+//! - A shard that has begun empty takes no write to a bucket until its log says who owns that.
 //! - A client that does not read its answers is told to retry. If it keeps sending, it is
 //!   disconnected, so no client makes this process hold more than about 3 MiB.
 //! - A request that waits for its answer ends with its connection. A write that is in the log
@@ -56,6 +57,8 @@ pub(crate) struct Service {
     self_ref: Weak<Self>,
     replica: OnceLock<Replica>,
     rows: Arc<dyn Rows>,
+    /// Whether the shard has lost an earlier log, in which it may have given buckets away.
+    has_begun_empty: bool,
     /// Separate limits, so that no write waits for a slot that a read holds.
     read_admission: Admission,
     write_admission: Admission,
@@ -74,13 +77,14 @@ struct IncomingRequest {
 
 impl Service {
     /// Creates a service over these rows. It answers after [`Service::set_replica`].
-    pub(crate) fn new(rows: Arc<dyn Rows>) -> Arc<Self> {
+    pub(crate) fn new(rows: Arc<dyn Rows>, has_begun_empty: bool) -> Arc<Self> {
         Arc::new_cyclic(|service| Self {
             requests_total: metrics::counter!("outrigger_replica_requests_total"),
             commit_seconds: metrics::histogram!("outrigger_commit_seconds"),
             self_ref: service.clone(),
             replica: OnceLock::new(),
             rows,
+            has_begun_empty,
             read_admission: Admission::default(),
             write_admission: Admission::default(),
             range_reads: RangeReads::default(),
@@ -172,9 +176,13 @@ impl Service {
     ) -> Result<PendingAnswer, Answer> {
         self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
 
+        let keys = changes.iter().map(Change::key);
+        if self.has_begun_empty && !self.rows.bucket_ownership().knows_all(keys.clone()) {
+            return Err(Answer::Busy);
+        }
+
         // Held until the record is in the log: if the shard acquires the bucket again under a later
         // map, that record comes after this one.
-        let keys = changes.iter().map(Change::key);
         let Some((_guard, ownership)) = self.rows.bucket_ownership().may_write(keys, map_version)
         else {
             return Err(Answer::Moved { map_version: 0 });
@@ -666,7 +674,7 @@ mod tests {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let rows = Arc::new(BlockingRows::default());
-            let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>);
+            let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>, false);
             let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
             let local =
                 LocalCluster::for_shard(ClusterId(7), ShardId(0), MIN_SEGMENT_BYTES).unwrap();

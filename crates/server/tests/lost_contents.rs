@@ -106,6 +106,7 @@ fn a_content_whose_disks_are_lost_begins_empty_in_its_old_directories() {
     cluster.expect_refusal(found, "--begin-empty 0");
     let plan = cluster.ask(&format!("{found} --begin-empty 0")).ok();
     assert!(plan.contains("--content 0"), "no rows have moved: {plan}");
+    cluster.shell("grep -q has_begun_empty.=.true /data/sdw1/agent/instances/2.toml").ok();
     cluster.ask_until_ok("backup mark emptied");
 
     refill(&cluster, &plan);

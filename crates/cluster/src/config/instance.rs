@@ -34,6 +34,9 @@ pub struct InstanceConfig {
     pub coordinator_takeover: Option<Duration>,
     /// The number of shards that a restore has filled, which never start empty.
     pub restored_contents: u32,
+    /// Whether its shard has begun a new, empty log after the loss of all its replicas.
+    #[serde(default)]
+    pub has_begun_empty: bool,
     /// The identity that the coordinator has assigned.
     #[serde(with = "IdentityKeys")]
     pub identity: Identity,

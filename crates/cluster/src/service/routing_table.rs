@@ -32,6 +32,8 @@ pub struct MoveConditions {
     pub epoch: u64,
     /// Shards whose replicas are all in sync. No other shard may receive rows.
     pub ready_shards: BTreeSet<ShardId>,
+    /// Shards that have begun empty after the loss of all replicas, and forgot which rows they own.
+    pub emptied_shards: BTreeSet<ShardId>,
     /// Whether all planned shards exist, and the archive knows of them. New moves begin only then.
     pub is_layout_complete: bool,
     /// Whether the expansion was cancelled, before any row had a new owner. The service then has to

@@ -260,6 +260,8 @@ pub(crate) struct BucketMigration {
     /// Whether the last attempt was a step of the check, and has failed. A move goes first then.
     has_check_failed: bool,
     is_cancelled: bool,
+    /// The shards that have begun empty. Their writes wait for the check.
+    emptied: BTreeSet<ShardId>,
     in_flight: bool,
     not_before: Micros,
     now: Micros,
@@ -278,6 +280,7 @@ impl BucketMigration {
             check: OwnershipCheck::default(),
             has_check_failed: false,
             is_cancelled: false,
+            emptied: BTreeSet::new(),
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
@@ -312,11 +315,13 @@ impl BucketMigration {
         }
 
         if std::mem::take(&mut self.has_check_failed) {
-            self.task = self.next_group(map, &ready);
+            // A copy may take hours, which the writes to an emptied shard must not wait for.
+            let may_copy = self.emptied.iter().all(|shard| self.check.has_agreed(*shard));
+            self.task = self.next_group(map, |shard| may_copy && ready(shard));
         }
 
         if self.task.is_none() {
-            if let Some(action) = self.check.next_action(map, epoch_of) {
+            if let Some(action) = self.check.next_action(map, &self.emptied, epoch_of) {
                 self.in_flight = true;
                 return Some(action);
             }

@@ -65,6 +65,7 @@ impl Mover {
 
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
             self.steps.is_cancelled = conditions.is_cancelled;
+            self.steps.emptied.clone_from(&conditions.emptied_shards);
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
                 table.move_conditions.as_ref().is_none_or(|newest| {

@@ -7,7 +7,11 @@
 //!   deleted the rows by then, so the map is right, and the target acquires the bucket again.
 //!
 //! The source of a cancelled handoff gets its buckets back in the same way. A past owner that has
-//! lost its log releases its buckets again, because it would accept direct writes to them.
+//! lost its release records it again, because it would accept direct writes.
+//!
+//! A shard that has begun empty takes no write to a bucket before it has acquired that here, and
+//! releases all others. It acquires a moving bucket only after the target was compared, because the
+//! target may own it already.
 //!
 //! Each shard is compared once in each of its epochs. No routed write depends on that for its
 //! safety, because a shard refuses whatever contradicts its log.
@@ -18,6 +22,7 @@ use outrigger_wal::ShardId;
 
 use super::{MigrationAction, MigrationRequest, needs_refill};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::encoding::MAX_LIST_ITEMS;
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
 /// The progress of the comparisons under one coordinator.
@@ -36,16 +41,25 @@ impl OwnershipCheck {
     pub(super) fn next_action(
         &mut self,
         map: &Buckets,
+        emptied: &BTreeSet<ShardId>,
         epoch_of: impl Fn(ShardId) -> u64,
     ) -> Option<MigrationAction> {
         if let Some((answer, (shard, epoch))) = self.answer.take().zip(self.asked) {
-            match correction(map, shard, &answer) {
-                Some(action) => return Some(action),
-                None => self.agreed.insert(shard, epoch),
-            };
+            let is_emptied = emptied.contains(&shard);
+            let mut outgoing = map.moves().filter(|(moving, _)| moving.from == shard);
+            let is_map_certain =
+                !is_emptied || outgoing.all(|(moving, _)| self.has_agreed(moving.to));
+
+            if let Some(action) = correction(map, shard, &answer, is_emptied, is_map_certain) {
+                return Some(action);
+            }
+            if is_map_certain {
+                self.agreed.insert(shard, epoch);
+            }
         }
 
         let mut due = participants(map);
+        due.extend(emptied);
         due.retain(|shard| self.agreed.get(shard) != Some(&epoch_of(*shard)));
 
         // The shards take turns, so one that is down does not hold up the others.
@@ -53,6 +67,11 @@ impl OwnershipCheck {
         let shard = *due.iter().find(|shard| Some(**shard) > last).or(due.first())?;
         self.asked = Some((shard, epoch_of(shard)));
         Some(MigrationAction::Send(shard, MigrationRequest::ReadOwnership))
+    }
+
+    /// Returns whether the log of a shard has agreed with the map, in any of its epochs.
+    pub(super) fn has_agreed(&self, shard: ShardId) -> bool {
+        self.agreed.contains_key(&shard)
     }
 
     pub(super) fn answered(&mut self, buckets: Vec<(Bucket, Ownership)>) {
@@ -69,11 +88,14 @@ fn participants(map: &Buckets) -> BTreeSet<ShardId> {
     owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
 }
 
-/// Returns a step that brings the map and the log of a shard closer, unless they agree.
+/// Returns a step that brings the map and the log of a shard closer, unless they agree. The shard
+/// acquires moving buckets only if `is_map_certain`.
 fn correction(
     map: &Buckets,
     shard: ShardId,
     log: &[(Bucket, Ownership)],
+    is_emptied: bool,
+    is_map_certain: bool,
 ) -> Option<MigrationAction> {
     let mut adopted = Vec::new();
     let mut unreleased = Vec::new();
@@ -87,6 +109,7 @@ fn correction(
             Some(Ownership::OwnedSince(map_version) | Ownership::NotOwned { map_version, .. }) => {
                 map_version
             }
+            None if is_emptied => 0,
             None => MapVersion::FIRST.0,
         };
 
@@ -94,12 +117,13 @@ fn correction(
             // An acquisition would hide from the move that the source has the last copy.
             let awaits_refill =
                 matches!(assignment.moving, Some((_, MoveState::Moved))) && needs_refill(ownership);
-            if logged < since && !awaits_refill {
+            let awaits_target = assignment.moving.is_some() && !is_map_certain;
+            if logged < since && !awaits_refill && !awaits_target {
                 forgotten.entry(since).or_default().push(bucket);
             }
         } else if logged > since && matches!(ownership, Some(Ownership::OwnedSince(_))) {
             adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
-        } else if ownership.is_none() && assignment.past_owners.contains(&shard) {
+        } else if ownership.is_none() && (is_emptied || assignment.past_owners.contains(&shard)) {
             unreleased.push(bucket);
         }
     }
@@ -109,6 +133,8 @@ fn correction(
     }
 
     if !unreleased.is_empty() {
+        unreleased.truncate(MAX_LIST_ITEMS);
+
         // No attempt has this token, so it lets nobody delete rows.
         let token = MoveToken::default();
         let change = OwnershipChange::Release { map_version: map.version().0, token };
@@ -116,7 +142,9 @@ fn correction(
         return Some(MigrationAction::Send(shard, request));
     }
 
-    let (map_version, buckets) = forgotten.pop_first()?;
+    let (map_version, mut buckets) = forgotten.pop_first()?;
+    buckets.truncate(MAX_LIST_ITEMS);
+
     let change = OwnershipChange::Acquire { map_version };
     Some(MigrationAction::Send(shard, MigrationRequest::SetOwnership { buckets, change }))
 }

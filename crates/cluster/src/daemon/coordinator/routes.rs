@@ -53,6 +53,7 @@ pub(super) fn from_catalog(
                     .data_shards()
                     .filter(|shard| state.is_fully_in_sync(*shard) && !archive.awaits_cut())
                     .collect(),
+                emptied_shards: state.emptied_shards.keys().copied().collect(),
                 is_layout_complete: is_layout_complete && archive.permits_new_map(state),
                 is_cancelled,
                 max_rate_bytes: settings::of::<settings::ClusterSettings>(state).expand_rate_bytes,

@@ -211,7 +211,7 @@ fn a_cancelled_expansion_leaves_every_row_with_its_owner_even_in_a_handoff() {
 
 #[test]
 fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_ones() {
-    for steps in 0..40 {
+    for (steps, is_emptied) in (0..40).flat_map(|steps| [(steps, false), (steps, true)]) {
         let mut world = World::new(steps, 24);
         world.begin_expansion();
         while world.moved == 0 {
@@ -219,8 +219,12 @@ fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_o
             world.settle_shards();
         }
 
-        world.begin_empty(2);
-        world.overwrite_some_rows();
+        if is_emptied {
+            world.begin_empty(2, 0);
+        } else {
+            world.lose_commits(2);
+            world.overwrite_some_rows();
+        }
         for _ in 0..steps {
             world.step_migration();
             world.settle_shards();
@@ -233,12 +237,12 @@ fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_o
 }
 
 #[test]
-fn a_past_owner_that_begins_empty_releases_its_buckets_again() {
+fn a_past_owner_that_has_lost_commits_releases_its_buckets_again() {
     let mut world = World::new(1, 24);
     world.begin_expansion();
     world.run_to_completion(STEPS);
 
-    world.begin_empty(0);
+    world.lose_commits(0);
     assert!(world.accepts_stray_write());
 
     for _ in 0..20 {
@@ -247,4 +251,33 @@ fn a_past_owner_that_begins_empty_releases_its_buckets_again() {
     }
     assert!(!world.accepts_stray_write());
     world.check();
+}
+
+#[test]
+fn a_source_that_begins_empty_neither_takes_nor_clears_the_writes_of_its_target() {
+    for lost_steps in [0, 1, 2, usize::MAX] {
+        for lost_reply in 0..8 {
+            let mut world = World::new(lost_reply, 24);
+            world.begin_expansion();
+            while world.moved == 0 || !world.serves_every_row() {
+                world.step_migration();
+                world.settle_shards();
+            }
+            world.overwrite_some_rows();
+
+            world.begin_empty(0, lost_steps);
+            for step in 0..40 {
+                assert!(world.writers().all(|count| count <= 1), "step {step}");
+                if step == lost_reply {
+                    world.inject(Fault::RequestDelayed);
+                }
+                world.step_migration();
+                world.settle_shards();
+            }
+
+            world.run_to_completion(STEPS);
+            world.check();
+            assert!(world.writers().all(|count| count == 1));
+        }
+    }
 }

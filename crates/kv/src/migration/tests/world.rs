@@ -57,6 +57,7 @@ struct PendingRequest {
 
 struct Shard {
     store: MemoryStore,
+    has_begun_empty: bool,
     epoch: u64,
     end: Lsn,
     /// Appended records that are not applied yet.
@@ -148,6 +149,12 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Shard {
+    fn accepts_write(&self, key: &Bytes, map_version: u64) -> bool {
+        let ownership = self.store.bucket_ownership();
+        (!self.has_begun_empty || ownership.knows_all([key].into_iter()))
+            && ownership.may_write([key].into_iter(), map_version).is_some()
+    }
+
     fn append(&mut self, writes: &[Write], waits: impl FnOnce(Lsn) -> Waiter) {
         let last = writes.len() - 1;
         let records = writes.iter().enumerate().map(|(at, write)| {
@@ -171,6 +178,7 @@ impl World {
     pub(crate) fn new(seed: u64, rows: usize) -> Self {
         let shards = (0..3).map(|_| Shard {
             store: MemoryStore::default(),
+            has_begun_empty: false,
             epoch: 1,
             end: Lsn(100),
             log: VecDeque::new(),
@@ -301,6 +309,9 @@ impl World {
     }
 
     pub(crate) fn next_action(&mut self) -> Option<MigrationAction> {
+        let emptied = (0..).zip(&self.shards).filter(|(_, shard)| shard.has_begun_empty);
+        self.mover.emptied = emptied.map(|(number, _)| ShardId(number)).collect();
+
         let ready = self.ready;
         let epoch_of = |shard: ShardId| self.shards[usize::try_from(shard.0).unwrap()].epoch;
         self.mover.next_action(self.now, &self.map, |_| ready, epoch_of)
@@ -593,8 +604,23 @@ impl World {
         shard.epoch += 1;
     }
 
-    /// Founds a new generation in which a shard has lost its log.
-    pub(crate) fn begin_empty(&mut self, at: usize) {
+    /// Lets a shard begin empty. The rows that only it has are given up.
+    pub(crate) fn begin_empty(&mut self, at: usize, lost_steps: usize) {
+        for (key, client) in &mut self.clients {
+            if usize::try_from(self.map.shard_of(key).0) == Ok(at)
+                && self.map.assignment_of(key).past_owners.is_empty()
+            {
+                client.acked = None;
+            }
+        }
+
+        self.found_generation(lost_steps);
+        self.accept_loss(at, MemoryStore::default());
+        self.shards[at].has_begun_empty = true;
+    }
+
+    /// Founds a new generation in which a shard goes on from a replica without any commits.
+    pub(crate) fn lose_commits(&mut self, at: usize) {
         self.found_generation(0);
         self.accept_loss(at, MemoryStore::default());
     }
@@ -618,8 +644,17 @@ impl World {
         self.clients.keys().any(|key| {
             self.map.assignment_of(key).past_owners.iter().any(|past| {
                 let shard = &self.shards[usize::try_from(past.0).unwrap()];
-                shard.store.bucket_ownership().may_write([key].into_iter(), 0).is_some()
+                shard.accepts_write(key, 0)
             })
+        })
+    }
+
+    /// Returns for each row how many shards accept a direct write, of those that have ever owned it.
+    pub(crate) fn writers(&self) -> impl Iterator<Item = usize> {
+        self.clients.keys().map(|key| {
+            let owned = |number| self.maps.iter().any(|map| map.shard_of(key) == ShardId(number));
+            let shards = (0..).zip(&self.shards);
+            shards.filter(|(number, shard)| owned(*number) && shard.accepts_write(key, 0)).count()
         })
     }
 
@@ -753,12 +788,7 @@ impl World {
     fn arrive(&mut self, wire: WriteInFlight) {
         let WriteInFlight { key, sequence, map, value, shard } = wire;
         let id = self.clients[&key].id;
-        let may = self.shards[shard]
-            .store
-            .bucket_ownership()
-            .may_write([&key].into_iter(), map)
-            .is_some();
-        if !may {
+        if !self.shards[shard].accepts_write(&key, map) {
             return self.resend(&key, sequence);
         }
 
