@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_archive::{Layout, Location, RowMap, Time};
-use outrigger_cluster::admin::Request;
+use outrigger_cluster::admin::{OperationId, Request};
 use outrigger_cluster::placement::{MAX_INSTANCES, Role};
 use outrigger_cluster::{
     AgentRequest, AgentResponse, ArchiveLead, ArchiveSettings, ArchivedContent, CATALOG,
@@ -342,6 +342,36 @@ fn an_unfinished_expansion_is_an_operation_of_the_new_generation() {
         let mut restored = CatalogState::default();
         restored.apply(1, &Change::Restore { body }, Rules::all()).unwrap();
         assert_eq!(restored.operations.len(), operations);
+    }
+}
+
+fn restored(body: Bytes) -> CatalogState {
+    let mut state = CatalogState::default();
+    state.apply(1, &Change::Restore { body }, Rules::all()).unwrap();
+    state
+}
+
+#[test]
+fn a_cancelled_expansion_stays_cancelled_in_a_new_generation() {
+    // Rows are being copied to content 1, and content 2 is only planned.
+    let mut expanding = expanded_rows();
+    let map = Arc::make_mut(expanding.partition_map.as_mut().unwrap());
+    map.moves = Some(MoveProgress { moved: 0, planned: 512 });
+    let expanding =
+        restored(Codec { version: 1 }.encode_compressed(&(expanding, Lsn::ZERO)).unwrap());
+
+    let mut cancelled = expanding.clone();
+    cancelled.apply(2, &Change::CancelExpansion(OperationId(1)), Rules::all()).unwrap();
+
+    for (rows, checkpoint) in [(cancelled.clone(), rows()), (expanding, cancelled.clone())] {
+        let mut agents =
+            Agents { rows, checkpoint: Some(checkpoint), ..Agents::answering(&["h2", "h3"]) };
+        let state = restored(agents.found(&["h1"]).unwrap().body);
+
+        assert_eq!(state.operations, cancelled.operations);
+        assert_eq!(state.last_operation, OperationId(1));
+        assert!(!state.shards.contains_key(&ShardId(2)));
+        assert!(!state.has_inherited_expansion);
     }
 }
 

@@ -33,7 +33,7 @@ pub struct CatalogBackup {
 impl CatalogBackup {
     #[must_use]
     pub fn from_state(state: &CatalogState, coordinator: InstanceId) -> Self {
-        let rows = CatalogState {
+        let mut rows = CatalogState {
             cluster: state.cluster,
             name: state.name.clone(),
             in_sync_sets: state.in_sync_sets.clone(),
@@ -48,12 +48,20 @@ impl CatalogBackup {
             ..CatalogState::default()
         };
 
+        // A founding would otherwise resume the expansion, and create the shards that it planned.
+        if let Some(operation) = state.cancelled_expansion() {
+            rows.operations.push(operation.clone());
+            rows.last_operation = operation.id;
+            rows.instances
+                .retain(|_, row| row.shard == CATALOG || state.shards.contains_key(&row.shard));
+        }
+
         let is_unborn = |shard: &ShardId| {
             let config = state.shards.get(shard).and_then(|entry| entry.register.config());
             *shard != CATALOG && config.is_none_or(|config| config.epoch.number == 0)
         };
         let unborn_shards =
-            state.instances.values().map(|row| row.shard).filter(is_unborn).collect();
+            rows.instances.values().map(|row| row.shard).filter(is_unborn).collect();
         Self { coordinator, rows, unborn_shards }
     }
 }

@@ -6,13 +6,13 @@
 //! and the shards that the map no longer names are removed.
 //!
 //! That argument needs the newest map. A founding takes its map from a backup, so an expansion that
-//! it has inherited cannot be cancelled.
+//! it has inherited cannot be cancelled. A cancellation that the backup records still holds.
 
 use std::collections::BTreeSet;
 
 use outrigger_wal::ShardId;
 
-use super::operation::{OperationId, Step};
+use super::operation::{Operation, OperationId, Step};
 use super::state::{CatalogError, CatalogState};
 use super::tables::{Dbid, DesiredState};
 use crate::placement::CATALOG;
@@ -20,7 +20,12 @@ use crate::placement::CATALOG;
 impl CatalogState {
     /// Returns whether a cancelled expansion is being undone.
     pub(crate) fn is_undoing_expansion(&self) -> bool {
-        self.running_operations().any(|operation| operation.steps.contains(&Step::RemoveShards))
+        self.cancelled_expansion().is_some()
+    }
+
+    /// Returns the operation that undoes a cancelled expansion.
+    pub(super) fn cancelled_expansion(&self) -> Option<&Operation> {
+        self.running_operations().find(|operation| operation.steps.contains(&Step::RemoveShards))
     }
 
     /// Returns the shards that are only planned, or that the partition map does not name.

@@ -195,11 +195,13 @@ impl CatalogState {
         OperationId(self.last_operation.0.saturating_add(1))
     }
 
-    /// Gives an unfinished expansion its operation again. A founding keeps no operation, but the rows
-    /// go on moving, because the partition map alone decides that.
+    /// Gives an unfinished expansion its operation again. A founding keeps that only if it was
+    /// cancelled. Otherwise the rows go on moving, because the partition map alone decides that.
     pub(super) fn resume_expansion(&mut self, at: u64) {
         let Some(map) = &self.partition_map else { return };
-        if map.moves.is_none() && self.data_shards().all(|shard| map.shards.contains(&shard)) {
+        let is_finished =
+            map.moves.is_none() && self.data_shards().all(|shard| map.shards.contains(&shard));
+        if is_finished || self.is_undoing_expansion() {
             return;
         }
 

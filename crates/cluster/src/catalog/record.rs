@@ -156,7 +156,6 @@ impl Change {
                 | Self::RecordReports { .. }
                 | Self::Note { .. }
                 | Self::PutOperations(_)
-                | Self::CancelExpansion(_)
         )
     }
 }

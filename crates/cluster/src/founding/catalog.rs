@@ -176,8 +176,8 @@ pub(super) fn founded_catalog(
     for (shard, config) in configs {
         state.note_in_sync_set(attempt.began_at, shard, &config);
     }
-    state.has_inherited_expansion =
-        state.move_progress().is_some() || !state.unused_shards().is_empty();
+    state.has_inherited_expansion = !state.is_undoing_expansion()
+        && (state.move_progress().is_some() || !state.unused_shards().is_empty());
 
     seat_coordinator(&mut state, seat, survivors);
     raise_map_version(&mut state, coordinator_epoch);

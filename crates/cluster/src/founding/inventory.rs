@@ -137,7 +137,7 @@ impl Inventory {
             }
             layout.rows.history = newest.history;
             layout.rows.dropped_history = newest.dropped_history;
-            layout.rows.last_operation = newest.last_operation;
+            layout.rows.last_operation = newest.last_operation.max(layout.rows.last_operation);
         }
 
         if layout.rows.run_state == ClusterRunState::Creating {
