@@ -3,9 +3,12 @@
 //! `--lost` once showed the same plan for a survivor that had been out for long as for one in sync,
 //! and gave up nine tenths of the rows without asking.
 
+use outrigger_cluster::{Catalog, Dbid, InstanceConfig};
+use outrigger_replica::Rules;
 use outrigger_testkit::eventually;
+use rustix::process::Signal;
 
-use crate::support::hosts::{Hosts, PATIENT};
+use crate::support::hosts::{Hosts, PATIENT, STANDBY};
 use crate::support::runbook::situation;
 
 const ARCHIVE: &str = "file:///data/archive";
@@ -58,6 +61,31 @@ fn a_survivor_that_is_out_of_sync_needs_consent_with_or_without_the_archive() {
 
     let report = cluster.ask(&format!("{found} --accept-data-loss")).ok();
     assert!(report.contains("the archive cannot be read"), "{report}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_loss_that_only_the_standby_knows_is_refused_before_anything_is_stopped() {
+    let found = "standby activate --cluster cluster.toml -a --lost sdw1";
+    let mut cluster = Hosts::cluster(2, 2, &format!("{PATIENT}\n{STANDBY}"));
+    cluster.wait_in_sync();
+    cluster.signal_agent(2, Signal::STOP);
+    cluster.signal(4, Signal::KILL);
+    cluster.write(24);
+
+    let config = InstanceConfig::read(&cluster.path("data/sdw2/agent/instances/6.toml")).unwrap();
+    eventually("the standby has saved that the mirror is out", || {
+        let slot = std::fs::read(config.data_dir.join("store/catalog-0")).ok()?;
+        let slots = Catalog::slots_from_files(&[("catalog-0".to_owned(), slot.into())].into());
+        let state = Catalog::open(Box::new(slots), Rules::all()).ok()?.read(Clone::clone);
+        state.in_sync_sets.into_values().find(|set| set.members == [Dbid(2)].into())
+    });
+
+    cluster.kill_host(1);
+    cluster.kill_host(2);
+    cluster.start_agent(2);
+    cluster.expect_refusal(found, "--accept-data-loss");
+    cluster.expect_refusal(found, "nothing was changed");
 }
 
 #[test]

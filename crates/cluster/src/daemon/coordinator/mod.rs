@@ -17,6 +17,7 @@ mod event_queue;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,6 +63,9 @@ const RECEIVE_WINDOW_BYTES: u32 = 64 << 10;
 
 /// Recent log that the catalog retains beyond what its standby needs: some 500 records.
 const RETAIN_BYTES: u64 = 2 << 20;
+
+/// Time between two checks whether a standby has to write a checkpoint.
+const REVISION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a coordinator until it is told to stop.
 ///
@@ -137,6 +141,7 @@ pub fn run_coordinator(
     let submit = move |change| {
         drop(archive_events.send(LoopEvent::Coordinator(Input::Submit(Box::new(change)))))
     };
+    let checkpoints = checkpoint_revisions(catalog_replica.clone(), Arc::clone(&catalog));
     let mut event_loop = EventLoop {
         host,
         coordinator,
@@ -170,6 +175,7 @@ pub fn run_coordinator(
                 Err(Error::path(dir, reason, "check the disk, then start the coordinator again"))
             }
             removed = own_directory::removed(dir) => Err(removed),
+            never = checkpoints => match never {},
             stop = signals.next() => Ok(stop),
             from = base_backup::needed_from(&catalog_replica) => {
                 backup_source = Some(from);
@@ -188,6 +194,27 @@ pub fn run_coordinator(
         runtime.block_on(base_backup::fetch(config, tls, from))?;
     }
     Ok(stop)
+}
+
+/// Lets a standby write a checkpoint of each revision. The plan of a founding reads only that, and
+/// would otherwise learn what the standby knows when the seal has stopped the survivors.
+async fn checkpoint_revisions(replica: Replica, catalog: Arc<Catalog>) -> Infallible {
+    let mut last_revision = 0;
+    loop {
+        tokio::time::sleep(REVISION_INTERVAL).await;
+        let revision = catalog.read(|state| state.revision);
+        let status = replica.status();
+        if revision == last_revision || status.serving_epoch.is_some() || status.disk_full.is_some()
+        {
+            continue;
+        }
+        last_revision = revision;
+
+        // The replica reports an error of its store by itself.
+        let replica = replica.clone();
+        let catalog = Arc::clone(&catalog);
+        drop(tokio::task::spawn_blocking(move || replica.checkpoint(&*catalog)).await);
+    }
 }
 
 /// Each instance takes several sockets here, and the usual soft limit is 1,024 files.
