@@ -108,8 +108,7 @@ fn the_sqlite_store_keeps_the_wal_rule() {
 
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::new(Database::open);
-    let [primary, mirror, _] = unused_addresses();
-    outrigger::store::check_engine(&engine, dir.path(), &[primary, mirror], execute, observe)
+    outrigger::store::check_engine(&engine, dir.path(), &unused_addresses(), execute, observe)
         .unwrap();
 }
 

@@ -74,7 +74,7 @@ pub fn open_application(
     let store = Arc::new(LsmStore::open(directory, store_options(config))?);
     let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>, config.has_begun_empty);
     let marks = Arc::new(LsmMarks(Arc::downgrade(&store)));
-    Ok(Application { store, requests, follow_marks: Some(marks) })
+    Ok(Application { store, store_hooks: None, requests, follow_marks: Some(marks) })
 }
 
 /// Returns a function that opens the store of an instance with this configuration.

@@ -281,7 +281,8 @@ impl Service {
         level: Option<SyncLevel>,
     ) -> Answer {
         let AppendedWrite { pending, client, sequence, last_record_bytes, at } = appended;
-        let (epoch, end) = match pending.reached(level.unwrap_or_default()).await {
+        let pending = pending.with_level(level.unwrap_or_default());
+        let (epoch, end) = match pending.committed().await {
             CommitOutcome::Committed { epoch, end } | CommitOutcome::Accepted { epoch, end } => {
                 (epoch, end)
             }

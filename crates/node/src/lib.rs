@@ -15,6 +15,7 @@ mod error;
 pub mod formats;
 mod generation;
 mod group;
+mod handle;
 mod host;
 mod identity;
 // Public only for the simulator.
@@ -45,10 +46,8 @@ pub use group::Restore;
 pub use group::admin::{GroupState, NodeReport};
 #[cfg(feature = "conformance")]
 pub use group::conformance::check_engine;
-pub use group::{
-    Blocking, ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, PrimaryGuard, WriteError,
-    WriteOptions, Written,
-};
+pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};
+pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
 pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};
@@ -74,7 +73,7 @@ pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use set_aside::remove_when_in_sync;
 pub use state_machine::{
     ApplyContext, MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore,
-    ReplicatedState, Replies, Seen, StateMachine, copy_through_snapshot, large_map, write_locally,
+    ReplicatedState, Replies, Seen, StateMachine, copy_through_snapshot, large_map,
 };
 pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 use outrigger_replica::ReplicaError;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinError;
 
 use crate::error::Error;
 
@@ -78,5 +79,17 @@ impl TaskThread {
 
     pub(crate) const fn handle(&self) -> &Handle {
         &self.handle
+    }
+}
+
+/// Runs blocking work on a thread for it, and passes on its panic.
+pub(crate) async fn blocking_task<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(done) => done,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop this task.
+        Err(Err(_)) => std::future::pending().await,
     }
 }

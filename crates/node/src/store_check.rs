@@ -130,7 +130,6 @@ impl Checker {
         let mut next_pass = Instant::now();
         let mut retry_pause = FIRST_RETRY_PAUSE;
         let mut retry_at = None;
-        let mut corruption = None;
         let mut too_little_bytes = None;
 
         loop {
@@ -138,8 +137,7 @@ impl Checker {
                 let result = self.verify();
                 if result != Err(StoreError::Reopening) {
                     next_pass = Instant::now() + PASS_INTERVAL;
-                    corruption = result.err().filter(|it| matches!(it, StoreError::Corrupt { .. }));
-                    if corruption.is_some() {
+                    if let Err(StoreError::Corrupt { .. }) = result {
                         tracing::error!("the store is corrupt, so this replica needs a rebuild");
                     }
                 }
@@ -148,10 +146,10 @@ impl Checker {
             // Only a replica that has a primary can be rebuilt. Any other may have to serve, and a
             // later checkpoint may then replace the corrupt file.
             let status = self.replica.status();
-            if let Some(error) = &corruption
+            if let Some(fault) = status.store_fault.as_ref().filter(|it| it.is_corruption())
                 && status.primary_heard_at.is_some()
             {
-                return self.replica.mark_store_corrupt(mark_corrupt(&self.marker, error));
+                return self.replica.mark_store_corrupt(mark_corrupt(&self.marker, &fault.error));
             }
 
             // A copy that did not fit would fill the disk again, and hold up the log meanwhile.

@@ -119,13 +119,16 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
 
         // Applied on all replicas before the answer, so that any read sees it.
         let key = format!("applied {n}");
-        assert!(put(&a, &key).wait_level(SyncLevel::Applied).is_committed());
+        assert!(put(&a, &key).with_level(SyncLevel::Applied).wait().is_committed());
         assert!(b_rows.get(key.as_bytes()).is_some());
 
         // With an LSN, on the mirror.
         let key = format!("lsn {n}");
         let received = put(&a, &key);
-        assert!(!matches!(received.wait_level(SyncLevel::Received), CommitOutcome::InDoubt { .. }));
+        assert!(!matches!(
+            received.clone().with_level(SyncLevel::Received).wait(),
+            CommitOutcome::InDoubt { .. }
+        ));
 
         block_on(b.readable(ReadLevel::AtLeast(received.end()), TIMEOUT))
             .expect("the write arrives");
@@ -144,7 +147,14 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     b.close().expect("closes");
     drop(b);
     let lost = put(&a, "lost");
-    let CommitOutcome::Accepted { epoch, end } = lost.wait_level(SyncLevel::Local) else {
+    let limited = lost.clone().with_timeout(SHORT_TIMEOUT);
+    assert!(matches!(limited.wait(), CommitOutcome::InDoubt { .. }));
+    assert!(matches!(block_on(limited.committed()), CommitOutcome::InDoubt { .. }));
+    assert!(matches!(block_on(limited.applied()), Err(ReplicaError::Timeout { .. })));
+
+    let CommitOutcome::Accepted { epoch, end } =
+        lost.clone().with_timeout(TIMEOUT).with_level(SyncLevel::Local).wait()
+    else {
         panic!("it cannot be committed")
     };
     let token = ReadLevel::Token(ReadToken { epoch, end });

@@ -484,7 +484,7 @@ async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
             written += 1;
             assert!(written < 1_000, "no failure on the writer's thread has counted");
             let pending = a.append(PairStore::record(written.to_string(), "")).unwrap();
-            outcome = tokio::time::timeout(TIMEOUT, pending.applied_inline()).await.unwrap();
+            outcome = tokio::time::timeout(TIMEOUT, pending.inline().applied()).await.unwrap();
         }
 
         let is_retried = gate == Gate::Full;

@@ -35,9 +35,10 @@ fn serve(instance: ClusterInstance<Counter>) -> std::io::Result<()> {
 }
 
 fn answer(instance: &ClusterInstance<Counter>, mut client: &TcpStream) -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     for line in BufReader::new(client).lines() {
-        let reply = runtime.block_on(instance.write(line?.parse().unwrap_or_default()));
+        let number = line?.parse().unwrap_or_default();
+        let Some(primary) = instance.handle().try_primary() else { break };
+        let reply = primary.blocking().write(number);
         writeln!(client, "{reply:?}")?;
     }
     Ok(())
@@ -45,5 +46,5 @@ fn answer(instance: &ClusterInstance<Counter>, mut client: &TcpStream) -> std::i
 
 fn main() -> ExitCode {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    ClusterInstance::run_if_started_by_agent(serve).unwrap_or(ExitCode::FAILURE)
+    ClusterInstance::run_if_started_by_agent((), serve).unwrap_or(ExitCode::FAILURE)
 }

@@ -155,7 +155,8 @@ pub(super) fn run_closed_loop(
         }
 
         let Some((first, _)) = waiting.front() else { break };
-        if !first.wait_spinning(spin).is_committed() {
+        spin_until_committed(first, spin);
+        if !first.wait().is_committed() {
             return Err(Error::from("a commit ended in doubt"));
         }
 
@@ -196,7 +197,20 @@ pub(super) fn one_caller(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     latency(pair, CommitLoad::new(1, 128), ROUND_TIME)
 }
 
-/// The same with a thread that spins while it waits.
+/// A sleeping thread is woken some 10 to 50 us late, which a thread that polls avoids.
+fn spin_until_committed(pending: &PendingCommit, limit: Duration) {
+    // The first wait starts the write.
+    if limit.is_zero() || pending.clone().with_timeout(Duration::ZERO).wait().is_committed() {
+        return;
+    }
+
+    let began = Instant::now();
+    while !pending.is_committed() && began.elapsed() < limit {
+        std::hint::spin_loop();
+    }
+}
+
+/// A single caller that spins while it waits.
 pub(super) fn one_caller_spinning(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
     let load = CommitLoad { spin: SPIN, ..CommitLoad::new(1, 128) };
     let mut row =

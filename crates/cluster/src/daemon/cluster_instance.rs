@@ -21,13 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::rpc::Services;
-use outrigger_node::{
-    Error, ErrorKind, RebuildOptions, ReplicatedState, WriteError, WriteName, write_locally,
-};
-use outrigger_replica::{ReadLevel, Replica, StateStore, Status};
+use outrigger_node::{Error, ErrorKind, RebuildOptions, ReplicatedState, StateHandle};
+use outrigger_replica::{Replica, StateStore, Status};
 use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::time::Instant;
 
 use crate::archive::restore;
 use crate::config::InstanceConfig;
@@ -35,12 +32,11 @@ use crate::daemon::signals::{self, Stop};
 use crate::daemon::{StartMode, exit_report, instance};
 use crate::service::application::{Application, ApplicationRequests};
 
-/// How long a write waits for its commit.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the source of a rebuild may refuse or be unreachable.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An instance that serves a state machine. Clones are handles to the same instance.
+/// An instance of a cluster that serves one replica of a shard: a state machine, or an
+/// [`Engine`](outrigger_node::Engine) with its own redo. Clones refer to the same instance.
 ///
 /// ```no_run
 /// # use outrigger_node::StateMachine;
@@ -55,7 +51,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// # }
 /// # fn serve_clients(_: ClusterInstance<Counter>) -> std::io::Result<()> { Ok(()) }
 /// fn main() -> std::process::ExitCode {
-///     let ended = ClusterInstance::<Counter>::run_if_started_by_agent(serve_clients);
+///     let ended = ClusterInstance::<Counter>::run_if_started_by_agent((), serve_clients);
 ///     ended.unwrap_or_else(|| {
 ///         // Nobody has asked for an instance: the program can do something else.
 ///         std::process::ExitCode::SUCCESS
@@ -64,12 +60,12 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// ```
 pub struct ClusterInstance<S: ReplicatedState> {
     replica: Replica,
-    store: Arc<S::Store>,
+    handle: StateHandle<S>,
 }
 
 impl<S: ReplicatedState> Clone for ClusterInstance<S> {
     fn clone(&self) -> Self {
-        Self { replica: self.replica.clone(), store: Arc::clone(&self.store) }
+        Self { replica: self.replica.clone(), handle: self.handle.clone() }
     }
 }
 
@@ -84,15 +80,17 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// it before anything else and outside of any async runtime, and return the exit code from
     /// `main`. Otherwise returns `None` at once.
     ///
+    /// `options` are those of [`Node::open_with`](outrigger_node::Node::open_with): `()` for a state
+    /// machine in memory, or the `Engine`. The agent also starts the program to rebuild or restore a
+    /// replica, which uses `options` and does not call `serve`.
+    ///
     /// `serve` runs on a thread of its own as soon as the instance is open, also on a mirror. If it
     /// fails or panics, the process exits, so that another replica takes over. Write logs to
     /// standard error, because the agent reads standard output.
     pub fn run_if_started_by_agent(
+        options: S::Options,
         serve: impl FnOnce(Self) -> io::Result<()> + Send + 'static,
-    ) -> Option<ExitCode>
-    where
-        S::Options: Default,
-    {
+    ) -> Option<ExitCode> {
         // The agent looks for these bytes in the executable.
         std::hint::black_box(crate::daemon::instance_program::MARK);
         if !exit_report::is_child_of_agent() {
@@ -102,7 +100,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         let arguments: Vec<_> =
             std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
         let command = Arguments::parse(&arguments)?;
-        Some(match command.run(serve) {
+        Some(match command.run(Arc::new(options), serve) {
             Ok(Stop::Terminated) => ExitCode::SUCCESS,
             Ok(Stop::Interrupted) => ExitCode::from(130),
             Err(error) => {
@@ -119,56 +117,13 @@ impl<S: ReplicatedState> ClusterInstance<S> {
         })
     }
 
-    /// Writes a command, and returns the reply of the state machine.
-    ///
-    /// # Errors
-    /// [`WriteError::NotWritten`] on a mirror: [`Self::status`] names the primary.
-    ///
-    /// # Durability
-    /// When the reply arrives, the command is durable on every replica in sync.
-    pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.write_named(None, &command).await
+    /// Returns the handle for reads and transactions, which is the same as that of a node.
+    #[must_use]
+    pub const fn handle(&self) -> &StateHandle<S> {
+        &self.handle
     }
 
-    /// As [`Self::write`], but the command takes effect at most once, however often this is
-    /// repeated: see [`WriteOptions::once`](outrigger_node::WriteOptions::once).
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn write_once(
-        &self,
-        session: u128,
-        sequence: u64,
-        command: S::Command,
-    ) -> Result<S::Reply, WriteError> {
-        self.write_named(Some(WriteName { session, sequence }), &command).await
-    }
-
-    async fn write_named(
-        &self,
-        name: Option<WriteName>,
-        command: &S::Command,
-    ) -> Result<S::Reply, WriteError> {
-        let deadline = Instant::now() + WRITE_TIMEOUT;
-        write_locally::<S>(&self.replica, &self.store, name, command, deadline).await
-    }
-
-    /// Waits until the state is as recent as `level` requires, and calls `look` with it.
-    ///
-    /// # Errors
-    /// As [`Replica::readable`].
-    pub async fn read<T>(
-        &self,
-        level: ReadLevel,
-        look: impl FnOnce(&S::View) -> T,
-    ) -> Result<T, Error> {
-        self.replica.readable(level, WRITE_TIMEOUT).await?;
-        let reader = S::reader(&self.store, &self.replica)
-            .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
-        Ok(S::read(&reader, look)?)
-    }
-
-    /// Returns the status of the replica, with its role and the configuration of the shard.
+    /// Returns the status of the replica, with its role, its LSNs and the configuration of the shard.
     #[must_use]
     pub fn status(&self) -> Status {
         self.replica.status()
@@ -229,8 +184,9 @@ impl Arguments {
         Some(parsed)
     }
 
-    fn run<S: ReplicatedState<Options: Default>>(
+    fn run<S: ReplicatedState>(
         self,
+        options: Arc<S::Options>,
         serve: impl FnOnce(ClusterInstance<S>) -> io::Result<()> + Send + 'static,
     ) -> Result<Stop, Error> {
         if let Some(parent) = self.die_with {
@@ -240,7 +196,7 @@ impl Arguments {
         if self.restores {
             restore::run_restore(
                 &self.config,
-                &|directory| Ok(Arc::new(S::open_store(directory, &Arc::default())?)),
+                &|directory| Ok(Arc::new(S::open_store(directory, &options)?)),
                 None,
             )?;
             return Ok(Stop::Terminated);
@@ -250,23 +206,25 @@ impl Arguments {
         if self.rebuilds {
             return crate::daemon::rebuild::run_rebuild(
                 &config,
-                &self.rebuild_options::<S>(&config),
+                &self.rebuild_options::<S>(&config, options),
             );
         }
 
         let serve: Arc<Mutex<Option<Serve<S>>>> = Arc::new(Mutex::new(Some(Box::new(serve))));
         let open = |directory: &Path, _: &InstanceConfig| {
-            let store = Arc::new(S::open_store(directory, &Arc::default())?);
+            let store = Arc::new(S::open_store(directory, &options)?);
             let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
-            Ok(Application { store, requests: Arc::new(requests), follow_marks: None })
+            let store_hooks = S::hooks(&store);
+            Ok(Application { store, store_hooks, requests: Arc::new(requests), follow_marks: None })
         };
         let mode = if self.init { StartMode::Init } else { StartMode::Existing };
         instance::run_instance(&config, &self.config, mode, None, &open, |_| {})
     }
 
-    fn rebuild_options<S: ReplicatedState<Options: Default>>(
+    fn rebuild_options<S: ReplicatedState>(
         &self,
         config: &InstanceConfig,
+        options: Arc<S::Options>,
     ) -> RebuildOptions {
         RebuildOptions {
             from: self.from.clone(),
@@ -282,8 +240,8 @@ impl Arguments {
                     total_bytes: progress.total_bytes,
                 });
             }),
-            open_store: Arc::new(|directory: &Path| {
-                S::open_store(directory, &Arc::default())
+            open_store: Arc::new(move |directory: &Path| {
+                S::open_store(directory, &options)
                     .map(|store| Arc::new(store) as Arc<dyn StateStore>)
             }),
         }
@@ -312,11 +270,17 @@ struct Requests<S: ReplicatedState> {
 
 impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
     fn set_replica(&self, replica: &Replica) {
-        let instance = ClusterInstance { replica: replica.clone(), store: Arc::clone(&self.store) };
+        let replica = replica.clone();
+        let store = Arc::clone(&self.store);
         let Some(serve) = self.serve.lock().take() else { return };
         let thread = std::thread::Builder::new().name("serve".to_owned());
         let serve = move || {
-            let cause = match outrigger_replica::catch_panic(|| serve(instance)) {
+            let handle =
+                StateHandle::of_replica(replica.clone(), store).map_err(io::Error::other)?;
+            serve(ClusterInstance { replica, handle })
+        };
+        let serve_or_exit = move || {
+            let cause = match outrigger_replica::catch_panic(serve) {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
                 Err(text) => format!("the thread that serves clients has panicked: {text}"),
@@ -337,7 +301,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
             std::process::exit(1);
         };
 
-        if let Err(error) = thread.spawn(serve) {
+        if let Err(error) = thread.spawn(serve_or_exit) {
             tracing::error!(%error, "the thread that serves clients cannot be started; check the \
                                      process limit (ulimit -u)");
         }

@@ -258,7 +258,7 @@ fn open(
         HeartbeatResponder::start(listen, identity, incarnation, probe_age, recovered_to, keys)?;
 
     let directory = locked.store_dir();
-    let Application { store, requests, follow_marks } =
+    let Application { store, store_hooks, requests, follow_marks } =
         open_application(&directory, config).map_err(|error| Error::at(directory, error))?;
 
     let coordinator =
@@ -268,6 +268,7 @@ fn open(
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.log.max_pending_bytes = MAX_PENDING_BYTES;
     options.metrics.fsync_seconds = metrics::histogram!("outrigger_fsync_seconds");
+    options.store_hooks = store_hooks;
     options.recovery_progress = Some(progress);
     let archive_settings = InstanceArchive::saved(dir)?.settings;
     options.is_archived = archive_settings.location.is_some();

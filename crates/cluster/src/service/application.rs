@@ -9,7 +9,7 @@ use std::sync::Arc;
 use outrigger_archive::StoredMarks;
 use outrigger_net::Tls;
 use outrigger_net::rpc::Services;
-use outrigger_replica::{Replica, StateStore, StoreError};
+use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
 use tokio::sync::watch;
 
 use crate::config::InstanceConfig;
@@ -21,6 +21,8 @@ use crate::service::routing_table::RoutingTable;
 pub struct Application {
     /// The state that the log drives.
     pub store: Arc<dyn StateStore>,
+    /// Required for a store that [runs ahead](StateStore::runs_ahead).
+    pub store_hooks: Option<Arc<dyn StoreHooks>>,
     /// Answers the requests of clients.
     pub requests: Arc<dyn ApplicationRequests>,
     /// Without it, the instance cannot be part of a second site.

@@ -50,11 +50,13 @@ struct Instance<S> {
     ahead_in: OnceLock<Epoch>,
     /// Locked during an append, so that the parts of two records do not mix.
     appending: Mutex<()>,
+    #[cfg(feature = "conformance")]
+    begun_appends: AtomicU64,
     appended: AtomicU64,
     is_retired: AtomicBool,
 }
 
-/// An engine's store, borrowed from its node by
+/// An engine's store, borrowed by
 /// [`PrimaryGuard::store`](crate::PrimaryGuard::store).
 ///
 /// The node cannot reopen or replace the store while this exists, so keep it for one transaction at
@@ -308,6 +310,8 @@ impl<S: StateStore> Instance<S> {
             replay_end,
             ahead_in: OnceLock::new(),
             appending: Mutex::default(),
+            #[cfg(feature = "conformance")]
+            begun_appends: AtomicU64::default(),
             appended: AtomicU64::default(),
             is_retired: AtomicBool::default(),
         })
@@ -330,6 +334,9 @@ impl<S> StoreRef<S> {
         epoch: Epoch,
         record: &[u8],
     ) -> Option<PendingCommit> {
+        #[cfg(feature = "conformance")]
+        this.instance.begun_appends.fetch_add(1, Ordering::Relaxed);
+
         let _appending = this.instance.appending.lock();
         let pending = if record.len() <= PART_BYTES {
             replica.append_or_wait(epoch, &[record])?
@@ -351,11 +358,29 @@ impl<S> StoreRef<S> {
         let Some(epoch) = this.instance.ahead_in.get() else { return Seen::Committed };
 
         // A change whose append has failed is in no record, but then the epoch has ended.
+        Self::last_append(this, replica, *epoch).map_or(Seen::InDoubt, Seen::Pending)
+    }
+
+    /// Returns the commit of everything that was appended so far, or `None` if `epoch` has ended.
+    pub(crate) fn last_append(
+        this: &Self,
+        replica: &Replica,
+        epoch: Epoch,
+    ) -> Option<PendingCommit> {
         let end = Lsn(this.instance.appended.load(Ordering::Acquire));
-        match replica.pending_commit(*epoch, LsnRange { start: end, end }) {
-            Some(pending) => Seen::Pending(pending),
-            None => Seen::InDoubt,
-        }
+        replica.pending_commit(epoch, LsnRange { start: end, end })
+    }
+
+    /// Blocks all appends until the result is dropped.
+    #[cfg(feature = "conformance")]
+    pub(crate) fn hold_appends(this: &Self) -> parking_lot::MutexGuard<'_, ()> {
+        this.instance.appending.lock()
+    }
+
+    /// Returns how many appends have begun, including those that are blocked.
+    #[cfg(feature = "conformance")]
+    pub(crate) fn begun_appends(this: &Self) -> u64 {
+        this.instance.begun_appends.load(Ordering::Relaxed)
     }
 }
 

@@ -27,6 +27,10 @@ pub(crate) enum Leak {
     LiveFile,
     /// It opens at LSN zero.
     ForgottenLsn,
+    /// Readers see an entry before its append.
+    EarlyRead,
+    /// It saves an entry whose append has failed.
+    FailedAppend,
 }
 
 pub(crate) struct Ledger {
@@ -63,10 +67,29 @@ impl Ledger {
         entry: impl AsRef<[u8]>,
     ) -> Result<PendingCommit, WriteError> {
         let ledger = guard.store()?;
+        if ledger.leak == Leak::EarlyRead {
+            ledger.state.lock().entries.push((Lsn(u64::MAX), xxh3_64(entry.as_ref())));
+            let commit = guard.append(&entry)?;
+            ledger.state.lock().entries.last_mut().unwrap().0 = commit.end();
+            return Ok(commit);
+        }
+
         let mut state = ledger.state.lock();
-        let commit = guard.append(&entry)?;
+        let commit = match guard.append(&entry) {
+            Err(error) if ledger.leak == Leak::FailedAppend => {
+                state.entries.push((Lsn::ZERO, 0));
+                drop(state);
+                ledger.save(Leak::Checkpoint);
+                return Err(error);
+            }
+            commit => commit?,
+        };
         state.entries.push((commit.end(), xxh3_64(entry.as_ref())));
         Ok(commit)
+    }
+
+    pub(crate) fn change_without_append(&self) {
+        self.state.lock().entries.push((Lsn(u64::MAX), 0));
     }
 
     pub(crate) fn entries(&self) -> Vec<u64> {

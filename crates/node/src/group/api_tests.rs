@@ -120,7 +120,7 @@ async fn a_mirror_that_lags_answers_only_local_reads_until_it_has_the_write() {
 async fn a_node_that_is_alone_serves_local_reads_only_if_it_has_caught_up_since_its_start() {
     let group = Group::new(3);
     let [first, second, third] = start(&group, |it| it).await;
-    while !third.shared.running().unwrap().has_caught_up() {
+    while !third.shared.running().unwrap().state.has_caught_up() {
         count(&second, ReadLevel::Linearizable).await.unwrap();
     }
     for node in [second, first] {

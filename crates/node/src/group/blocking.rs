@@ -1,33 +1,15 @@
-//! The view of a node and its handles for threads without an async runtime.
+//! The view of a node and its change feeds for threads without an async runtime.
 
-use outrigger_replica::{ReadLevel, StateStore};
+use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 
 use super::{
     ChangeFeed, MemberKind, MemberStatus, Node, PrimaryGuard, WriteError, WriteOptions, Written,
 };
-use crate::engine::Engine;
 use crate::error::Error;
+use crate::handle::Blocking;
 use crate::node_core::{Failure, NewGeneration};
 use crate::state_machine::ReplicatedState;
-
-/// A view of a [`Node`], a [`PrimaryGuard`] or a [`ChangeFeed`] whose methods block the thread.
-/// They have the names, the results and the errors of the async ones.
-///
-/// ```
-/// # use outrigger_node::{Node, NodeConfig, StateMachine};
-/// # fn run<S: StateMachine>(config: NodeConfig, command: S::Command)
-/// # -> Result<(), Box<dyn std::error::Error>> {
-/// let node = Node::<S>::open_blocking(config)?;
-/// let reply = node.blocking().write(command)?;
-/// # Ok(()) }
-/// ```
-///
-/// # Panics
-/// Every method panics if it is called in an async task.
-#[derive(Clone, Copy, Debug)]
-#[must_use]
-pub struct Blocking<H>(H);
 
 impl<S: ReplicatedState> Node<S> {
     /// Returns the view of this node for threads without an async runtime.
@@ -123,41 +105,6 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
     /// As [`Node::shutdown`].
     pub fn shutdown(self) -> Result<(), Error> {
         self.0.block_on(self.0.clone().shutdown())
-    }
-}
-
-impl<S: ReplicatedState> PrimaryGuard<S> {
-    /// Returns the view of this guard for threads without an async runtime.
-    pub const fn blocking(&self) -> Blocking<&Self> {
-        Blocking(self)
-    }
-}
-
-impl<S: ReplicatedState> Blocking<&PrimaryGuard<S>> {
-    /// As [`PrimaryGuard::write`].
-    pub fn write(self, command: S::Command) -> Result<S::Reply, WriteError> {
-        self.0.node.block_on(self.0.write(command))
-    }
-
-    /// As [`PrimaryGuard::write_with`].
-    pub fn write_with(
-        self,
-        command: S::Command,
-        options: WriteOptions,
-    ) -> Result<Written<S::Reply>, WriteError> {
-        self.0.node.block_on(self.0.write_with(command, options))
-    }
-
-    /// As [`PrimaryGuard::ended`].
-    pub fn ended(self) {
-        self.0.node.block_on(self.0.ended());
-    }
-}
-
-impl<S: StateStore + 'static> Blocking<&PrimaryGuard<Engine<S>>> {
-    /// As [`PrimaryGuard::confirm_read`].
-    pub fn confirm_read(self) -> Result<(), Error> {
-        self.0.node.block_on(self.0.confirm_read())
     }
 }
 

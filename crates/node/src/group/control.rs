@@ -111,6 +111,10 @@ impl Control {
 
         let status = self.core.status();
         self.local.status.send_if_modified(|shown| {
+            // These change with every write, so they wake nobody.
+            shown.commit = status.commit;
+            shown.applied = status.applied;
+
             let is_new = shown != status;
             if is_new {
                 log_changes(shown, status);

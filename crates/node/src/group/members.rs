@@ -7,8 +7,9 @@ use tokio::time::{Instant, sleep};
 
 use super::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use super::report::reports;
-use super::{Node, NodeRole, RETRY_INTERVAL, Shared, WriteError, no_replica};
+use super::{Node, NodeRole, Shared, WriteError, no_replica};
 use crate::error::{Error, ErrorKind};
+use crate::handle::RETRY_INTERVAL;
 use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
 use crate::state_machine::ReplicatedState;
 

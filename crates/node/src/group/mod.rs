@@ -4,8 +4,8 @@
 //! The nodes own the configuration of their shard together, by the same votes that own the
 //! coordinators' catalog ([`outrigger_replica::voters`]). No clock decides about writes.
 //!
-//! This module is the I/O of a node, and the paths of its writes and reads. [`crate::node_core`]
-//! makes its decisions.
+//! This module is the I/O of a node, and the path of its writes. [`crate::node_core`] makes its
+//! decisions, and [`crate::handle`] has its reads and guards.
 //!
 //! # Guarantees
 //! - A write that was answered is durable on a majority of the members, and every later primary has
@@ -63,12 +63,10 @@ mod majority_tests;
 mod member;
 mod members;
 mod metrics;
-mod primary_guard;
+mod owner;
 pub(crate) mod protocol;
-mod reads;
 #[cfg(test)]
 mod rebuild_tests;
-mod redo;
 #[cfg(test)]
 mod redo_tests;
 mod report;
@@ -85,17 +83,14 @@ mod transfer_tests;
 #[cfg(test)]
 mod upgrade_tests;
 mod vote;
-mod write_options;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, RequestPort};
-use outrigger_wal::Epoch;
+use outrigger_wal::{Epoch, Lsn};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
-use tokio::task::JoinError;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use self::forwarding::Forwarder;
 use self::inbox::Inbox;
@@ -103,23 +98,20 @@ use self::local_node::LocalNode;
 use self::running::Running;
 use crate::ErrorKind;
 use crate::error::Error;
+use crate::handle::{
+    PrimaryGuard, StateHandle, WriteOptions, Written, no_replica, write_with_retries,
+};
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
-use crate::process::TaskThread;
+use crate::process::{TaskThread, blocking_task};
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::write::{Attempt, Write, encode_command};
+use crate::state_machine::write::{Write, encode_command};
 
 #[cfg(feature = "archive")]
 pub use self::archive::Restore;
-pub use self::blocking::Blocking;
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
 pub use self::members::{MemberKind, MemberStatus};
-pub use self::primary_guard::PrimaryGuard;
-pub use self::write_options::{WriteOptions, Written};
 pub use crate::state_machine::write::WriteError;
-
-/// Pause before a write is tried again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One node of a group, with its state machine. Clones are handles to the same node.
 ///
@@ -148,7 +140,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// ```
 pub struct Node<S: ReplicatedState> {
     shared: Arc<Shared<S>>,
-    last_handle: Arc<LastHandle>,
+    handle: StateHandle<S>,
 }
 
 /// Interrupts a rebuild, or the wait for a group, when the last handle is dropped.
@@ -177,7 +169,7 @@ struct Shared<S: ReplicatedState> {
 
 impl<S: ReplicatedState> Clone for Node<S> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), last_handle: Arc::clone(&self.last_handle) }
+        Self { shared: Arc::clone(&self.shared), handle: self.handle.clone() }
     }
 }
 
@@ -232,7 +224,7 @@ impl<S: ReplicatedState> Node<S> {
         if !S::HAS_COMMANDS && config.sync_level != outrigger_replica::SyncLevel::Durable {
             let message =
                 "`sync_level` does not apply to an engine, which waits for its own commits";
-            let advice = "remove the setting, and pass the level to `PendingCommit::wait_level`";
+            let advice = "remove the setting, and pass the level to `PendingCommit::with_level`";
             return Err(Error::new(ErrorKind::Config, message).with_advice(advice));
         }
 
@@ -253,9 +245,10 @@ impl<S: ReplicatedState> Node<S> {
         });
 
         shared.start(standing, messages)?;
-        shared.control.handle().spawn(reads::catch_up(Arc::downgrade(&shared)));
+        shared.control.handle().spawn(owner::catch_up(Arc::downgrade(&shared)));
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
-        Ok(Self { shared, last_handle })
+        let handle = StateHandle::new(Arc::clone(&shared) as _, last_handle);
+        Ok(Self { shared, handle })
     }
 
     /// Founds a new group of this node and its peers, and returns when this node is a member.
@@ -318,32 +311,46 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.write(command, options, None).await
     }
 
-    /// Waits until this node's state is as recent as `level` requires, and calls `look` with it.
-    ///
-    /// Every level works on any node with data, and waits through a failover. If `look` is slow,
-    /// commands go on with a clone of a state in memory, unless it has a clone already.
-    ///
-    /// If the store [runs ahead](outrigger_replica::StateStore::runs_ahead), `look` may see changes
-    /// that are not committed yet. Its result is then returned only once they are.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::Timeout`] if the state is not recent enough within
-    ///   [`NodeConfig::write_timeout`], or [`ErrorKind::CatchingUp`] if by then the node has not
-    ///   caught up once since its start
-    /// - [`ErrorKind::Refused`] if the write of a token was lost, or is too old to check
-    /// - [`ErrorKind::NotPrimary`] on a witness, or if the epoch ends before such changes commit
-    /// - [`ErrorKind::Closed`] once the node has failed or is shut down
-    ///
-    /// # Cancel safety
-    /// Dropping the future only ends the wait.
+    /// Returns the handle for reads and transactions. An instance of a cluster has the same one, so
+    /// code that takes a handle runs in both.
+    #[must_use]
+    pub const fn handle(&self) -> &StateHandle<S> {
+        &self.handle
+    }
+
+    /// Reads this node's state once it is as recent as `level` requires. Short for
+    /// [`StateHandle::read`].
     pub async fn read<T>(
         &self,
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let (found, seen) = self.shared.readable(level).await?.look(look)?;
-        self.shared.settle(seen).await?;
-        Ok(found)
+        self.handle.read(level, look).await
+    }
+
+    /// Reads on a thread for blocking work. Short for [`StateHandle::spawn_read`].
+    pub async fn spawn_read<T: Send + 'static>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.handle.spawn_read(level, look).await
+    }
+
+    /// Waits until this node has applied log after `seen`. Short for [`StateHandle::changed`].
+    pub async fn changed(&self, seen: Lsn) -> Result<Lsn, Error> {
+        self.handle.changed(seen).await
+    }
+
+    /// Waits until this node is the primary. Short for [`StateHandle::primary`].
+    pub async fn primary(&self) -> Result<PrimaryGuard<S>, Error> {
+        self.handle.primary().await
+    }
+
+    /// Returns a guard if this node is the primary. Short for [`StateHandle::try_primary`].
+    #[must_use]
+    pub fn try_primary(&self) -> Option<PrimaryGuard<S>> {
+        self.handle.try_primary()
     }
 
     /// Takes a snapshot of the state now, and returns when it is durable. Writes go on meanwhile. A
@@ -395,27 +402,9 @@ impl<S: ReplicatedState> Node<S> {
     }
 }
 
-fn no_replica() -> Error {
-    Error::new(ErrorKind::Closed, "this node has no open replica")
-}
-
-/// Runs blocking work on a thread for it, and passes on its panic.
-async fn blocking_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
-        Ok(done) => done,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down, and is about to drop this task.
-        Err(Err(_)) => std::future::pending().await,
-    }
-}
-
 impl<S: ReplicatedState> Shared<S> {
     fn running(&self) -> Option<Arc<Running<S>>> {
         self.running.read().clone()
-    }
-
-    fn serving_epoch(&self) -> Option<Epoch> {
-        self.running()?.serving_epoch()
     }
 
     /// Writes here if this node is the primary, or else at the primary.
@@ -428,51 +417,21 @@ impl<S: ReplicatedState> Shared<S> {
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
         let command = encode_command(&command, self.local.config.max_command_bytes)?;
         let deadline = Instant::now() + self.local.config.write_timeout;
-        let mut may_be_written = false;
-        loop {
-            let attempt = match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
+        let command = command.as_slice();
+
+        let attempt = || async move {
+            match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
                 Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
-                    let own = Write { command: &command, name, forwarded: None };
-                    running.write(epoch, own, required_version, deadline, execution).await
+                    let own = Write { command, name, forwarded: None };
+                    Some(running.write(epoch, own, required_version, deadline, execution).await)
                 }
-                _ if only_in.is_some() && may_be_written => {
-                    let reason = "the epoch of its guard has ended".to_owned();
-                    return Err(WriteError::InDoubt { reason });
-                }
-                _ if only_in.is_some() => return Err(WriteError::EpochEnded),
+                _ if only_in.is_some() => None,
                 // Boxed, because this large future would otherwise be part of every write.
-                _ => Box::pin(self.forward_write(name, required_version, &command, deadline)).await,
-            };
-            let reason = match attempt {
-                Attempt::Replied(reply, token) => return Ok(Written { reply, token }),
-                Attempt::Overloaded if !may_be_written => return Err(WriteError::Overloaded),
-                Attempt::Overloaded => "the primary is overloaded".to_owned(),
-                Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
-                Attempt::SessionEnded => return Err(WriteError::SessionEnded),
-                Attempt::InvalidCommand(reason) if !may_be_written => {
-                    return Err(WriteError::InvalidCommand { reason });
-                }
-                Attempt::OlderReplica { required, lowest } if !may_be_written => {
-                    return Err(WriteError::OlderReplica { required, lowest });
-                }
-                Attempt::OlderReplica { lowest, .. } => {
-                    format!("a node has gone back to version {lowest} of the commands")
-                }
-                Attempt::NotWritten(reason) | Attempt::InvalidCommand(reason) => reason,
-                Attempt::InDoubt(reason) => {
-                    may_be_written = true;
-                    reason
-                }
-            };
-            // Without a name, a write that may have taken effect must not be repeated.
-            if Instant::now() >= deadline || (may_be_written && name.is_none()) {
-                return Err(if may_be_written {
-                    WriteError::InDoubt { reason }
-                } else {
-                    WriteError::NotWritten { reason }
-                });
+                _ => Some(
+                    Box::pin(self.forward_write(name, required_version, command, deadline)).await,
+                ),
             }
-            sleep(RETRY_INTERVAL).await;
-        }
+        };
+        write_with_retries(name, deadline, attempt).await
     }
 }

@@ -8,7 +8,7 @@ use outrigger_testkit::TIMEOUT;
 use super::tests::{Group, founding_config, wait_for_status};
 use super::{Node, NodeConfig, NodeRole, WriteError};
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
-use crate::{Engine, ErrorKind, check_engine};
+use crate::{Engine, ErrorKind, PrimaryGuard, check_engine};
 
 type LedgerNode = Node<Engine<Ledger>>;
 
@@ -123,9 +123,10 @@ async fn a_change_that_is_not_committed_is_never_read_and_is_gone_after_a_failov
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_conformance_test_catches_each_breach_of_the_wal_rule() {
     let check = |leak| {
-        let group = Group::new(2);
+        let group = Group::new(3);
         let peers = group.peers.clone().try_into().unwrap();
         let execute = |guard: &_, number: u64| {
             drop(Ledger::execute(guard, number.to_le_bytes())?);
@@ -143,6 +144,8 @@ fn the_conformance_test_catches_each_breach_of_the_wal_rule() {
             (Leak::LiveFile, "a snapshot that was held"),
             (Leak::ForgottenLsn, "the store after a crash opens at"),
             (Leak::Fingerprint, "the fingerprint"),
+            (Leak::EarlyRead, "a read during a slow transaction"),
+            (Leak::FailedAppend, "a node after an interrupted transaction"),
         ] {
             scope.spawn(move || {
                 let verdict = check(leak).unwrap_err().to_string();
@@ -150,4 +153,43 @@ fn the_conformance_test_catches_each_breach_of_the_wal_rule() {
             });
         }
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_store_that_does_not_run_ahead_passes_the_conformance_test() {
+    let group = Group::new(3);
+    let peers = group.peers.clone().try_into().unwrap();
+    let execute = |guard: &PrimaryGuard<Engine<PairStore>>, number: u64| {
+        drop(guard.append(PairStore::record("last", number.to_string()))?);
+        Ok(())
+    };
+    let observe = |store: &PairStore| store.get(b"last");
+    check_engine(&Engine::new(PairStore::open), group.dir.path(), &peers, execute, observe)
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_primary_that_steps_down_reveals_no_unlogged_change_and_serves_again() {
+    let group = Group::new(2);
+    let nodes = [open(config(&group, 0)).await, open(config(&group, 1)).await];
+    let guard = nodes[0].primary().await.unwrap();
+    let kept = Ledger::execute(&guard, "kept").unwrap();
+    assert!(kept.committed().await.is_committed());
+
+    let read = nodes[0].read(ReadLevel::Local, |ledger| {
+        ledger.change_without_append();
+        guard.step_down();
+        assert_eq!(guard.append("late").unwrap_err(), WriteError::EpochEnded);
+    });
+    assert_eq!(read.await.unwrap_err().kind(), ErrorKind::NotPrimary);
+    guard.ended().await;
+
+    for node in &nodes {
+        assert_eq!(entries(node).await, hashes(["kept"]));
+        outrigger_testkit::eventually("the status shows the commit", || {
+            let status = node.status().borrow().clone();
+            status.commit.min(status.applied) >= kept.end()
+        });
+    }
 }

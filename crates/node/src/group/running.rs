@@ -5,7 +5,6 @@ use std::future::Future;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
@@ -18,19 +17,17 @@ use super::member::Member;
 use super::protocol::NodeResponse;
 use super::requests::{NodeRequests, NodeService};
 use crate::error::{Error, ErrorKind};
+use crate::handle::OpenState;
 use crate::host::LockedReplica;
 use crate::node_core::Divergence;
 use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{
-    Attempt, Execution, IfDeposed, MAX_MESSAGE_BYTES, Wait, Write, write,
-};
+use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, Write, write};
 use crate::state_machine::{ReplicatedState, WriteName};
 
 pub(super) struct Running<S: ReplicatedState> {
+    pub(super) state: Arc<OpenState<S>>,
     pub(super) member: Arc<Member>,
     pub(super) store: Arc<S::Store>,
-    /// Whether the store has had everything that was committed at some time since it was opened.
-    pub(super) caught_up: AtomicBool,
     commit_seconds: metrics::Histogram,
 }
 
@@ -54,8 +51,8 @@ impl<S: ReplicatedState> Running<S> {
 
         let commit_seconds = super::metrics::commit_seconds(member.replica().metric_labels());
         super::divergence::watch(&member, tasks);
-        let running =
-            Arc::new(Self { member, store, caught_up: AtomicBool::new(false), commit_seconds });
+        let state = OpenState::new(member.replica().clone(), Arc::clone(&store));
+        let running = Arc::new(Self { state, member, store, commit_seconds });
         let service = Arc::downgrade(&running);
         requests.set_service(service);
         Ok(running)
@@ -71,10 +68,6 @@ impl<S: ReplicatedState> Running<S> {
             }
             None => Ok(store),
         }
-    }
-
-    pub(super) fn has_caught_up(&self) -> bool {
-        self.caught_up.load(Ordering::Acquire)
     }
 
     pub(super) fn serving_epoch(&self) -> Option<Epoch> {
@@ -100,11 +93,8 @@ impl<S: ReplicatedState> Running<S> {
             }
         }
 
-        // A write with a name can be repeated at once, which is sooner than its outcome is known.
-        let if_deposed =
-            if command.name.is_some() { IfDeposed::GiveUp } else { IfDeposed::LearnOutcome };
         let level = self.member.local.config.sync_level;
-        let wait = Wait { level, deadline, execution, if_deposed };
+        let wait = Wait { level, deadline, execution };
 
         let began = Instant::now();
         let attempt = write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;

@@ -7,7 +7,7 @@ use outrigger_net::ShardConfig;
 use outrigger_net::rpc::RpcTarget;
 use outrigger_replica::voters::{Acceptor, RegisterValue};
 use outrigger_replica::{Role, StoreFault};
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::conditions::{Divergence, NotCompared, Staleness, Waiting, WaitingFor};
@@ -45,6 +45,13 @@ pub struct NodeStatus {
     pub primary_client_address: Option<String>,
     /// The number of the primary's epoch. It grows with each change of primary in a generation.
     pub epoch: u64,
+    /// The LSN up to which this node knows the log to be committed; zero without an open replica.
+    ///
+    /// This and `applied` are samples for monitoring, which may lag by a moment. Their changes wake
+    /// no watcher of the status; [`Node::changed`](crate::Node::changed) waits for progress.
+    pub commit: Lsn,
+    /// The LSN up to which this node's store has applied the log; zero without an open replica.
+    pub applied: Lsn,
     /// The number of intact members whose logs have caught up, the primary included. Only the
     /// primary knows that, so it is `None` on any other node.
     pub in_sync: Option<usize>,
@@ -158,6 +165,8 @@ impl NodeCore {
             primary: primary.cloned(),
             primary_client_address,
             epoch: config.map_or(0, |config| config.epoch.number),
+            commit: replica.map_or(Lsn::ZERO, |replica| replica.commit),
+            applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
             in_sync: as_primary.map(|primary| primary.mirrors_in_sync + 1),
             // The lead shrinks all the time, and each change of the status wakes its watchers.
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),

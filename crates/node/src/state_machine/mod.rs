@@ -46,7 +46,6 @@ pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 pub use store::MachineStore;
-pub use write::write_locally;
 
 /// A state in memory that changes only by commands.
 ///

@@ -135,20 +135,11 @@ pub(crate) enum Execution {
     Inline,
 }
 
-/// What a writer does if its epoch ends before the write is known to be committed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfDeposed {
-    GiveUp,
-    /// It waits until the next primary's log shows whether the write has survived.
-    LearnOutcome,
-}
-
 /// How a writer waits for its reply.
 pub(crate) struct Wait {
     pub(crate) level: SyncLevel,
     pub(crate) deadline: Instant,
     pub(crate) execution: Execution,
-    pub(crate) if_deposed: IfDeposed,
 }
 
 /// Writes an encoded command, if this replica is the primary of `epoch`.
@@ -157,7 +148,7 @@ pub(crate) async fn write<S: ReplicatedState>(
     store: &S::Store,
     epoch: Epoch,
     Write { command, name, forwarded }: Write<'_>,
-    Wait { level, deadline, execution, if_deposed }: Wait,
+    Wait { level, deadline, execution }: Wait,
 ) -> Attempt<S::Reply> {
     let stamp = Stamp::new(epoch.number, SystemTime::now());
     let ticket = S::replies(store).reserve(forwarded);
@@ -166,19 +157,20 @@ pub(crate) async fn write<S: ReplicatedState>(
         Err(error) => return Attempt::InvalidCommand(error.to_string()),
     };
     let pending = match replica.append_batch_in(Some(epoch), &[&record]) {
-        Ok(pending) => pending,
+        Ok(pending) => pending.with_level(level),
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => return Attempt::Overloaded,
         Err(error) => return Attempt::NotWritten(error.to_string()),
     };
 
+    let pending = match execution {
+        Execution::Background => pending,
+        Execution::Inline => pending.inline(),
+    };
     let applied = async {
-        if level > SyncLevel::Durable && !pending.reached(level).await.is_committed() {
+        if level > SyncLevel::Durable && !pending.committed().await.is_committed() {
             return Err(ReplicaError::NotPrimary);
         }
-        match execution {
-            Execution::Background => pending.applied().await,
-            Execution::Inline => pending.applied_inline().await,
-        }
+        pending.applied().await
     };
 
     let token = pending.token();
@@ -186,7 +178,8 @@ pub(crate) async fn write<S: ReplicatedState>(
     // A primary that is cut off from the others waits until it can reach them again.
     match timeout_at(deadline, applied).await {
         Ok(Ok(())) => {}
-        Ok(Err(ReplicaError::NotPrimary)) if if_deposed == IfDeposed::LearnOutcome => {
+        // A write with a name can be repeated at once, which is sooner than its outcome is known.
+        Ok(Err(ReplicaError::NotPrimary)) if name.is_none() => {
             // This replica applies a write that has survived as a mirror, and so gets its reply.
             // The wait is boxed, because it would otherwise enlarge the future of every write.
             let time_left = deadline.saturating_duration_since(Instant::now());
@@ -208,40 +201,5 @@ pub(crate) async fn write<S: ReplicatedState>(
     match ticket.take() {
         Some(reply) => Attempt::applied(reply, token),
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
-    }
-}
-
-/// Writes a command to a replica, once and without forwarding it.
-///
-/// # Errors
-/// [`WriteError::NotWritten`] if the replica is not the primary.
-pub async fn write_locally<S: ReplicatedState>(
-    replica: &Replica,
-    store: &S::Store,
-    name: Option<WriteName>,
-    command: &S::Command,
-    deadline: Instant,
-) -> Result<S::Reply, WriteError> {
-    let command = encode_command(command, MAX_MESSAGE_BYTES)?;
-    let epoch = replica.status().serving_epoch.unwrap_or(Epoch::NONE);
-    let wait = Wait {
-        level: SyncLevel::Durable,
-        deadline,
-        execution: Execution::Background,
-        if_deposed: IfDeposed::GiveUp,
-    };
-    let own = Write { command: &command, name, forwarded: None };
-    match write::<S>(replica, store, epoch, own, wait).await {
-        Attempt::Replied(reply, _) => Ok(reply),
-        Attempt::Overloaded => Err(WriteError::Overloaded),
-        Attempt::SessionEnded => Err(WriteError::SessionEnded),
-        Attempt::InvalidCommand(reason) => Err(WriteError::InvalidCommand { reason }),
-        Attempt::OlderReplica { required, lowest } => {
-            Err(WriteError::OlderReplica { required, lowest })
-        }
-        Attempt::NotWritten(reason) => Err(WriteError::NotWritten { reason }),
-        Attempt::InDoubt(reason) | Attempt::ReplyLost(reason) => {
-            Err(WriteError::InDoubt { reason })
-        }
     }
 }

@@ -31,6 +31,8 @@ pub enum Input {
     HostFault(Option<HostFault>),
     /// No majority of the voters answers the primary of this epoch, so it steps down.
     QuorumLost(Epoch),
+    /// The store cannot go on in this epoch, so the primary ends it and proposes the next one.
+    AbandonEpoch(Epoch),
     /// A dialled connection is established.
     Connected(LinkId),
     /// A message arrived.

@@ -219,6 +219,18 @@ impl ReplicaCore {
         }
     }
 
+    /// To the others this is a restart of the primary, so it needs no rule of its own (S5).
+    pub(super) fn abandon_epoch(&mut self, epoch: Epoch, out: &mut Vec<Action>) {
+        if self.serving_epoch() != Some(epoch) {
+            return;
+        }
+
+        self.step_down("its store has given up the epoch", out);
+        if !self.is_closing {
+            self.propose_epoch_if_primary(out);
+        }
+    }
+
     pub(super) fn on_quorum_lost(&mut self, epoch: Epoch, out: &mut Vec<Action>) {
         if self.control.epoch == epoch && self.phase.peers().is_some() {
             self.step_down("no majority of the voters answers it", out);

@@ -321,6 +321,7 @@ impl ReplicaCore {
             Input::MirrorDiskFailed(mirror) => self.on_mirror_disk_failed(mirror, out),
             Input::HostFault(fault) => self.host_fault = fault,
             Input::StoreBusy(is_busy) => self.is_store_busy = is_busy,
+            Input::AbandonEpoch(epoch) => self.abandon_epoch(epoch, out),
             Input::QuorumLost(epoch) => self.on_quorum_lost(epoch, out),
             Input::Applied(to) => self.apply_queue.on_applied(to),
             Input::AwaitLevel { epoch, level, end } => {

@@ -5,17 +5,18 @@
 
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use outrigger_wal::{AppendEpoch, Appender, Epoch, Error, Lsn, LsnRange, Watermark};
+use outrigger_wal::{AppendEpoch, Appender, Epoch, Error, Lsn, LsnRange, Wait, Watermark};
 use parking_lot::Mutex;
 
 use super::convoy::Convoy;
 use super::driver::Shared;
 use super::metrics::CommitTimer;
+use super::parking::block_for;
 use super::{ReadToken, ReplicaError};
 use crate::core::{Fitness, Input, Levels, SyncLevel};
 
@@ -122,8 +123,8 @@ pub enum CommitOutcome {
         /// The end of its last record.
         end: Lsn,
     },
-    /// The epoch ended before the write was known to be committed. A read with its
-    /// [token](PendingCommit::token) tells later what became of it.
+    /// The epoch has ended, or the time limit has passed, before the write was known to be committed.
+    /// A read with its [token](PendingCommit::token) tells later what became of it.
     InDoubt {
         /// The epoch in which it was appended.
         epoch: Epoch,
@@ -142,21 +143,67 @@ impl CommitOutcome {
 
 /// Records that were appended and whose outcome is not known yet. Dropping it only ends the wait;
 /// the write itself continues.
+///
+/// Wait for the outcome with [`committed`](Self::committed) in a task, or with [`wait`](Self::wait)
+/// on a thread. The same write can be awaited several times, with different options:
+///
+/// ```
+/// # use std::time::Duration;
+/// # fn run(commit: outrigger_replica::PendingCommit) {
+/// let commit = commit.with_timeout(Duration::from_secs(5));
+/// if !commit.wait().is_committed() {
+///     println!("in doubt; ask again later with {}", commit.token());
+/// }
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use = "a write is not committed until `committed` says so"]
 pub struct PendingCommit {
     handle: Arc<EpochHandle>,
     range: LsnRange,
     timer: Option<CommitTimer>,
+    level: SyncLevel,
+    timeout: Option<Duration>,
+    is_inline: bool,
 }
 
 impl PendingCommit {
     pub(super) const fn new(handle: Arc<EpochHandle>, range: LsnRange) -> Self {
-        Self { handle, range, timer: None }
+        Self {
+            handle,
+            range,
+            timer: None,
+            level: SyncLevel::Durable,
+            timeout: None,
+            is_inline: false,
+        }
     }
 
     pub(super) const fn timed(mut self, timer: CommitTimer) -> Self {
         self.timer = Some(timer);
+        self
+    }
+
+    /// Sets what [`committed`](Self::committed) and [`wait`](Self::wait) wait for, like PostgreSQL's
+    /// `synchronous_commit`. The default is [`SyncLevel::Durable`], and lower levels may end as
+    /// [`CommitOutcome::Accepted`].
+    pub const fn with_level(mut self, level: SyncLevel) -> Self {
+        self.level = level;
+        self
+    }
+
+    /// Limits the time of each wait. The write is in doubt after that time, and may still commit.
+    /// By default a wait lasts until the epoch ends.
+    pub const fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Lets the thread that polls [`applied`](Self::applied) sync and apply a small write itself if
+    /// the disk and the store are idle, which lowers the latency. It blocks for that long, even if
+    /// they hang, so a time limit overrides this. It does not block while it waits for mirrors.
+    pub const fn inline(mut self) -> Self {
+        self.is_inline = true;
         self
     }
 
@@ -203,12 +250,15 @@ impl PendingCommit {
 
     /// Waits for the outcome.
     ///
+    /// # Durability
+    /// That of the [level](Self::with_level).
+    ///
     /// # Cancel safety
     /// Dropping the future reports nothing. The write continues.
     pub async fn committed(&self) -> CommitOutcome {
         self.flush();
-        let ended = self.handle.commit.wait(self.range.end).await;
-        self.outcome(SyncLevel::Durable, ended.is_ok())
+        let ended = self.within_timeout(self.reach_level()).await;
+        self.outcome(matches!(ended, Ok(Ok(_))))
     }
 
     /// Waits until the write is committed and this replica's store has applied it. That wakes the
@@ -216,7 +266,8 @@ impl PendingCommit {
     /// 3 ms late while the one before it is under way.
     ///
     /// # Errors
-    /// The write may have taken effect in both cases:
+    /// The write may have taken effect in each case:
+    /// - [`ReplicaError::Timeout`] after the [time limit](Self::with_timeout)
     /// - [`ReplicaError::NotPrimary`] if the epoch has ended before the commit, or because this
     ///   replica could not work
     /// - [`ReplicaError::Down`] if the replica has failed or was closed
@@ -224,6 +275,13 @@ impl PendingCommit {
     /// # Cancel safety
     /// The same as for [`PendingCommit::committed`].
     pub async fn applied(&self) -> Result<(), ReplicaError> {
+        if self.is_inline && self.timeout.is_none() {
+            self.commit_and_apply_inline().await;
+        }
+        self.within_timeout(pin!(self.applied_in_convoy())).await?
+    }
+
+    async fn applied_in_convoy(&self) -> Result<(), ReplicaError> {
         let handle = &*self.handle;
         let end = self.range.end;
         handle.convoy.lock().join(end);
@@ -252,18 +310,9 @@ impl PendingCommit {
         Ok(())
     }
 
-    /// As [`PendingCommit::applied`], but the polling thread itself syncs and applies a small write
-    /// if the disk and the store are idle. It blocks for that long, even if they hang, but not
-    /// while it waits for mirrors.
-    ///
-    /// # Errors
-    /// As [`PendingCommit::applied`].
-    ///
-    /// # Cancel safety
-    /// The same as for [`PendingCommit::committed`].
-    pub async fn applied_inline(&self) -> Result<(), ReplicaError> {
+    async fn commit_and_apply_inline(&self) {
         if self.handle.convoy.lock().is_held() {
-            return self.applied().await;
+            return;
         }
 
         let claim = self.handle.shared.upgrade().map(|shared| shared.applier.claim(self.range.end));
@@ -277,18 +326,29 @@ impl PendingCommit {
                 drop(claim);
             }
         }
-
-        self.applied().await
     }
 
     /// Blocks until the outcome is known.
     ///
-    /// If no other write is in flight, the calling thread performs this one itself. If the disk
-    /// hangs then, this call hangs as well. A wait for another thread's write ends with the epoch.
+    /// Without a [time limit](Self::with_timeout), the calling thread performs the write itself if
+    /// no other one is in flight. If the disk hangs then, this call hangs as well, even beyond the
+    /// end of the epoch.
+    ///
+    /// # Durability
+    /// That of the [level](Self::with_level).
     pub fn wait(&self) -> CommitOutcome {
-        self.flush_with(Shared::drive_and_write);
-        let ended = self.handle.commit.wait(self.range.end).blocking();
-        self.outcome(SyncLevel::Durable, ended.is_ok())
+        if self.timeout.is_none() && self.level == SyncLevel::Durable {
+            self.flush_with(Shared::drive_and_write);
+        } else {
+            self.flush();
+        }
+
+        let wait = self.reach_level();
+        let ended = match self.timeout {
+            Some(timeout) => block_for(timeout, wait),
+            None => Some(wait.blocking()),
+        };
+        self.outcome(matches!(ended, Some(Ok(_))))
     }
 
     /// Blocks until the write is committed, and returns whether it is. It gives up when the epoch
@@ -302,53 +362,13 @@ impl PendingCommit {
         let Some(shared) = self.handle.shared.upgrade() else { return self.is_committed() };
 
         let epoch = self.handle.epoch;
-        shared.wait_until(Duration::MAX, |status| {
+        shared.wait_until(self.timeout.unwrap_or(Duration::MAX), |status| {
             status.commit >= self.end() || status.fitness != Fitness::Working(epoch)
         });
 
         // The status is published before the writers are woken.
         let status = shared.status();
         (status.serving_epoch == Some(epoch) && status.commit >= self.end()) || self.is_committed()
-    }
-
-    /// Waits until the write has reached a sync level. Levels below [`SyncLevel::Durable`] end as
-    /// [`CommitOutcome::Accepted`]. The same write may be awaited again at a higher level.
-    ///
-    /// # Durability
-    /// As the level says.
-    ///
-    /// # Cancel safety
-    /// The same as for [`PendingCommit::committed`].
-    pub async fn reached(&self, level: SyncLevel) -> CommitOutcome {
-        self.flush();
-        let wait = self.mark(level).wait(self.range.end);
-        self.request_level(level);
-        let ended = wait.await;
-        self.outcome(level, ended.is_ok())
-    }
-
-    /// Blocks until the write has reached a sync level, like [`PendingCommit::reached`].
-    pub fn wait_level(&self, level: SyncLevel) -> CommitOutcome {
-        self.flush();
-        self.request_level(level);
-        let ended = self.mark(level).wait(self.range.end).blocking();
-        self.outcome(level, ended.is_ok())
-    }
-
-    /// Polls for the outcome for up to `spin_for`, then blocks like [`PendingCommit::wait`]. A
-    /// sleeping thread is woken some 10 to 50 us late. A polling thread occupies a CPU that others
-    /// could use.
-    pub fn wait_spinning(&self, spin_for: Duration) -> CommitOutcome {
-        if spin_for.is_zero() {
-            return self.wait();
-        }
-
-        self.flush();
-        let started_at = Instant::now();
-        while !self.is_committed() && started_at.elapsed() < spin_for {
-            std::hint::spin_loop();
-        }
-        self.wait()
     }
 
     /// Starts the write of the appended records, unless a running write will do so when it
@@ -367,6 +387,28 @@ impl PendingCommit {
         {
             drive(&shared);
         }
+    }
+
+    async fn within_timeout<T>(
+        &self,
+        wait: impl Future<Output = T> + Unpin,
+    ) -> Result<T, ReplicaError> {
+        let Some(timeout) = self.timeout else { return Ok(wait.await) };
+        // Every wait of a replica that is gone has ended already.
+        let Some(shared) = self.handle.shared.upgrade() else { return Ok(wait.await) };
+
+        // The timer is boxed, because it would otherwise enlarge the future of every write.
+        tokio::select! {
+            biased;
+            done = wait => Ok(done),
+            () = Box::pin(shared.links.sleep(timeout)) => Err(ReplicaError::Timeout { waited: timeout }),
+        }
+    }
+
+    fn reach_level(&self) -> Wait {
+        let wait = self.mark(self.level).wait(self.range.end);
+        self.request_level(self.level);
+        wait
     }
 
     fn mark(&self, level: SyncLevel) -> &Arc<Watermark> {
@@ -394,12 +436,12 @@ impl PendingCommit {
         }
     }
 
-    fn outcome(&self, level: SyncLevel, reached: bool) -> CommitOutcome {
+    fn outcome(&self, reached: bool) -> CommitOutcome {
         let epoch = self.handle.epoch;
         let end = self.range.end;
         if !reached {
             CommitOutcome::InDoubt { epoch, end }
-        } else if level < SyncLevel::Durable && self.handle.commit.reached() < end {
+        } else if self.level < SyncLevel::Durable && self.handle.commit.reached() < end {
             CommitOutcome::Accepted { epoch, end }
         } else {
             self.stop_timer();

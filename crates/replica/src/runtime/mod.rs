@@ -26,6 +26,7 @@ mod fingerprints;
 mod metrics;
 mod open;
 mod ordered_append;
+mod parking;
 mod reads;
 mod request_port;
 pub(crate) mod seeded_log;
@@ -392,8 +393,7 @@ impl Replica {
     /// failed. Nothing was appended then.
     ///
     /// # Durability
-    /// None. Wait for [`PendingCommit::committed`], or for another level with
-    /// [`PendingCommit::reached`].
+    /// None. Wait for [`PendingCommit::committed`].
     ///
     /// Records that are written together share a block of at least 4 KiB. The record is written and
     /// replicated when someone waits for it, when the [`PendingCommit`] is dropped, or when its
@@ -462,6 +462,14 @@ impl Replica {
         max_pause: Duration,
     ) -> Result<(), ReplicaError> {
         self.shared.request_switchover(to, max_pause)
+    }
+
+    /// Ends `epoch` if this replica still serves in it, and proposes the next one, as it would after
+    /// a restart. Once this has returned, the epoch takes no more records, and those that are not
+    /// committed are in doubt. It waits for neither a disk nor the store.
+    pub fn abandon_epoch(&self, epoch: Epoch) {
+        self.shared.push(Input::AbandonEpoch(epoch));
+        self.shared.wait_until(Duration::MAX, |status| status.serving_epoch != Some(epoch));
     }
 
     /// Waits until the store has applied all records up to `lsn`.

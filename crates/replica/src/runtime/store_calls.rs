@@ -50,7 +50,21 @@ impl Replica {
         store: &dyn StateStore,
         keep_going: &mut dyn FnMut(u64) -> bool,
     ) -> Result<(), StoreError> {
-        self.store_calls().call(StoreCall::Verify, || store.verify(keep_going))
+        let calls = self.store_calls();
+        let is_needed = || !calls.faults.lock().is_corruption_reported();
+        calls
+            .call(StoreCall::Verify, || store.verify(&mut |bytes| is_needed() && keep_going(bytes)))
+    }
+
+    /// Records a corruption that a user of the store has found, as if [`StateStore::verify`] had
+    /// returned it. It shows until the replica is closed, because `verify` may be unable to find it.
+    pub fn report_store_corruption(&self, reason: String) {
+        let calls = self.store_calls();
+        let mut faults = calls.faults.lock();
+        if let Some(fault) = faults.report_corruption(reason) {
+            tracing::error!("{fault}");
+        }
+        calls.publish(&faults);
     }
 
     /// Runs `work`, which uses this replica's store. If it panics, the replica fails, and the result

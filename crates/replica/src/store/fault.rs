@@ -36,7 +36,7 @@ pub enum StoreCall {
 }
 
 impl StoreFault {
-    /// Returns whether the check of the store's files has found them corrupt.
+    /// Returns whether the store's files were found to be corrupt.
     #[must_use]
     pub const fn is_corruption(&self) -> bool {
         matches!((self.call, &self.error), (StoreCall::Verify, StoreError::Corrupt { .. }))
@@ -73,22 +73,50 @@ impl fmt::Display for StoreCall {
 
 /// The calls of one store whose latest attempt has failed.
 #[derive(Default)]
-pub(crate) struct StoreFaults(BTreeMap<StoreCall, StoreFault>);
+pub(crate) struct StoreFaults {
+    by_call: BTreeMap<StoreCall, StoreFault>,
+    /// A corruption that a user of the store has found. No call cures it.
+    reported: Option<StoreFault>,
+}
 
 impl StoreFaults {
     /// Records an error, and returns the fault unless the same error is recorded already.
     pub(crate) fn insert(&mut self, call: StoreCall, error: &StoreError) -> Option<&StoreFault> {
-        let is_repeated = self.0.contains_key(&call);
-        let before = self.0.insert(call, StoreFault { call, error: error.clone(), is_repeated });
-        if before.is_some_and(|before| before.error == *error) { None } else { self.0.get(&call) }
+        let is_repeated = self.by_call.contains_key(&call);
+        let before =
+            self.by_call.insert(call, StoreFault { call, error: error.clone(), is_repeated });
+        if before.is_some_and(|before| before.error == *error) {
+            None
+        } else {
+            self.by_call.get(&call)
+        }
     }
 
     /// Records a success, and returns whether that has cured a fault.
     pub(crate) fn cure(&mut self, call: StoreCall) -> bool {
-        self.0.remove(&call).is_some()
+        self.by_call.remove(&call).is_some()
+    }
+
+    /// Returns the fault, unless an earlier one was reported.
+    pub(crate) fn report_corruption(&mut self, reason: String) -> Option<&StoreFault> {
+        if self.is_corruption_reported() {
+            return None;
+        }
+
+        let error = StoreError::Corrupt { place: "the store".to_owned(), what: reason };
+        Some(self.reported.insert(StoreFault {
+            call: StoreCall::Verify,
+            error,
+            is_repeated: false,
+        }))
+    }
+
+    pub(crate) const fn is_corruption_reported(&self) -> bool {
+        self.reported.is_some()
     }
 
     pub(crate) fn worst(&self) -> Option<&StoreFault> {
-        self.0.values().find(|fault| fault.calls_for_switchover()).or(self.0.values().next())
+        let faults = self.reported.iter().chain(self.by_call.values());
+        faults.min_by_key(|fault| (!fault.is_corruption(), !fault.calls_for_switchover()))
     }
 }

@@ -1,28 +1,29 @@
 //! Work that only the primary may do, fenced by its epoch.
 
 use outrigger_wal::{ClusterId, Epoch};
-use tokio::time::sleep;
 
-use super::{Node, NodeRole, RETRY_INTERVAL, WriteError, WriteOptions, Written};
-use crate::Error;
+use super::{StateHandle, WriteOptions, Written};
+#[cfg(doc)]
+use crate::Node;
 use crate::state_machine::ReplicatedState;
+use crate::{Error, WriteError};
 
-/// One epoch in which a node is the primary, from [`Node::primary`].
+/// One epoch in which a node or an instance is the primary, from [`StateHandle::primary`].
 ///
-/// A primary that is cut off learns late that it was replaced, so two nodes can have a guard at the
-/// same time. Only the newer one can [`write`](Self::write). Give other systems the
+/// A primary that is cut off learns late that it was replaced, so two replicas can have a guard at
+/// the same time. Only the newer one can [`write`](Self::write). Give other systems the
 /// [`group`](Self::group) and the [`epoch`](Self::epoch), so that they can refuse the older one, too.
 ///
 /// Like a clone of its node, a guard keeps the node open. Dropping it changes no role.
 pub struct PrimaryGuard<S: ReplicatedState> {
-    pub(super) node: Node<S>,
-    pub(super) epoch: Epoch,
+    pub(super) handle: StateHandle<S>,
+    pub(crate) epoch: Epoch,
     group: ClusterId,
 }
 
 impl<S: ReplicatedState> Clone for PrimaryGuard<S> {
     fn clone(&self) -> Self {
-        Self { node: self.node.clone(), epoch: self.epoch, group: self.group }
+        Self { handle: self.handle.clone(), epoch: self.epoch, group: self.group }
     }
 }
 
@@ -32,48 +33,38 @@ impl<S: ReplicatedState> std::fmt::Debug for PrimaryGuard<S> {
     }
 }
 
-impl<S: ReplicatedState> Node<S> {
-    /// Waits, without a time limit, until this node is the primary. Its state then has every
+impl<S: ReplicatedState> StateHandle<S> {
+    /// Waits, without a time limit, until this replica is the primary. Its state then has every
     /// command of the earlier epochs.
     ///
     /// # Errors
-    /// [`ErrorKind::Closed`](crate::ErrorKind::Closed) once the node has failed or is shut down.
+    /// [`ErrorKind::Closed`](crate::ErrorKind::Closed) once the replica has failed or is shut down.
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
     pub async fn primary(&self) -> Result<PrimaryGuard<S>, Error> {
-        let mut status = self.status();
+        let is_decided = || self.owner.check_open().is_err() || self.try_primary().is_some();
         loop {
-            self.shared.check_open()?;
+            self.owner.check_open()?;
             if let Some(guard) = self.try_primary() {
                 return Ok(guard);
             }
-
-            let role = status.borrow().role;
-            if role == NodeRole::Primary {
-                sleep(RETRY_INTERVAL).await;
-            } else {
-                self.shared.unless_closed(status.changed()).await;
-            }
+            self.owner.until(&is_decided).await;
         }
     }
 
-    /// As [`Node::primary`], but returns `None` instead of waiting.
+    /// As [`Self::primary`], but returns `None` instead of waiting.
     #[must_use]
     pub fn try_primary(&self) -> Option<PrimaryGuard<S>> {
-        let epoch = self.shared.serving_epoch()?;
-
-        // The status follows the replica a moment later. It has to show the epoch first, because
-        // `ended` waits for it to change.
-        let status = self.shared.local.status.borrow();
-        let is_shown = status.role == NodeRole::Primary && status.epoch == epoch.number;
-        let group = status.group?;
-        is_shown.then(|| PrimaryGuard { node: self.clone(), epoch, group })
+        let state = self.owner.open_state()?;
+        let epoch = state.replica.serving_epoch()?;
+        let group = state.replica.identity().cluster;
+        self.owner.shows_primary(epoch).then(|| PrimaryGuard { handle: self.clone(), epoch, group })
     }
 }
 
 impl<S: ReplicatedState> PrimaryGuard<S> {
-    /// Returns the id of the group with its generation, which is greater after each
+    /// Returns the id of the group or cluster with its generation, which is greater after each
     /// [forced recovery](Node::force_primary).
     #[must_use]
     pub const fn group(&self) -> ClusterId {
@@ -89,15 +80,35 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
         self.epoch.number
     }
 
-    /// Waits until the node has stopped serving in this epoch.
+    /// Waits until the replica has stopped serving in this epoch.
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
     pub async fn ended(&self) {
-        let (shared, mut status) = (&self.node.shared, self.node.status());
-        while shared.check_open().is_ok() && shared.serving_epoch() == Some(self.epoch) {
-            shared.unless_closed(status.changed()).await;
+        let owner = &self.handle.owner;
+        let serving_epoch = || owner.open_state()?.replica.serving_epoch();
+        owner.until(&|| owner.check_open().is_err() || serving_epoch() != Some(self.epoch)).await;
+    }
+
+    /// Ends this epoch, unless it has ended already. Writes that are not committed yet are then in
+    /// doubt. This replica or another one begins the next epoch, as after a restart.
+    ///
+    /// An engine that [runs ahead](outrigger_replica::StateStore::runs_ahead) calls this when it has
+    /// made a change that it can neither log nor undo, before it releases its lock. No later append
+    /// succeeds, no read that may have seen the change is answered, and the store is reopened from
+    /// its checkpoint. The WAL rule still applies to that change.
+    ///
+    /// It waits for neither a disk nor the store.
+    pub fn step_down(&self) {
+        if let Some(state) = self.handle.owner.open_state() {
+            state.replica.abandon_epoch(self.epoch);
         }
+    }
+
+    /// Returns the handle from which this guard was taken.
+    #[must_use]
+    pub const fn handle(&self) -> &StateHandle<S> {
+        &self.handle
     }
 
     /// As [`Node::write`], but the command is written in this epoch or not at all.
@@ -118,6 +129,6 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
         command: S::Command,
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
-        self.node.shared.write(command, options, Some(self.epoch)).await
+        self.handle.owner.write_in(self.epoch, command, options).await
     }
 }

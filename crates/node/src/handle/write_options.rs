@@ -5,7 +5,7 @@ use outrigger_replica::ReadToken;
 use crate::state_machine::WriteName;
 use crate::state_machine::write::Execution;
 
-/// The options of [`Node::write_with`](super::Node::write_with). They can be combined.
+/// The options of [`Node::write_with`](crate::Node::write_with). They can be combined.
 ///
 /// ```
 /// # use outrigger_node::{Node, StateMachine, WriteError, WriteOptions, Written};
@@ -19,13 +19,13 @@ use crate::state_machine::write::Execution;
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct WriteOptions {
-    pub(super) name: Option<WriteName>,
-    pub(super) required_version: u32,
-    pub(super) execution: Execution,
+    pub(crate) name: Option<WriteName>,
+    pub(crate) required_version: u32,
+    pub(crate) execution: Execution,
 }
 
 impl WriteOptions {
-    /// Returns the options of a plain [`write`](super::Node::write).
+    /// Returns the options of a plain [`write`](crate::Node::write).
     pub const fn new() -> Self {
         Self { name: None, required_version: 0, execution: Execution::Background }
     }
@@ -37,15 +37,15 @@ impl WriteOptions {
     /// `session` must be unique; each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
     /// for each client, not for each command. Writes of a session that has ended fail with
-    /// [`SessionEnded`](super::WriteError::SessionEnded), unless 262,144 others have ended since.
+    /// [`SessionEnded`](crate::WriteError::SessionEnded), unless 262,144 others have ended since.
     pub const fn once(self, session: u128, sequence: u64) -> Self {
         Self { name: Some(WriteName { session, sequence }), ..self }
     }
 
     /// Says that only a node with at least this
-    /// [`command_version`](super::NodeConfig::command_version) can apply the command. While any node
+    /// [`command_version`](crate::NodeConfig::command_version) can apply the command. While any node
     /// that holds the data has a lower one, the primary refuses the write with
-    /// [`OlderReplica`](super::WriteError::OlderReplica).
+    /// [`OlderReplica`](crate::WriteError::OlderReplica).
     pub const fn require_version(self, version: u32) -> Self {
         Self { required_version: version, ..self }
     }

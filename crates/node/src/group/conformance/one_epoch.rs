@@ -1,4 +1,4 @@
-//! Tests an engine on real nodes, above all for the WAL rule.
+//! The checks of an engine within one epoch, above all of the WAL rule.
 //!
 //! The group is a pair that commits only on both replicas. So once the mirror is shut down, the
 //! primary goes on executing transactions that cannot commit.
@@ -7,47 +7,28 @@
 //! primary's own vote. A long `takeover` would not be enough, because connections time out on a busy
 //! machine, and a closed connection counts as a primary that has exited.
 
-use std::error::Error;
 use std::fmt::Debug;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc::channel;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
 
-use super::{Node, NodeConfig, PrimaryGuard};
-use crate::engine::Engine;
+use super::{PATIENCE, Subject, TRANSACTIONS_PER_STEP, Verdict, expect_equal, join};
 use crate::settings::DAY;
 use crate::state_machine::copy_files;
+use crate::{Engine, Node, NodeConfig, PrimaryGuard};
 
-type Verdict = Result<(), Box<dyn Error + Send + Sync>>;
+/// How long a slow transaction waits for a reader and a snapshot, which may be waiting for its lock.
+const SLOW_TRANSACTION: Duration = Duration::from_secs(3);
 
-const BEFORE_SNAPSHOT: Range<u64> = 0..10;
-const AFTER_SNAPSHOT: Range<u64> = 10..20;
-const UNCOMMITTED: Range<u64> = 20..40;
-/// How long a step may take on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
-
-/// Checks that a mirror replays what the primary has executed, and that a store which
-/// [runs ahead](StateStore::runs_ahead) keeps uncommitted changes out of its checkpoints, snapshots
-/// and fingerprints. It blocks for a few seconds, and cuts no power, so it finds no missing sync.
-///
-/// - `dir` is an empty directory, and `peers` are two free loopback addresses.
-/// - `execute` runs a transaction that leaves a trace of its number in the store. It must not wait
-///   for the commit.
-/// - `observe` returns the content of a store, with the changes that are not committed yet.
-///
-/// # Errors
-/// The first promise that the engine has broken, or the error of a node or of `execute`. A store
-/// that does not run ahead is refused; `outrigger_replica::conformance` has the tests for that.
-pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
-    engine: &Engine<S>,
+pub(super) fn check<S: StateStore, T: PartialEq + Debug + Send>(
+    subject: &Subject<'_, S, T>,
     dir: &Path,
-    peers: &[String; 2],
-    execute: impl Fn(&PrimaryGuard<Engine<S>>, u64) -> Result<(), Box<dyn Error + Send + Sync>>,
-    observe: impl Fn(&S) -> T,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+    peers: &[String],
+) -> Verdict {
+    let Subject { engine, observe, .. } = *subject;
     let open = |name: &str, address: &String| {
         let config = NodeConfig::new(dir.join(name), address, peers)
             .with_init(true)
@@ -61,39 +42,36 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
 
     let guard = primary.blocking().primary()?;
     let store = guard.store()?;
-    if !store.runs_ahead() {
-        return Err("the store does not declare that it runs ahead".into());
-    }
-    let commit = |numbers: Range<u64>| -> Result<T, Box<dyn Error + Send + Sync>> {
-        for number in numbers {
-            execute(&guard, number)?;
-        }
-
-        // The read then waits until the store has been advanced past these commits.
-        guard.blocking().confirm_read()?;
-        let state = primary.blocking().read(ReadLevel::Linearizable, &observe)?;
+    let commit = || -> Verdict<T> {
+        let state = subject.commit(&guard)?;
         primary.blocking().take_snapshot()?;
         Ok(state)
     };
 
-    let earlier = commit(BEFORE_SNAPSHOT)?;
+    let earlier = commit()?;
     let held = store.snapshot()?;
-    let committed = commit(AFTER_SNAPSHOT)?;
+    let committed = commit()?;
     held.write_to(&dir.join("held"))?;
-    let copy = observe(&engine.open(&dir.join("held"))?);
+    let copy = subject.read_files(&dir.join("held"))?;
     expect_equal("a snapshot that was held during a checkpoint", &copy, &earlier)?;
 
-    let replayed = mirror.blocking().read(ReadLevel::Linearizable, &observe)?;
+    primary.blocking().take_snapshot()?;
+    check_slow_transaction(subject, &guard, &dir.join("slow"), &committed)?;
+    let committed = subject.settle(&guard)?;
+
+    let replayed = subject.read(&mirror)?;
     expect_equal("the mirror", &replayed, &committed)?;
     let mirrors_fingerprint = mirror.blocking().read(ReadLevel::Local, fingerprint)??;
     primary.blocking().take_snapshot()?;
     let checkpointed = store.checkpointed();
     mirror.blocking().shutdown()?;
 
-    for number in UNCOMMITTED {
-        execute(&guard, number)?;
+    if store.runs_ahead() {
+        for _ in 0..2 * TRANSACTIONS_PER_STEP {
+            subject.execute(&guard)?;
+        }
     }
-    if observe(&store) == committed {
+    if committed == earlier || (store.runs_ahead() && observe(&store) == committed) {
         return Err("`observe` does not show what `execute` has changed".into());
     }
     if let (Some(found), Some(expected)) = (fingerprint(&*store)?, mirrors_fingerprint) {
@@ -102,8 +80,8 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
 
     let snapshot = dir.join("snapshot");
     let (done, saved) = channel();
-    std::thread::scope(|scope| {
-        scope.spawn(|| done.send(save(&*store, &snapshot)).is_ok());
+    thread::scope(|scope| {
+        scope.spawn(|| done.send(save(&guard, &snapshot)).is_ok());
         let saved = saved.recv_timeout(PATIENCE);
         primary.blocking().shutdown()?;
         saved.map_err(|_| "a snapshot waits for the mirror, which may be waiting for a snapshot")?
@@ -137,19 +115,51 @@ pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug>(
     Ok(())
 }
 
-fn save(store: &impl StateStore, snapshot_dir: &Path) -> Verdict {
-    store.checkpoint()?;
-    store.snapshot()?.write_to(snapshot_dir)?;
+/// A reader or a snapshot may wait for a transaction, but must not see its changes before its append.
+fn check_slow_transaction<S: StateStore, T: PartialEq + Debug + Send>(
+    subject: &Subject<'_, S, T>,
+    guard: &PrimaryGuard<Engine<S>>,
+    snapshot_dir: &Path,
+    committed: &T,
+) -> Verdict {
+    thread::scope(|scope| {
+        let (outcome, beside) = subject.during_transaction(guard, || {
+            let reader =
+                scope.spawn(|| guard.handle().blocking().read(ReadLevel::Local, subject.observe));
+            let saver = scope.spawn(|| save(guard, snapshot_dir));
+
+            let began = Instant::now();
+            let is_over = || {
+                (reader.is_finished() && saver.is_finished()) || began.elapsed() > SLOW_TRANSACTION
+            };
+            while !is_over() {
+                thread::sleep(SLOW_TRANSACTION / 100);
+            }
+            (reader.is_finished(), reader, saver.is_finished(), saver)
+        })?;
+        let (has_read, reader, has_saved, saver) = beside;
+
+        outcome?;
+        join(saver)?;
+        let read = join(reader)?;
+        if has_read {
+            expect_equal("a read during a slow transaction", &read, committed)?;
+        }
+        if has_saved {
+            let saved = subject.read_files(snapshot_dir)?;
+            expect_equal("a snapshot during a slow transaction", &saved, committed)?;
+        }
+        Ok(())
+    })
+}
+
+fn save<S: StateStore + 'static>(guard: &PrimaryGuard<Engine<S>>, snapshot_dir: &Path) -> Verdict {
+    let (store, replica) = guard.store_and_replica()?;
+    replica.checkpoint(&*store)?;
+    replica.snapshot(&*store)?.write_to(snapshot_dir)?;
     Ok(())
 }
 
 fn fingerprint(store: &impl StateStore) -> Result<Option<u64>, StoreError> {
     store.fingerprint()?.map(FingerprintJob::run).transpose()
-}
-
-fn expect_equal<T: PartialEq + Debug>(what: &str, found: &T, committed: &T) -> Verdict {
-    if found == committed {
-        return Ok(());
-    }
-    Err(format!("{what} has {found:?}, but the committed state has {committed:?}").into())
 }

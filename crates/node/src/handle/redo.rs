@@ -2,9 +2,9 @@
 
 use outrigger_replica::{PendingCommit, ReadLevel, Replica, ReplicaError, StateStore};
 
-use super::{PrimaryGuard, WriteError};
+use super::PrimaryGuard;
 use crate::engine::{Engine, StoreRef};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, WriteError};
 
 impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     /// Returns the store, to execute a transaction in it. It has replayed the whole log of the
@@ -39,33 +39,35 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     }
 
     /// Waits until the engine may answer with what it has read from [`Self::store`]: everything
-    /// that was appended so far is committed, and a majority has confirmed that this node is still
-    /// the primary. A transaction that appends a record needs only the commit of that record.
+    /// that was appended so far is committed, and a majority has confirmed that this replica is
+    /// still the primary. A transaction that appends a record needs only the commit of that record.
     ///
     /// # Errors
     /// What was read must not be revealed after any of these:
     /// - [`ErrorKind::NotPrimary`] if the epoch has ended
-    /// - [`ErrorKind::Timeout`] after [`NodeConfig::write_timeout`](super::NodeConfig::write_timeout)
+    /// - [`ErrorKind::Timeout`] after the [time limit](super::StateHandle#time-limit)
     /// - [`ErrorKind::Refused`] if the store does not [run ahead](StateStore::runs_ahead). It may
     ///   have lacked acknowledged commits when it was read, which no later wait can make up for.
-    ///   Read such a store with [`Node::read`](super::Node::read).
+    ///   Read such a store with [`StateHandle::read`](super::StateHandle::read).
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
     pub async fn confirm_read(&self) -> Result<(), Error> {
         let ended = || Error::new(ErrorKind::NotPrimary, "the epoch of this guard has ended");
-        let shared = &self.node.shared;
+        let owner = &self.handle.owner;
         let (store, replica) = self.store_and_replica().map_err(|_| ended())?;
         if !store.runs_ahead() {
             let message = "cannot confirm a read of a store that does not run ahead, because it \
                            may have lacked acknowledged commits";
-            return Err(Error::new(ErrorKind::Refused, message).with_advice("use `Node::read`"));
+            return Err(
+                Error::new(ErrorKind::Refused, message).with_advice("use `StateHandle::read`")
+            );
         }
 
         let seen = StoreRef::seen(&store, &replica);
         drop(store);
 
-        let limit = shared.local.config.write_timeout;
+        let limit = owner.timeout();
         let confirmed = async {
             match replica.readable(ReadLevel::Linearizable, limit).await {
                 Ok(_) if replica.serving_epoch() == Some(self.epoch) => Ok(()),
@@ -73,14 +75,14 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
                 _ => Err(ended()),
             }
         };
-        tokio::try_join!(shared.settle(seen), confirmed)?;
+        tokio::try_join!(owner.settle(seen), confirmed)?;
         Ok(())
     }
 
-    fn store_and_replica(&self) -> Result<(StoreRef<S>, Replica), WriteError> {
-        let running = self.node.shared.running().ok_or(WriteError::EpochEnded)?;
-        let replica = running.member.replica();
-        let store = running.store.for_primary(self.epoch, || replica.serving_epoch());
+    pub(crate) fn store_and_replica(&self) -> Result<(StoreRef<S>, Replica), WriteError> {
+        let state = self.handle.owner.open_state().ok_or(WriteError::EpochEnded)?;
+        let replica = &state.replica;
+        let store = state.store.for_primary(self.epoch, || replica.serving_epoch());
         Ok((store.ok_or(WriteError::EpochEnded)?, replica.clone()))
     }
 }

@@ -1,0 +1,156 @@
+//! The checks of an engine across epochs, in a group of three replicas.
+//!
+//! A busy machine may cause further failovers at any time. So no step relies on who the primary is,
+//! and one that fails because its epoch has ended is repeated.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_replica::StateStore;
+
+use super::{PATIENCE, Subject, Verdict, expect_equal, wait_for};
+use crate::node_core::Request;
+use crate::store_check::MARKER_FILE;
+use crate::{Engine, Node, NodeConfig, PrimaryGuard, StoreRef};
+
+const TAKEOVER: Duration = Duration::from_secs(2);
+
+pub(super) fn check<S: StateStore, T: PartialEq + Debug>(
+    subject: &Subject<'_, S, T>,
+    dir: &Path,
+    peers: &[String],
+) -> Verdict {
+    let mut group = Group { subject, nodes: Vec::new() };
+    for (index, address) in peers.iter().enumerate() {
+        let config = NodeConfig::new(dir.join(format!("node-{index}")), address, peers)
+            .with_init(true)
+            .with_replicas(peers.len())
+            .with_takeover(TAKEOVER)
+            .with_write_timeout(PATIENCE);
+        group.open(config)?;
+    }
+
+    let committed = group.commit()?;
+    group.interrupt_transaction()?;
+    group.expect_everywhere("a node after an interrupted transaction", &committed)?;
+
+    let committed = group.commit()?;
+    let old_primary = group.lose_primary()?;
+    group.expect_everywhere("a node after a failover", &committed)?;
+
+    let committed = group.commit()?;
+    let node = group.open(old_primary)?;
+    group.expect_everywhere("a node after the return of the old primary", &committed)?;
+
+    group.rebuild(&node)?;
+    group.expect_everywhere("a node after a rebuild", &committed)?;
+
+    let address = &node.shared.local.config.address;
+    group.wait_for("a switchover to the rebuilt node", || {
+        node.blocking().switch_over(address).ok()
+    })?;
+    let committed = group.commit()?;
+    group.expect_everywhere("a mirror of the rebuilt node", &committed)
+}
+
+struct Group<'a, S: StateStore + 'static, T> {
+    subject: &'a Subject<'a, S, T>,
+    nodes: Vec<Node<Engine<S>>>,
+}
+
+impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
+    fn open(&mut self, config: NodeConfig) -> Verdict<Node<Engine<S>>> {
+        let node = Node::open_with_blocking(config, self.subject.engine.clone())?;
+        self.nodes.push(node.clone());
+        Ok(node)
+    }
+
+    fn commit(&self) -> Verdict<T> {
+        self.on_primary(|guard| self.subject.commit(guard))
+    }
+
+    /// Ends the epoch while a transaction has made its changes, and waits in its append.
+    fn interrupt_transaction(&self) -> Verdict {
+        let (outcome, ()) =
+            self.on_primary(|guard| self.subject.during_transaction(guard, || guard.step_down()))?;
+        match outcome {
+            Ok(()) => Err("`execute` has succeeded, although its append has failed".into()),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Closes the primary without a switchover, and returns its configuration.
+    fn lose_primary(&mut self) -> Verdict<NodeConfig> {
+        let index = self.wait_for("all nodes to be ready", || {
+            let are_ready =
+                self.nodes.iter().all(|node| node.status().borrow().readiness.is_ready());
+            self.nodes.iter().position(|node| are_ready && node.try_primary().is_some())
+        })?;
+
+        let node = self.nodes.remove(index);
+        let config = node.shared.local.config.clone();
+        let store = node.shared.running().map(|running| Arc::downgrade(&running.store));
+        close(&node);
+        drop(node);
+
+        // Many databases cannot be opened twice.
+        let is_closed = || store.as_ref().is_none_or(|store| store.strong_count() == 0);
+        self.wait_for("the old store to close", || is_closed().then_some(()))?;
+        Ok(config)
+    }
+
+    fn rebuild(&self, node: &Node<Engine<S>>) -> Verdict {
+        let replica = || node.shared.running().as_ref().map(Arc::downgrade);
+        let marker = node.shared.local.config.data_dir.join("store").join(MARKER_FILE);
+        let old = self.wait_for("a replica to open", replica)?;
+
+        node.handle().report_corruption("`check_engine` asks for a rebuild");
+        self.wait_for("a rebuild", || {
+            replica().filter(|new| !new.ptr_eq(&old) && !marker.exists())
+        })?;
+        Ok(())
+    }
+
+    fn expect_everywhere(&self, what: &str, committed: &T) -> Verdict {
+        for node in &self.nodes {
+            let found = self.wait_for("a read", || self.subject.read(node).ok())?;
+            expect_equal(what, &found, committed)?;
+        }
+        Ok(())
+    }
+
+    fn on_primary<R>(&self, step: impl Fn(&PrimaryGuard<Engine<S>>) -> Verdict<R>) -> Verdict<R> {
+        self.wait_for("a primary that commits", || {
+            let guard = self.nodes.iter().find_map(Node::try_primary)?;
+            let outcome = step(&guard);
+            let has_epoch_ended = || {
+                let Ok((store, replica)) = guard.store_and_replica() else { return true };
+                StoreRef::last_append(&store, &replica, guard.epoch).is_none()
+            };
+            (outcome.is_ok() || !has_epoch_ended()).then_some(outcome)
+        })?
+    }
+
+    /// Gives up at once if a node fails.
+    fn wait_for<R>(&self, what: &str, attempt: impl Fn() -> Option<R>) -> Verdict<R> {
+        let failure = || self.nodes.iter().find_map(|node| node.status().borrow().failed.clone());
+        let outcome = wait_for(what, || match failure() {
+            Some(failure) => Err(format!("a node has failed: {failure}").into()),
+            None => Ok(attempt()),
+        });
+        outcome.map_err(|error| format!("{error}; the nodes are {:#?}", self.nodes).into())
+    }
+}
+
+impl<S: StateStore, T> Drop for Group<'_, S, T> {
+    fn drop(&mut self) {
+        self.nodes.iter().for_each(close);
+    }
+}
+
+fn close<S: StateStore + 'static>(node: &Node<Engine<S>>) {
+    node.shared.closing.send_replace(true);
+    node.block_on(node.shared.local.inbox.request(Request::Close));
+}

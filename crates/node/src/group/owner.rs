@@ -1,0 +1,133 @@
+//! A node as the owner of the replica behind a [`StateHandle`](crate::StateHandle).
+//!
+//! For a linearizable read, a mirror asks its primary how far the log is committed, and waits until
+//! it has applied that much (ReadIndex, section 6.4 of Ongaro's dissertation on Raft).
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use outrigger_replica::{ReadLevel, ReadToken, Replica};
+use outrigger_wal::Epoch;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use super::protocol::{NodeRequest, NodeResponse};
+use super::{NodeRole, Shared, WriteError, WriteOptions, Written};
+use crate::handle::{BoxFuture, OpenState, Owner, PATIENT_INTERVAL};
+use crate::state_machine::ReplicatedState;
+use crate::{Error, ErrorKind};
+
+impl<S: ReplicatedState> Owner<S> for Shared<S> {
+    fn open_state(&self) -> Option<Arc<OpenState<S>>> {
+        let is_open = self.local.outlook.read().is_open;
+        let running = self.running.read();
+        running.as_ref().filter(|_| is_open).map(|running| Arc::clone(&running.state))
+    }
+
+    fn check_can_read(&self, _: ReadLevel) -> Result<(), Error> {
+        self.check_open()?;
+        if self.local.status.borrow().role == NodeRole::Witness {
+            return Err(Error::new(ErrorKind::NotPrimary, "this node votes, but holds no data"));
+        }
+        if self.local.outlook.read().is_removed {
+            return Err(Error::new(ErrorKind::Closed, "this node was removed from its group"));
+        }
+        Ok(())
+    }
+
+    fn check_open(&self) -> Result<(), Error> {
+        let failed = self.local.status.borrow().failed.as_ref().map(ToString::to_string);
+        let reason = failed.or_else(|| self.is_closing().then(|| "it was shut down".to_owned()));
+        reason.map_or(Ok(()), |reason| {
+            Err(Error::new(ErrorKind::Closed, format_args!("this node has stopped: {reason}")))
+        })
+    }
+
+    fn shows_primary(&self, epoch: Epoch) -> bool {
+        let status = self.local.status.borrow();
+        status.role == NodeRole::Primary && status.epoch == epoch.number
+    }
+
+    fn until<'a>(&'a self, is_done: &'a (dyn Fn() -> bool + Sync)) -> BoxFuture<'a, ()> {
+        let mut status = self.local.status.subscribe();
+        Box::pin(async move {
+            while !is_done() && !self.is_closing() {
+                self.unless_closed(status.changed()).await;
+            }
+        })
+    }
+
+    fn catch_up<'a>(
+        &'a self,
+        mirror: &'a Replica,
+        _: ReadLevel,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let latest = ReadLevel::Token(self.ask_read_index(deadline).await?);
+            mirror.readable(latest, deadline.saturating_duration_since(Instant::now())).await?;
+            Ok(())
+        })
+    }
+
+    fn write_in(
+        &self,
+        epoch: Epoch,
+        command: S::Command,
+        options: WriteOptions,
+    ) -> BoxFuture<'_, Result<Written<S::Reply>, WriteError>> {
+        Box::pin(self.write(command, options, Some(epoch)))
+    }
+
+    fn timeout(&self) -> Duration {
+        self.local.config.write_timeout
+    }
+
+    fn runtime(&self) -> &Handle {
+        self.control.handle()
+    }
+}
+
+impl<S: ReplicatedState> Shared<S> {
+    async fn ask_read_index(&self, deadline: Instant) -> Result<ReadToken, Error> {
+        let request = NodeRequest::ReadIndex;
+        let reason = match self.forwarder.forward(&self.local, &request, deadline).await {
+            NodeResponse::ReadIndex(token) => return Ok(token.into()),
+            NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason) => reason,
+            _ => "the primary sent an unexpected answer".to_owned(),
+        };
+        let message = format!("no primary has confirmed what is committed: {reason}");
+        Err(Error::new(ErrorKind::Unreachable, message))
+    }
+}
+
+/// Answers [`NodeRequest::ReadIndex`]. It is a token, because a bare LSN would also be reached by
+/// a mirror whose log has diverged after a forced failover.
+pub(super) async fn read_index(replica: &Replica, limit: Duration) -> NodeResponse {
+    let confirmed = replica.read_index(limit).await;
+    match confirmed.map(|end| (replica.epoch_at(end), end)) {
+        Ok((Some(epoch), end)) => NodeResponse::ReadIndex(ReadToken { epoch, end }.into()),
+        Ok((None, _)) => NodeResponse::NotWritten("its log is empty".to_owned()),
+        Err(error) => NodeResponse::NotWritten(error.to_string()),
+    }
+}
+
+/// Catches up before anybody reads, so that local reads work even if the primary is gone by then.
+pub(super) async fn catch_up<S: ReplicatedState>(weak: Weak<Shared<S>>) {
+    while let Some(shared) = weak.upgrade() {
+        let mut status = shared.local.status.subscribe();
+        let is_starting = status.borrow().role == NodeRole::Starting;
+        let must_retry = !is_starting && {
+            let deadline = Instant::now() + shared.local.config.write_timeout;
+            let owner: &dyn Owner<S> = &*shared;
+            let attempt = owner.try_readable(ReadLevel::Local, deadline);
+            matches!(owner.while_readable(ReadLevel::Local, attempt).await, Ok(Err(_)))
+        };
+        drop(shared);
+        if must_retry {
+            sleep(PATIENT_INTERVAL).await;
+        } else {
+            status.changed().await.ok();
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The handle of a replica that is never replaced, and whose primary is chosen outside this crate.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outrigger_replica::{ReadLevel, Replica, Role, Status, SyncLevel};
+use outrigger_wal::Epoch;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
+
+use super::{BoxFuture, OpenState, Owner, StateHandle, WriteOptions, Written, write_with_retries};
+use crate::process::TaskThread;
+use crate::state_machine::write::{MAX_MESSAGE_BYTES, Wait, Write, encode_command, write};
+use crate::{Error, ErrorKind, ReplicatedState, WriteError};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+struct FixedReplica<S: ReplicatedState> {
+    state: Arc<OpenState<S>>,
+    timers: TaskThread,
+}
+
+impl<S: ReplicatedState> StateHandle<S> {
+    /// Returns a handle to a replica that was opened with this store and its hooks.
+    #[doc(hidden)]
+    pub fn of_replica(replica: Replica, store: Arc<S::Store>) -> Result<Self, Error> {
+        let state = OpenState::new(replica, store);
+        let owner = FixedReplica { state, timers: TaskThread::start("timers")? };
+        Ok(Self::new(Arc::new(owner), Arc::new(())))
+    }
+}
+
+impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
+    fn open_state(&self) -> Option<Arc<OpenState<S>>> {
+        Some(Arc::clone(&self.state))
+    }
+
+    fn check_open(&self) -> Result<(), Error> {
+        check_open(&self.state.replica.status())
+    }
+
+    fn check_can_read(&self, level: ReadLevel) -> Result<(), Error> {
+        let status = self.state.replica.status();
+        check_open(&status)?;
+        if level == ReadLevel::Linearizable && status.role == Role::Mirror {
+            return Err(needs_primary());
+        }
+        Ok(())
+    }
+
+    fn shows_primary(&self, _: Epoch) -> bool {
+        true
+    }
+
+    fn until<'a>(&'a self, is_done: &'a (dyn Fn() -> bool + Sync)) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            // An error means that the replica has stopped, which ends the wait too.
+            self.state.replica.until(|_| is_done()).await.ok();
+        })
+    }
+
+    fn catch_up<'a>(
+        &'a self,
+        mirror: &'a Replica,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if level == ReadLevel::Linearizable {
+                return Err(needs_primary());
+            }
+
+            let caught_up =
+                mirror.until(|status| status.has_caught_up || status.serving_epoch.is_some());
+            let late = |_| Error::new(ErrorKind::Timeout, "it lags, or hears no primary");
+            timeout_at(deadline, caught_up).await.map_err(late)??;
+            Ok(())
+        })
+    }
+
+    fn write_in(
+        &self,
+        epoch: Epoch,
+        command: S::Command,
+        WriteOptions { name, required_version, execution }: WriteOptions,
+    ) -> BoxFuture<'_, Result<Written<S::Reply>, WriteError>> {
+        Box::pin(async move {
+            // Only the nodes of a group announce versions of their commands.
+            if required_version > 0 {
+                return Err(WriteError::OlderReplica { required: required_version, lowest: 0 });
+            }
+
+            let OpenState { replica, store, .. } = &*self.state;
+            let command = encode_command(&command, MAX_MESSAGE_BYTES)?;
+            let own = Write { command: &command, name, forwarded: None };
+            let deadline = Instant::now() + TIMEOUT;
+
+            let attempt = || async move {
+                if replica.serving_epoch() != Some(epoch) {
+                    return None;
+                }
+                let wait = Wait { level: SyncLevel::Durable, deadline, execution };
+                Some(write::<S>(replica, store, epoch, own, wait).await)
+            };
+            write_with_retries(name, deadline, attempt).await
+        })
+    }
+
+    fn timeout(&self) -> Duration {
+        TIMEOUT
+    }
+
+    fn runtime(&self) -> &Handle {
+        self.timers.handle()
+    }
+}
+
+fn check_open(status: &Status) -> Result<(), Error> {
+    if status.failed.is_none() && status.role != Role::Down {
+        return Ok(());
+    }
+
+    let reason = status.failed.as_deref().unwrap_or("it was shut down");
+    Err(Error::new(ErrorKind::Closed, format_args!("this replica has stopped: {reason}")))
+}
+
+fn needs_primary() -> Error {
+    Error::new(ErrorKind::NotPrimary, "only the primary of a shard answers linearizable reads")
+}

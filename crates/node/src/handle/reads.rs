@@ -1,0 +1,206 @@
+//! The waits that come before a read: until the local state is recent enough.
+//!
+//! A replica that has just opened may be arbitrarily old, fuzzy or even empty, so it catches up with
+//! its primary once before it serves any read.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use outrigger_replica::{ReadLevel, Replica};
+use outrigger_wal::Lsn;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Owner, PATIENT_INTERVAL, RETRY_INTERVAL, StateHandle};
+use crate::process::blocking_task;
+use crate::state_machine::{ReplicatedState, Seen};
+use crate::{Error, ErrorKind};
+
+impl<S: ReplicatedState> StateHandle<S> {
+    /// Waits until the local state is as recent as `level` requires, and calls `look` with it.
+    ///
+    /// In a group, every level works on any node with data, and waits through a failover. In a
+    /// cluster, a linearizable read needs the primary. If `look` is slow, commands go on with a
+    /// clone of a state in memory, unless it has a clone already.
+    ///
+    /// If the store [runs ahead](outrigger_replica::StateStore::runs_ahead), `look` may see changes
+    /// that are not committed yet. Its result is then returned only once they are.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Timeout`] if the state is not recent enough within the
+    ///   [time limit](Self#time-limit), or [`ErrorKind::CatchingUp`] if by then the replica has not
+    ///   caught up once since its start
+    /// - [`ErrorKind::Refused`] if the write of a token was lost, or is too old to check
+    /// - [`ErrorKind::NotPrimary`] on a witness, for a linearizable read on a mirror of a cluster, or
+    ///   if the epoch ends before such changes commit
+    /// - [`ErrorKind::Closed`] once the replica has failed or is shut down
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
+    pub async fn read<T>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T,
+    ) -> Result<T, Error> {
+        let (found, seen) = self.owner.readable(level).await?.look(look)?;
+        self.owner.settle(seen).await?;
+        Ok(found)
+    }
+
+    /// As [`Self::read`], but calls `look` on one of Tokio's threads for blocking work. Use it for
+    /// a state on disk, and for any read that takes long.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a `look` that has begun runs to its end.
+    pub async fn spawn_read<T: Send + 'static>(
+        &self,
+        level: ReadLevel,
+        look: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let readable = self.owner.readable(level).await?;
+        let (found, seen) = blocking_task(move || readable.look(look)).await?;
+        self.owner.settle(seen).await?;
+        Ok(found)
+    }
+
+    /// Waits until this replica has applied log after `seen`, and returns how far it has applied.
+    /// Begin with `Lsn::ZERO`, read the state after each call, and pass on the result: then no
+    /// change is missed. It may also return when no command has changed anything.
+    ///
+    /// It has no time limit, and goes on waiting through failovers and rebuilds.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotPrimary`] on a witness, and [`ErrorKind::Closed`] once the replica has failed
+    /// or is shut down.
+    ///
+    /// # Cancel safety
+    /// Dropping the future only ends the wait.
+    pub async fn changed(&self, seen: Lsn) -> Result<Lsn, Error> {
+        let applied = async {
+            loop {
+                // Not the store, which a wait that nobody polls would keep from being rebuilt.
+                let replica = self.owner.open_state().map(|it| it.replica.clone());
+                if let Some(replica) = replica
+                    && let Ok(applied) = replica.applied(seen.saturating_add(1)).await
+                {
+                    return applied;
+                }
+                sleep(PATIENT_INTERVAL).await;
+            }
+        };
+        self.owner.while_readable(ReadLevel::Local, applied).await
+    }
+}
+
+/// A state that is recent enough for a read.
+pub(crate) struct Readable<S: ReplicatedState> {
+    reader: S::Reader,
+    replica: Replica,
+}
+
+impl<S: ReplicatedState> Readable<S> {
+    fn look<T>(self, look: impl FnOnce(&S::View) -> T) -> Result<(T, Seen), Error> {
+        let found = S::read(&self.reader, look)?;
+        Ok((found, S::seen(&self.reader, &self.replica)))
+    }
+}
+
+impl<S: ReplicatedState> dyn Owner<S> {
+    /// Waits for `work`, unless reads at this level turn out to be impossible here.
+    pub(crate) async fn while_readable<T>(
+        &self,
+        level: ReadLevel,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let is_impossible = || self.check_can_read(level).is_err();
+        let mut work = std::pin::pin!(work);
+        loop {
+            self.check_can_read(level)?;
+            tokio::select! {
+                biased;
+                done = &mut work => return Ok(done),
+                // The block saves an allocation if `work` is done at once.
+                () = async { self.until(&is_impossible).await } => {}
+            }
+        }
+    }
+
+    /// Returns the state once it is as recent as `level` requires.
+    async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
+        let deadline = Instant::now() + self.timeout();
+        let attempts = async {
+            loop {
+                match self.try_readable(level, deadline).await {
+                    Ok(readable) => return Ok(readable),
+                    Err(error) if error.kind() == ErrorKind::Refused => return Err(error),
+                    Err(_) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                    Err(error) if self.open_state().is_some_and(|it| it.has_caught_up()) => {
+                        return Err(error.with_kind(ErrorKind::Timeout));
+                    }
+                    Err(error) => {
+                        let message = format!("this node has not caught up yet: {error}");
+                        return Err(Error::new(ErrorKind::CatchingUp, message));
+                    }
+                }
+            }
+        };
+        self.while_readable(level, attempts).await?
+    }
+
+    pub(crate) async fn try_readable(
+        &self,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> Result<Readable<S>, Error> {
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let state = self.open_state().ok_or_else(super::no_replica)?;
+        let replica = state.replica.clone();
+        let has_caught_up = state.has_caught_up();
+
+        // A rebuild waits until nobody holds the store, and the primary may be unable to answer
+        // before that rebuild is done. So the store is not held during the waits.
+        let weak = Arc::downgrade(&state);
+        drop(state);
+        let state = || weak.upgrade().ok_or_else(super::no_replica);
+
+        let is_linearizable = level == ReadLevel::Linearizable;
+        if is_linearizable || !has_caught_up {
+            // A primary serves only once it has applied all earlier epochs.
+            if replica.serving_epoch().is_none() {
+                self.catch_up(&replica, level, deadline).await?;
+            } else if is_linearizable {
+                replica.readable(level, time_left()).await?;
+            }
+            state()?.caught_up.store(true, Ordering::Release);
+        }
+        if !is_linearizable {
+            replica.readable(level, time_left()).await?;
+        }
+
+        let reader = S::reader(&state()?.store, &replica)
+            .ok_or_else(|| Error::new(ErrorKind::CatchingUp, "the store is being reopened"))?;
+        Ok(Readable { reader, replica })
+    }
+
+    /// Waits until everything that a reader has seen is committed.
+    pub(super) async fn settle(&self, seen: Seen) -> Result<(), Error> {
+        let is_committed = match seen {
+            Seen::Committed => true,
+            Seen::InDoubt => false,
+            Seen::Pending(pending) => {
+                let outcome = timeout(self.timeout(), pending.committed()).await;
+                let message = "the changes that this read has seen were not committed in time";
+                outcome.map_err(|_| Error::new(ErrorKind::Timeout, message))?.is_committed()
+            }
+        };
+
+        if is_committed {
+            return Ok(());
+        }
+        let message =
+            "the epoch has ended before the changes that this read has seen were committed";
+        Err(Error::new(ErrorKind::NotPrimary, message).with_advice("read again"))
+    }
+}

@@ -1,0 +1,58 @@
+//! When the write of a command may be tried again, and what its caller is told in the end.
+
+use tokio::time::{Instant, sleep};
+
+use super::{RETRY_INTERVAL, Written};
+use crate::state_machine::WriteName;
+use crate::state_machine::write::{Attempt, WriteError};
+
+/// `attempt` returns `None` if the write is bound to an epoch that has ended.
+pub(crate) async fn write_with_retries<R, F: Future<Output = Option<Attempt<R>>>>(
+    name: Option<WriteName>,
+    deadline: Instant,
+    attempt: impl Fn() -> F,
+) -> Result<Written<R>, WriteError> {
+    let mut may_be_written = false;
+    loop {
+        let attempt = match attempt().await {
+            Some(attempt) => attempt,
+            None if may_be_written => {
+                let reason = "the epoch of its guard has ended".to_owned();
+                return Err(WriteError::InDoubt { reason });
+            }
+            None => return Err(WriteError::EpochEnded),
+        };
+
+        let reason = match attempt {
+            Attempt::Replied(reply, token) => return Ok(Written { reply, token }),
+            Attempt::Overloaded if !may_be_written => return Err(WriteError::Overloaded),
+            Attempt::Overloaded => "the primary is overloaded".to_owned(),
+            Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
+            Attempt::SessionEnded => return Err(WriteError::SessionEnded),
+            Attempt::InvalidCommand(reason) if !may_be_written => {
+                return Err(WriteError::InvalidCommand { reason });
+            }
+            Attempt::OlderReplica { required, lowest } if !may_be_written => {
+                return Err(WriteError::OlderReplica { required, lowest });
+            }
+            Attempt::OlderReplica { lowest, .. } => {
+                format!("a node has gone back to version {lowest} of the commands")
+            }
+            Attempt::NotWritten(reason) | Attempt::InvalidCommand(reason) => reason,
+            Attempt::InDoubt(reason) => {
+                may_be_written = true;
+                reason
+            }
+        };
+
+        // Without a name, a write that may have taken effect must not be repeated.
+        if Instant::now() >= deadline || (may_be_written && name.is_none()) {
+            return Err(if may_be_written {
+                WriteError::InDoubt { reason }
+            } else {
+                WriteError::NotWritten { reason }
+            });
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
