@@ -112,6 +112,7 @@ counters! {
     failed_votes [Group] "nodes failed by their votes";
     outvoted_nodes [Group] "nodes whose states were outvoted";
     slow_stores [Shard] "stores that were locked, read or opened for long";
+    abandoned_epochs [Shard] "epochs that a store gave up";
     reopened_stores [Shard] "stores that were reopened after they had run ahead";
     undone_stores [Shard] "reopened stores that had uncommitted changes";
     healed_nodes [Group] "damaged nodes that have healed";

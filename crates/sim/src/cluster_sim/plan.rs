@@ -246,6 +246,7 @@ impl ClusterPlan {
             write_error: rng.rate(120, 3..10),
             disk_slow: rng.rate(350, 4..30),
             store_slow: Rng::new(self.world.seed).fork("slow stores").rate(200, 5..40),
+            abandon_epoch: Rng::new(self.world.seed).fork("abandon").rate(150, 10..80),
             ..self.world.faults
         };
 
@@ -299,6 +300,7 @@ impl ClusterPlan {
 fn draw_world(seed: u64, rng: &mut Rng) -> Plan {
     let mut world = Plan::quiet(seed, 2);
     world.retain_whole_log();
+    world.core.store_runs_ahead = Rng::new(seed).fork("engine").chance_per_mille(400);
     world.fault_phase = rng.micros(8_000_000..22_000_000);
     world.tick_micros = 100_000;
     world.clients = 1 + rng.index(2);

@@ -9,11 +9,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outrigger_node::EngineStore;
-use outrigger_replica::{Snapshot, StateStore, StoreError, StoreHooks};
+use outrigger_replica::{Input, Snapshot, StateStore, StoreError, StoreHooks};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::{ControlPlane, World};
+
+impl<C: ControlPlane> World<C> {
+    /// Lets a primary step down. An engine first makes a change that it never logs.
+    pub(super) fn abandon_random_epoch(&mut self) {
+        let node = self.random_data_node();
+        let Some(core) = self.core(node).filter(|_| !self.is_paused(node)) else { return };
+        let Some(epoch) = core.serving_epoch() else { return };
+
+        if let Some(engine) = &self.nodes[node].store.engine
+            && let Err(violation) = engine.execute(epoch, core.appender().end(), &[b"unlogged"])
+        {
+            return self.record_violation(violation);
+        }
+
+        self.stats.abandoned_epochs += 1;
+        self.deliver(node, Input::AbandonEpoch(epoch));
+    }
+}
 
 pub(super) struct SimulatedEngine {
     store: Arc<EngineStore<Digests>>,

@@ -217,6 +217,10 @@ impl<C: ControlPlane> World<C> {
             self.slow_down_voter(self.nodes[node].host, save_time, duration);
         }
 
+        if faults.abandon_epoch > 0 && self.happens(faults.abandon_epoch) {
+            self.abandon_random_epoch();
+        }
+
         if faults.store_slow > 0 && self.happens(faults.store_slow) {
             let duration = self.fault_duration(50_000, 80);
             self.slow_down_random_store(duration);

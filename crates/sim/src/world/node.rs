@@ -200,7 +200,9 @@ impl Node {
 
         let ((generation, control), recovered) = opened?;
         self.check_recovered(&control, &recovered).map_err(OpenError::Violation)?;
-        if plan.core.store_runs_ahead {
+        let mut options = plan.core.clone();
+        options.store_runs_ahead &= self.store.has_rows();
+        if options.store_runs_ahead {
             self.store.add_engine().map_err(OpenError::Violation)?;
         }
 
@@ -208,7 +210,6 @@ impl Node {
         let persisted = control.commit.lsn;
         let now = self.clock.node_now(now);
         let has_torn_tail = recovered.torn_tail.is_some();
-        let options = plan.core.clone();
         let control = (generation, control);
         let core = ReplicaCore::new(recovered, control, applied, seed, plan.rules, options, now);
         if core.commit() < persisted.min(core.log().end()) {

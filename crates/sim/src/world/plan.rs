@@ -51,6 +51,8 @@ pub struct Faults {
     pub disk_slow: u32,
     /// Lets a transaction or a reader hold a store for long, or lets it open slowly.
     pub store_slow: u32,
+    /// Lets the store of a primary give up its epoch.
+    pub abandon_epoch: u32,
     /// Corrupts a durable block, once per run.
     pub bit_flip: u32,
     /// Flips a bit in one slot of a control file, drawn whenever its process exits.
@@ -245,6 +247,7 @@ impl Plan {
     pub(crate) fn with_drawn_store(mut self) -> Self {
         self.core.store_runs_ahead = Rng::new(self.seed).fork("engine").chance_per_mille(400);
         self.faults.store_slow = Rng::new(self.seed).fork("slow stores").rate(200, 10..80);
+        self.faults.abandon_epoch = Rng::new(self.seed).fork("abandon").rate(150, 20..120);
         self
     }
 

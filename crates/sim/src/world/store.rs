@@ -121,6 +121,11 @@ impl Store {
         Ok(store)
     }
 
+    /// Returns false for the catalog.
+    pub(super) fn has_rows(&self) -> bool {
+        self.state.rows().is_some()
+    }
+
     /// Gives an empty store an engine that runs ahead, unless it has one.
     pub(super) fn add_engine(&mut self) -> Result<(), String> {
         if self.engine.is_none() {
