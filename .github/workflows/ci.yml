@@ -30,7 +30,22 @@ jobs:
       - uses: actions/checkout@v4
       - run: cargo check --locked -p outrigger --features archive,clap,tls
       - run: cargo run --locked -p outrigger --example log
-      - run: cargo run --locked -p outrigger --example mirror
+      - run: cargo build --locked -p outrigger --example mirror
+      - name: Stream to a mirror, and promote it
+        timeout-minutes: 2
+        run: |
+          mirror=target/debug/examples/mirror data=$(mktemp -d) host=127.0.0.1
+          reports() { until $mirror status $host:$1 | grep "^$2"; do sleep 1; done; }
+          trap 'kill $(jobs -p)' EXIT
+          $mirror authority $data/authority $host:7400 >$data/log &
+          until grep listening $data/log; do sleep 1; done
+          $mirror replica $data/a $host:7401 $host:8401 $host:7400 &
+          reports 8401 primary
+          $mirror append $host:8401 5000
+          $mirror replica $data/b $host:7402 $host:8402 $host:7400 &
+          reports 8402 'mirror in sync'
+          $mirror promote $host:7402 $host:7400
+          reports 8402 'primary; 5000 records'
 
   # Licences, advisories and sources, as deny.toml allows them.
   dependencies:

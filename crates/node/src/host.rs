@@ -212,6 +212,10 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLo
 
 /// An open replica with its disk probe, scrub and repair of the log, check of the store, service
 /// for rebuilds and comparisons, and archiver.
+///
+/// A server with a failover of its own starts here: [`LockedReplica::lock`], then
+/// [`LockedReplica::open`]. If a mirror reports [`Status::needs_base_backup`], close it,
+/// [`rebuild`](crate::rebuild()) it, and open it again. `examples/mirror` in the repository does so.
 pub struct ReplicaHost {
     dir: PathBuf,
     replica: Replica,

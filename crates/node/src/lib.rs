@@ -2,7 +2,8 @@
 //!
 //! A [`Node`] replicates a [`StateMachine`] and fails over by itself. The processes of a
 //! cluster run their replicas in the same [`ReplicaHost`]. Embedders use this crate through
-//! `outrigger`.
+//! `outrigger`, unless they bring their own failover: they then run each replica in a
+//! [`ReplicaHost`], and give it a base backup with [`rebuild()`].
 #![forbid(unsafe_code)]
 
 mod backup_service;

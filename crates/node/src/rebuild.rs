@@ -56,6 +56,25 @@ pub struct RebuildOptions {
     pub open_store: OpenStore,
 }
 
+impl RebuildOptions {
+    /// Returns the options of a full rebuild at an unlimited rate, which keeps no old data, reports
+    /// no progress, and gives up on a source that is of no use for 10 s.
+    #[must_use]
+    pub fn new(from: Vec<String>, open_store: OpenStore) -> Self {
+        Self {
+            from,
+            bytes_per_second: None,
+            repair: false,
+            identity: None,
+            keep_old: false,
+            keep_until_in_sync: false,
+            source_timeout: Duration::from_secs(10),
+            on_progress: Arc::new(|_| {}),
+            open_store,
+        }
+    }
+}
+
 /// Receives the progress of a rebuild.
 pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
 
@@ -97,7 +116,17 @@ pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Erro
     Ok(lock)
 }
 
-/// Rebuilds the replica in a data directory. The caller must hold the lock of the directory.
+/// Replaces the replica in a data directory by a base backup of its primary, which must run in a
+/// [`ReplicaHost`](crate::ReplicaHost). Close the replica first, and hold the lock that
+/// [`claim_directory`] returns. This blocks its thread while it works on files.
+///
+/// # Errors
+/// The source is of no use for [`RebuildOptions::source_timeout`], or the new files cannot be
+/// written or opened.
+///
+/// # Cancel safety
+/// After an error, a cancellation or a crash, call this again to resume, or call
+/// [`settle_interrupted_rebuild`]. The replica does not open until then.
 pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) -> Result<(), Error> {
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());

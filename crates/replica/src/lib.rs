@@ -1,13 +1,23 @@
 //! One replica of a replicated log: a primary that streams its log, or a mirror that follows it.
 //!
-//! Create a directory with [`Replica::init`], open it with [`Replica::open`], and append records
-//! on the primary. A record is committed once a majority of the recorded set holds it durably,
-//! which in a pair means both. You provide a [`StateStore`], to which each replica applies the
-//! committed records, and a [`ConfigStore`], which records who is primary and who is in that set.
+//! You append records to the [`Replica`] that is the primary. A record is committed once a majority
+//! of the recorded set holds it durably, which in a pair means both. You provide a [`StateStore`], to
+//! which each replica applies the committed records, and a [`ConfigStore`], which records who is
+//! primary and who is in that set.
 //!
-//! For replicas in one process, [`LocalCluster`] makes these calls and keeps the configuration.
-//! This example streams a log to a mirror over TCP, and then promotes the mirror. Its store comes
-//! from the feature `testing`; `examples/mirror.rs` in the repository has one of its own.
+//! # In a server
+//! Start with **`ReplicaHost` and `rebuild`, which are in the crate `outrigger-node`**. A
+//! `ReplicaHost` opens a replica, serves base backups, and repairs its log. When a mirror reports
+//! [`Status::needs_base_backup`], `rebuild` fetches one. [`Replica::open`] alone only streams, so a
+//! mirror cannot catch up once its primary has recycled log that the mirror lacks.
+//!
+//! `examples/mirror` in the repository is such a server: a primary and a mirror in two processes,
+//! with a store of their own and a durable [`ConfigStore`].
+//!
+//! # In one process
+//! For tests, [`LocalCluster`] opens replicas and keeps their configuration in memory. This example
+//! streams a log to a mirror over TCP, and then promotes the mirror. Its store comes from the
+//! feature `testing`.
 //!
 //! ```
 //! use std::sync::Arc;

@@ -1,57 +1,15 @@
-//! Streams a log to a mirror over TCP, replays it there, and promotes the mirror by hand.
-//!
-//! `cargo run --example mirror`
-#![expect(clippy::print_stdout, reason = "the example prints its results")]
+//! Stands for your engine. It only counts the records that it replays.
 
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::Duration;
 
-use outrigger_replica::{LocalCluster, Snapshot, StateStore, StoreError};
+use outrigger_replica::{Snapshot, StateStore, StoreError};
 use outrigger_wal::format::Record;
 use outrigger_wal::{Lsn, disk};
 use parking_lot::Mutex;
 
-#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
-fn main() -> ExitCode {
-    let Err(error) = run() else { return ExitCode::SUCCESS };
-    eprintln!("error: {error}");
-    ExitCode::FAILURE
-}
-
-fn run() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    let primary_store = Arc::new(Counter::open(&dir.path().join("store-a"))?);
-    let mirror_store = Arc::new(Counter::open(&dir.path().join("store-b"))?);
-
-    // This records who is primary. Across hosts, a `ConfigStore` of your own takes its place.
-    let cluster = LocalCluster::new()?;
-    let primary = cluster.open(&dir.path().join("a"), primary_store)?;
-    let mirror = cluster.open(&dir.path().join("b"), mirror_store.clone())?;
-    assert!(cluster.wait_in_sync(&primary, 2));
-    println!("the primary writes its log with: {}", primary.write_method());
-
-    // Commits keep the order of the log, so waiting for the last record waits for all of them.
-    for number in 1..1000 {
-        drop(primary.append(format!("record {number}"))?);
-    }
-    assert!(primary.append("record 1000")?.wait().is_committed());
-
-    // The mirror serves once it has replayed all of its log.
-    primary.close()?;
-    cluster.promote(mirror.instance())?;
-    assert!(mirror.wait_serving(Duration::from_secs(60)));
-    println!("the promoted mirror has replayed {} records", mirror_store.live.lock().records);
-
-    assert!(mirror.append("record 1001")?.wait().is_committed());
-    Ok(mirror.close()?)
-}
-
-/// Stands for your engine. It only counts the records that it replays.
-struct Counter {
+pub(crate) struct Counter {
     file: PathBuf,
     live: Mutex<State>,
     checkpointed: Mutex<Lsn>,
@@ -64,7 +22,7 @@ struct State {
 }
 
 impl Counter {
-    fn open(dir: &Path) -> Result<Self, Box<dyn Error>> {
+    pub(crate) fn open(dir: &Path) -> Result<Self, Box<dyn Error>> {
         disk::make_dir(dir)?;
         let file = dir.join("state");
         let mut state = State::default();
@@ -72,6 +30,10 @@ impl Counter {
             state = serde_json::from_slice(&fs::read(&file)?)?;
         }
         Ok(Self { file, live: Mutex::new(state), checkpointed: Mutex::new(state.applied) })
+    }
+
+    pub(crate) fn records(&self) -> u64 {
+        self.live.lock().records
     }
 
     fn save(&self, state: State) -> Result<(), Box<dyn Error>> {

@@ -1,0 +1,60 @@
+//! Stands for your own protocol: one line of JSON in each direction. The log does not travel here.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Error;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_LINE_BYTES: u64 = 1 << 20;
+
+pub(crate) fn call<A: DeserializeOwned>(
+    address: &str,
+    request: &impl Serialize,
+) -> Result<A, Error> {
+    let stream = TcpStream::connect(address)
+        .map_err(|error| format!("cannot connect to {address}: {error}"))?;
+    send(&stream, request)?;
+
+    let answer: Result<A, String> = receive(&stream).map_err(|error| {
+        format!("{address} did not answer, so the request may still take effect: {error}")
+    })?;
+    Ok(answer?)
+}
+
+pub(crate) fn listen(address: &str) -> Result<TcpListener, Error> {
+    Ok(TcpListener::bind(address)
+        .map_err(|error| format!("cannot listen on {address}: {error}"))?)
+}
+
+/// Answers each connection on a thread of its own, and never returns.
+pub(crate) fn serve<R: DeserializeOwned, A: Serialize>(
+    listener: &TcpListener,
+    answer: &(impl Fn(R) -> Result<A, Error> + Sync),
+) {
+    std::thread::scope(|scope| {
+        for stream in listener.incoming().flatten() {
+            scope.spawn(move || {
+                let answer = receive(&stream).and_then(answer).map_err(|error| error.to_string());
+                // A caller that has left needs no answer.
+                send(&stream, &answer).ok();
+            });
+        }
+    });
+}
+
+fn send(mut stream: &TcpStream, message: &impl Serialize) -> Result<(), Error> {
+    let line = serde_json::to_string(message)? + "\n";
+    Ok(stream.write_all(line.as_bytes())?)
+}
+
+fn receive<M: DeserializeOwned>(stream: &TcpStream) -> Result<M, Error> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut line = String::new();
+    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
