@@ -17,9 +17,10 @@ pub(super) fn check_request(request: &Request) -> Result<(), CodecError> {
             }
             Ok(())
         }
+        // The page after the longest key starts at that key and a zero byte.
+        Request::Scan { from, .. } => check_key(from.strip_suffix(b"\0").unwrap_or(from)),
         Request::Get { key }
         | Request::Read { key, .. }
-        | Request::Scan { from: key, .. }
         | Request::WriteStatus { key: Some(key), .. }
         | Request::Settle { key: Some(key), .. } => check_key(key),
         _ => Ok(()),
