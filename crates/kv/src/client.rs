@@ -3,7 +3,8 @@
 //!
 //! # Exactly-once writes
 //! Each write carries the client's id and a sequence number. A write that ends with a [`WriteAck`]
-//! took effect exactly once; one that ends with [`ClientError::Refused`] never takes effect.
+//! took effect exactly once; one that fails never takes effect, unless it is
+//! [`ClientError::InDoubt`].
 //!
 //! If the connection breaks, the client asks the current primary for the write's status. If the
 //! write is unknown there, the client settles it, which refuses it for good. Then it sends the
@@ -39,7 +40,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::connector::{Connector, Route};
 use super::protocol::{
-    Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token,
+    Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token, next_key,
 };
 use crate::store::{ClientId, Write};
 
@@ -67,21 +68,66 @@ pub struct ClientOptions {
     pub tls: Option<Tls>,
 }
 
+impl ClientOptions {
+    /// Returns the options for all rows of the cluster whose coordinator and standby have these
+    /// addresses, in plaintext and with a time limit of 10 s.
+    pub fn new(coordinators: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            coordinators: coordinators.into_iter().map(Into::into).collect(),
+            route: Route::ByKey,
+            request_timeout: Duration::from_secs(10),
+            tls: None,
+        }
+    }
+}
+
 /// Why a request failed, and whether it may still take effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The request has no effect, now or later.
+    /// The request has no effect, and repeating it does not help. For example, the certificate
+    /// allows no writes, or a batch spans several shards.
     #[error("refused: {0}")]
     Refused(String),
+    /// The request has no effect, because a key, a value or the batch exceeds a limit.
+    #[error("refused: {0}")]
+    TooLong(String),
     /// The write may have taken effect, or may still do so.
     #[error("in doubt: {0}")]
     InDoubt(String),
-    /// No primary answered in time, and the request was not carried out.
+    /// The request has no effect, now or later, but a new attempt may succeed. Usually no primary
+    /// answered in time.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// Key-value client. Clones share its id, its connection and its sequence numbers.
+/// A client of the key-value store. It follows failovers, so that a request only pauses, and each
+/// of its writes takes effect at most once. It needs a Tokio runtime.
+///
+/// ```no_run
+/// use outrigger_kv::{Client, ClientOptions};
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = Client::new(ClientOptions::new(["cdw:7000", "scdw:7000"]))?;
+/// client.put("user:1", "Ann").await?;
+/// assert_eq!(client.get("user:1").await?, Some("Ann".into()));
+///
+/// let mut page = client.scan("", 100).await?;
+/// while let Some(next) = page.next {
+///     println!("{:?}", page.rows);
+///     page = client.scan(next, 100).await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// There are no conditional writes and no snapshots.
+///
+/// Clones share one connection and one client session. While a write waits for a shard that is down,
+/// its session can begin fewer than [`MAX_OPEN_WRITES`] more. Use [`Client::new_session`] for work
+/// that must not wait then.
+///
+/// # Cancel safety
+/// A write whose future is dropped is in doubt.
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
@@ -90,7 +136,7 @@ pub struct Client {
 #[derive(Debug)]
 struct Shared {
     request_timeout: Duration,
-    connector: Connector,
+    connector: Arc<Connector>,
     sequences: Mutex<Sequences>,
     /// Notified when a sequence number is released.
     sequence_released: Notify,
@@ -127,6 +173,15 @@ impl Drop for OpenSequence {
     }
 }
 
+/// One page of a [scan](Client::scan).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Page {
+    /// Keys and values, in the order of the keys.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// Where the next page starts. Only an empty page has none, because a short one is not the end.
+    pub next: Option<Bytes>,
+}
+
 /// Confirms that a write has reached its sync level.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteAck {
@@ -160,16 +215,32 @@ pub struct PendingWrite {
     deadline: Instant,
     /// `None` if the request could not be sent.
     response: Option<(Arc<RpcConnection>, PendingResponse)>,
-    /// Why the write can never be sent.
-    refusal: Option<String>,
+    /// Why the write was not sent.
+    refusal: Option<ClientError>,
 }
 
 impl Client {
-    /// Creates a client with a random id.
+    /// Creates a client with a random id. It connects at its first request.
     ///
     /// # Errors
     /// If the system has no random numbers.
     pub fn new(options: ClientOptions) -> Result<Self, outrigger_node::Error> {
+        let connector = Connector::new(options.coordinators, options.route, options.tls);
+        Self::with_connector(Arc::new(connector), options.request_timeout)
+    }
+
+    /// Creates another client of the same cluster, with an id and a connection of its own.
+    ///
+    /// # Errors
+    /// If the system has no random numbers.
+    pub fn new_session(&self) -> Result<Self, outrigger_node::Error> {
+        Self::with_connector(Arc::clone(&self.shared.connector), self.shared.request_timeout)
+    }
+
+    fn with_connector(
+        connector: Arc<Connector>,
+        request_timeout: Duration,
+    ) -> Result<Self, outrigger_node::Error> {
         let client = random_id().map_err(|error| {
             outrigger_node::Error::system(
                 "cannot create a random client id",
@@ -180,14 +251,75 @@ impl Client {
 
         Ok(Self {
             shared: Arc::new(Shared {
-                request_timeout: options.request_timeout,
-                connector: Connector::new(options.coordinators, options.route, options.tls),
+                request_timeout,
+                connector,
                 sequences: Mutex::new(Sequences { client, ..Sequences::default() }),
                 sequence_released: Notify::new(),
                 connection: Mutex::default(),
                 connect_lock: tokio::sync::Mutex::default(),
             }),
         })
+    }
+
+    /// Inserts a row or replaces its value, and waits until that is committed.
+    ///
+    /// # Errors
+    /// As for [`PendingWrite::wait`].
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<CommitPosition, ClientError> {
+        self.write_request(vec![Change::Put { key: key.into(), value: value.into() }]).await
+    }
+
+    /// Removes a row, and waits until that is committed. It does not report whether the row existed.
+    ///
+    /// # Errors
+    /// As for [`PendingWrite::wait`].
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<CommitPosition, ClientError> {
+        self.write_request(vec![Change::Delete { key: key.into() }]).await
+    }
+
+    /// Returns the value of a row. The read is linearizable, so it sees every acknowledged commit.
+    ///
+    /// # Errors
+    /// As for [`Client::read`].
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
+        self.get_with_level(ReadConsistency::Linearizable, key).await
+    }
+
+    /// Returns the value of a row, from a state that is at least as recent as `consistency` demands.
+    ///
+    /// # Errors
+    /// As for [`Client::read`].
+    pub async fn get_with_level(
+        &self,
+        consistency: ReadConsistency,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<Bytes>, ClientError> {
+        // The server has to answer before this client gives up.
+        let timeout_millis =
+            u32::try_from(self.shared.request_timeout.as_millis() * 9 / 10).unwrap_or(u32::MAX);
+        match self.read(&Request::Read { key: key.into(), consistency, timeout_millis }).await? {
+            Answer::Value(value) => Ok(value),
+            Answer::Refused { text } => Err(ClientError::Refused(text)),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    /// Returns up to `limit` rows, starting at the key `from`. Each shard is read separately, so not
+    /// even one page is a snapshot.
+    ///
+    /// # Errors
+    /// As for [`Client::read`].
+    pub async fn scan(&self, from: impl Into<Bytes>, limit: u32) -> Result<Page, ClientError> {
+        match self.read(&Request::Scan { from: from.into(), limit, buckets: None }).await? {
+            Answer::Rows(rows) => {
+                Ok(Page { next: rows.last().map(|(key, _)| next_key(key)), rows })
+            }
+            _ => Err(unexpected_answer()),
+        }
     }
 
     /// Sends a write after all earlier ones and returns without waiting for the answer. Waits
@@ -207,7 +339,9 @@ impl Client {
         let deadline = Instant::now() + shared.request_timeout;
         let connection = shared.connection(deadline).await;
         if let Err(RequestError::Failed(text)) = &connection {
-            refusal.get_or_insert_with(|| format!("the write was not sent: {text}"));
+            refusal.get_or_insert_with(|| {
+                ClientError::Unavailable(format!("the write was not sent: {text}"))
+            });
         }
 
         // The map version is read only now, because a new connection reports the current one.
@@ -227,7 +361,7 @@ impl Client {
                         response = Some((connection, pending));
                     }
                 }
-                Err(error) => refusal = Some(error.to_string()),
+                Err(error) => refusal = Some(ClientError::TooLong(error.to_string())),
             }
         }
 
@@ -237,22 +371,17 @@ impl Client {
 
     /// Checks that a direct write goes to the shard that owns its rows. Without a coordinator, only
     /// a row that exists there proves that.
-    async fn check_owner(&self, changes: &[Change]) -> Result<(), String> {
+    async fn check_owner(&self, changes: &[Change]) -> Result<(), ClientError> {
         if let Some(owns) = self.shared.connector.owns(changes).await {
-            return if owns { Ok(()) } else { Err(moved_message()) };
+            return if owns { Ok(()) } else { Err(ClientError::Refused(moved_message())) };
         }
 
         for change in changes {
             let key = Bytes::copy_from_slice(change.key());
-            let get = Request::Read { key, consistency: ReadConsistency::Local, timeout_millis: 0 };
-            let found = self.read(&get).await.map_err(|error| match error {
-                ClientError::Refused(text) => text,
-                error => error.to_string(),
-            })?;
-            if !matches!(found, Answer::Value(Some(_))) {
-                return Err("no coordinator says which content owns this new row; name it with \
-                            --coordinator, or start it with `outrigger start`"
-                    .to_owned());
+            if self.get_with_level(ReadConsistency::Local, key).await?.is_none() {
+                let text = "no coordinator says which content owns this new row; name it with \
+                            --coordinator, or start it with `outrigger start`";
+                return Err(ClientError::Unavailable(text.to_owned()));
             }
         }
 
@@ -290,26 +419,28 @@ impl Client {
         }
         match self.read(&Request::BucketOwners).await? {
             Answer::BucketOwners(owners) => Ok(owners),
-            _ => Err(ClientError::Unavailable("the coordinator sent an unexpected answer".into())),
+            _ => Err(unexpected_answer()),
         }
     }
 
     /// Sends a request that changes nothing, and repeats it until a primary answers.
     ///
     /// # Errors
-    /// [`ClientError::Unavailable`] if no primary answers in time, [`ClientError::Refused`] if the
-    /// request cannot be answered.
+    /// [`ClientError::Unavailable`] if no primary answers in time, [`ClientError::Refused`] or
+    /// [`ClientError::TooLong`] if the request can never be answered.
     pub async fn read(&self, request: &Request) -> Result<Answer, ClientError> {
         let deadline = Instant::now() + self.shared.request_timeout;
-        let body = request.encode().map_err(|error| ClientError::Refused(error.to_string()))?;
+        let body = request.encode().map_err(|error| ClientError::TooLong(error.to_string()))?;
         let mut backoff = RETRY_BACKOFF;
         loop {
             match self.shared.request(body.clone(), deadline).await {
-                Ok(Answer::Failed { text }) => return Err(ClientError::Refused(text)),
+                Ok(Answer::Failed { text }) => return Err(ClientError::Unavailable(text)),
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => sleep(backoff.next_delay()).await,
                 Ok(Answer::Moved { .. }) => return Err(ClientError::Refused(moved_message())),
                 Ok(answer) => return Ok(answer),
-                Err(RequestError::Failed(text)) => return Err(ClientError::Unavailable(text)),
+                Err(RequestError::Failed(text)) => {
+                    return Err(ClientError::Unavailable(format!("no primary answered: {text}")));
+                }
                 Err(RequestError::Disconnected) => {}
             }
         }
@@ -336,6 +467,10 @@ fn write_request(
     }
 }
 
+fn unexpected_answer() -> ClientError {
+    ClientError::Unavailable("the server sent an unexpected answer".to_owned())
+}
+
 fn moved_message() -> String {
     "this content does not hold the row; retry without --direct".to_owned()
 }
@@ -352,8 +487,8 @@ impl PendingWrite {
     /// Waits until the write is committed or refused.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] if the write never takes effect, [`ClientError::InDoubt`] if the
-    /// client cannot find out whether it does.
+    /// [`ClientError::InDoubt`] if the client cannot find out in time whether the write takes effect.
+    /// After any other error it never does.
     pub async fn wait(mut self) -> Result<CommitPosition, ClientError> {
         self.wait_ack().await.map(|ack| ack.position)
     }
@@ -380,8 +515,8 @@ impl PendingWrite {
 
     /// Waits until the write reaches its sync level.
     async fn wait_ack(&mut self) -> Result<WriteAck, ClientError> {
-        if let Some(text) = self.refusal.take() {
-            return Err(ClientError::Refused(text));
+        if let Some(error) = self.refusal.take() {
+            return Err(error);
         }
 
         let mut answer = match self.response.take() {
@@ -404,7 +539,8 @@ impl PendingWrite {
                     });
                 }
                 Ok(Answer::Refused { text }) => return Err(ClientError::Refused(text)),
-                Ok(Answer::Failed { text }) => return Err(ClientError::Refused(text)),
+                Ok(Answer::TooLong { text }) => return Err(ClientError::TooLong(text)),
+                Ok(Answer::Failed { text }) => return Err(ClientError::Unavailable(text)),
                 Ok(Answer::Moved { .. }) if !self.shared.connector.is_by_key() => {
                     return Err(ClientError::Refused(moved_message()));
                 }
@@ -427,7 +563,9 @@ impl PendingWrite {
                 // never sent again under the same name.
                 Ok(Answer::SessionEnded) => {
                     self.shared.begin_session(self.sequence.client).map_err(|error| {
-                        ClientError::Refused(format!("cannot create a random client id: {error}"))
+                        ClientError::Unavailable(format!(
+                            "cannot create a random client id: {error}"
+                        ))
                     })?;
                     answer = self.resend_renamed().await;
                     continue;

@@ -1,5 +1,8 @@
 //! The key-value server: a store on disk, the protocol of its clients, the service in each
 //! instance, the router in front of all shards, and a client that follows failovers.
+//!
+//! An application needs only [`Client`]. Other languages reach it over HTTP, through
+//! `outrigger kv serve`.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
@@ -28,7 +31,9 @@ pub use buckets::{
     Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion,
     MoveState, MoveStep,
 };
-pub use client::{Client, ClientError, ClientOptions, MAX_OPEN_WRITES, PendingWrite, WriteAck};
+pub use client::{
+    Client, ClientError, ClientOptions, MAX_OPEN_WRITES, Page, PendingWrite, WriteAck,
+};
 pub use connector::Route;
 pub use export::{parse_export_line, row_to_json, to_export_line};
 pub use lsm::{LsmOptions, LsmStore};

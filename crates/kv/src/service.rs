@@ -123,7 +123,7 @@ impl Service {
             Request::Get { key } => read(Read::Get(key)),
             Request::Read { key, consistency, timeout_millis } => {
                 let level = consistency.read_level(replica.identity().shard.0);
-                let level = level.map_err(|error| Answer::Failed { text: error.to_string() })?;
+                let level = level.map_err(|error| Answer::Refused { text: error.to_string() })?;
                 let max_wait = Duration::from_millis(timeout_millis.into()).min(MAX_READ_TIME);
                 Ok(PendingAnswer::ReadAtLevel { key, level, max_wait })
             }
@@ -251,7 +251,7 @@ impl Service {
             PendingAnswer::Read { applied, read } => {
                 match timeout(MAX_READ_TIME, replica.applied(applied)).await {
                     Ok(Ok(_)) => self.read(replica, read).await,
-                    Ok(Err(error)) => Answer::Failed { text: error.to_string() },
+                    Ok(Err(error)) => read_error_answer(&error),
                     Err(_) => Answer::Failed {
                         text:
                             "committed data was not applied in time; check whether the instance's \
@@ -263,8 +263,7 @@ impl Service {
             PendingAnswer::ReadAtLevel { key, level, max_wait } => {
                 match replica.readable(level, max_wait).await {
                     Ok(_) => self.get(&key),
-                    Err(ReplicaError::NotPrimary) => Answer::NotPrimary { hint: String::new() },
-                    Err(error) => Answer::Failed { text: error.to_string() },
+                    Err(error) => read_error_answer(&error),
                 }
             }
             PendingAnswer::Write { appended, ownership, level } => {
@@ -421,7 +420,7 @@ impl RequestHandler for Service {
         let body_bytes = body.len();
         let request = match Request::accept(body, caller.peer_identity()) {
             Ok(request) => request,
-            Err(text) => return respond(caller, op, &Answer::Failed { text }),
+            Err(answer) => return respond(caller, op, &answer),
         };
         let admission =
             if request.is_write() { &self.write_admission } else { &self.read_admission };
@@ -534,6 +533,18 @@ fn status_answer(status: &ReplicaStatus) -> Status {
     }
 }
 
+fn read_error_answer(error: &ReplicaError) -> Answer {
+    let text = error.to_string();
+    match error {
+        // The client repeats the read at the next primary.
+        ReplicaError::NotPrimary | ReplicaError::Down(_) => Answer::NotPrimary { hint: text },
+        ReplicaError::LostWrite { .. } | ReplicaError::UnknownWrite { .. } => {
+            Answer::Refused { text }
+        }
+        _ => Answer::Failed { text },
+    }
+}
+
 fn to_op(change: Change) -> Op {
     match change {
         Change::Put { key, value } => Op::Put { key, value },
@@ -565,9 +576,9 @@ fn append(
         }
         Err(ReplicaError::NotPrimary) => Err(Answer::NotPrimary { hint: String::new() }),
         Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => Err(Answer::Busy),
-        Err(error @ ReplicaError::ReadOnly(_)) => Err(refused(error.to_string())),
+        Err(error @ ReplicaError::ReadOnly(_)) => Err(Answer::Failed { text: error.to_string() }),
         Err(ReplicaError::Log(error @ outrigger_wal::Error::RecordTooLarge { .. })) => {
-            Err(refused(error.to_string()))
+            Err(Answer::TooLong { text: error.to_string() })
         }
         // The log has ended under the write; another primary will serve.
         Err(_) => Err(Answer::NotPrimary { hint: String::new() }),

@@ -108,8 +108,8 @@ pub enum Error {
         /// Why the instances cannot be placed.
         refusal: Box<outrigger_cluster::placement::PlacementError>,
     },
-    /// No primary answered a request for rows in time.
-    #[error("no primary answered: {text}; see `outrigger state`")]
+    /// A request for rows had no effect, and may succeed later.
+    #[error("{text}; see `outrigger state`")]
     Unavailable {
         /// Why the last attempt failed.
         text: String,

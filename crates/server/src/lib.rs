@@ -9,6 +9,7 @@ mod cli;
 mod colour;
 mod demo;
 mod error;
+mod gateway;
 mod host_names;
 mod http;
 mod inspect;

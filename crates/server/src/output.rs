@@ -6,7 +6,6 @@
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
-use std::net::SocketAddr;
 
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -72,7 +71,7 @@ pub(crate) fn print_answer(json: bool, value: &impl Serialize, text: &str) -> Re
 
 /// Prints the address on which the process listens, once it does. Tests and the demo wait for this
 /// line.
-pub fn announce(address: SocketAddr) {
+pub fn announce(address: impl fmt::Display) {
     // The process runs on if nobody reads its output.
     drop(print_line(format_args!("listening {address}")));
 }

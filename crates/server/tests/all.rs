@@ -14,6 +14,7 @@ mod demo_command;
 mod embedders_program;
 mod first_hour;
 mod foreign_files;
+mod gateway;
 mod generations;
 mod group_commands;
 mod history_loss;

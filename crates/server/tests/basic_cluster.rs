@@ -250,7 +250,7 @@ fn an_unreachable_coordinator_is_an_error_within_the_timeout() {
     let error = run(&[&["kv", "get", "a"][..], &nobody].concat()).error(2);
     assert!(error.contains("no primary answered"), "{error}");
     let error = run(&[&["kv", "put", "a", "1"][..], &nobody].concat()).error(2);
-    assert!(error.contains("refused: the write was not sent"), "{error}");
+    assert!(error.contains("error: the write was not sent"), "{error}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
+use crate::gateway::Gateway;
 use crate::support::hosts::{Hosts, PATIENT};
 
 fn hosts_with_certificates(keys: &str) -> Hosts {
@@ -61,6 +62,11 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     }
     reader("stop -a").error(2);
 
+    // A gateway has the rights of its certificate.
+    let gateway = Gateway::start(&cluster, "--tls tls/reader-bi");
+    assert_eq!(gateway.put("a", "2").0, 403);
+    assert_eq!(gateway.ask("GET /row?key=a"), (200, "1".to_owned()));
+
     // A client without a certificate, or with one of another authority, may do nothing.
     cluster.expect_refusal("state", "without a certificate");
     cluster.expect_refusal("state --tls other/operator-ann", "of another authority");
@@ -75,10 +81,12 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     assert_eq!(app("kv scan --timeout 30").ok(), "a\t1\nb\t2\n");
 
     // Revoked while everything runs, and admitted again with a new certificate.
+    let gateway = Gateway::start(&cluster, "--tls tls/client-app --timeout 1");
     cluster.ask("cert tls --revoke client-app").ok();
     eventually("the revoked client is refused", || app("kv get a --timeout 1").code != Some(0));
     assert!(ann("state -e").out.contains("Roles Switched"));
     cluster.ask("cert tls --client app").ok();
+    eventually("the gateway uses the new certificate", || gateway.ask("GET /row?key=b").0 == 200);
     assert_eq!(app("kv get b").ok(), "2\n");
 }
 

@@ -243,7 +243,7 @@ pub struct CommitPosition {
 pub enum Answer {
     /// The write took effect.
     Committed(CommitPosition),
-    /// The write has no effect, even if it arrives again.
+    /// The request has no effect, even if it arrives again.
     Refused {
         /// The reason. Encoding truncates it to 1024 bytes.
         #[serde(serialize_with = "truncated")]
@@ -305,6 +305,12 @@ pub enum Answer {
     },
     /// `None` if the router has no bucket map yet.
     BucketOwners(Option<BucketOwners>),
+    /// The write does not fit into a record of this shard's log, and has no effect.
+    TooLong {
+        /// The size and the limit.
+        #[serde(serialize_with = "truncated")]
+        text: String,
+    },
 }
 
 /// State of an instance. All positions are LSNs.
@@ -361,11 +367,17 @@ impl Request {
     }
 
     /// Decodes a request, and checks that the sender's certificate allows it.
-    pub(crate) fn accept(body: Bytes, sender: Option<&PeerIdentity>) -> Result<Self, String> {
-        let request = Self::decode(body).map_err(|error| error.to_string())?;
+    pub(crate) fn accept(body: Bytes, sender: Option<&PeerIdentity>) -> Result<Self, Answer> {
+        let request =
+            Self::decode(body).map_err(|error| Answer::Failed { text: error.to_string() })?;
         match sender {
             Some(reader @ PeerIdentity::Reader(_)) if request.is_write() => {
-                Err(format!("the certificate of {reader} allows no writes"))
+                let text = format!("the certificate of {reader} allows no writes");
+                Err(match request {
+                    // `Refused` would claim that the write in question is settled.
+                    Self::Settle { .. } => Answer::Failed { text },
+                    _ => Answer::Refused { text },
+                })
             }
             _ => Ok(request),
         }

@@ -90,6 +90,7 @@ fn answers() -> Vec<Answer> {
 
     vec![
         Answer::Committed(position),
+        Answer::TooLong { text: "no".to_owned() },
         Answer::Refused { text: "no".to_owned() },
         Answer::InDoubt(position),
         Answer::Unknown,

@@ -146,7 +146,7 @@ impl Router {
 
         let request = match Request::accept(body.clone(), client.connection.peer_identity()) {
             Ok(request) => request,
-            Err(text) => return client.answer(op, &Answer::Failed { text }),
+            Err(answer) => return client.answer(op, &answer),
         };
         if request == Request::BucketMap {
             return client.answer(op, &merge::bucket_map(&self.routes.current()));

@@ -121,7 +121,7 @@ impl IdentityFiles {
             certificate_uri(&certificate).map_err(|cause| unusable(&path, cause.to_string()))?;
         let host = name.strip_prefix("outrigger:host:");
         let name = match (kind, host) {
-            (ProcessKind::Command, None) => {
+            (ProcessKind::Command | ProcessKind::Gateway, None) => {
                 return Ok(Credentials {
                     chain: vec![certificate],
                     key,
@@ -131,7 +131,7 @@ impl IdentityFiles {
             }
             (ProcessKind::Agent, Some(_)) => name.clone(),
             (ProcessKind::Instance(id), Some(_)) => format!("outrigger:instance:{id}"),
-            (ProcessKind::Command, Some(_)) => {
+            (ProcessKind::Command | ProcessKind::Gateway, Some(_)) => {
                 return Err(Error::path(
                     path,
                     format!("is the identity of a host ({name})"),

@@ -49,6 +49,8 @@ pub enum ProcessKind {
     Instance(InstanceId),
     /// A command of an administrator or client.
     Command,
+    /// A client that keeps running, and so reads its certificate again when the files change.
+    Gateway,
 }
 
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use outrigger_cluster::Signals;
 use outrigger_kv::{
-    Answer, Change, Client, ClientError, ClientOptions, MAX_ROWS, ReadConsistency, Request, Route,
-    row_to_json,
+    Answer, Change, Client, ClientError, ClientOptions, MAX_ROWS, Page, ReadConsistency, Request,
+    Route, row_to_json,
 };
-use outrigger_node::build_runtime;
+use outrigger_node::{Certificates, ProcessKind, build_runtime};
 use outrigger_replica::SyncLevel;
 use outrigger_wal::ShardId;
 use serde_json::json;
@@ -17,8 +17,8 @@ use serde_json::json;
 use super::admin_client::{AdminClient, DryRun};
 use crate::load::rows::OnMalformed;
 use crate::load::{self, LoadOptions};
-use crate::output::{Lines, print_answer, print_bytes, print_json};
-use crate::{Error, Verdict};
+use crate::output::{Lines, log_to_stderr, print_answer, print_bytes, print_json};
+use crate::{Error, Verdict, gateway};
 
 #[derive(Debug, Args)]
 pub(super) struct Kv {
@@ -116,6 +116,15 @@ enum Verb {
         #[arg(long, value_name = "FILE")]
         ack_log: Option<PathBuf>,
     },
+    /// Serve rows over HTTP to the applications of this host, and follow failovers for them
+    ///
+    /// The requests are GET, PUT and DELETE of `/row?key=K`, and GET of `/rows?from=K&limit=N`.
+    /// Whoever can connect has the rights of your certificate.
+    Serve {
+        /// A loopback address, or the path of a Unix socket, which must contain a slash
+        #[arg(long, value_name = "HOST:PORT|PATH")]
+        listen: String,
+    },
 }
 
 /// When a write counts as done.
@@ -166,12 +175,24 @@ impl Kv {
             _ => Route::ByKey,
         };
 
+        let certificates = match self.verb {
+            Verb::Serve { .. } if self.direct => {
+                let cause = "a gateway serves all contents, through the coordinator".to_owned();
+                return Err(Error::Option { option: "--direct", cause });
+            }
+            Verb::Serve { .. } => {
+                log_to_stderr("warn")?;
+                Certificates::load(self.admin.address.tls.as_deref(), ProcessKind::Gateway)?
+            }
+            _ => self.admin.cluster.certificates.clone(),
+        };
+
         let coordinators = self.admin.address.coordinator.split(',').map(str::to_owned).collect();
         let client = Client::new(ClientOptions {
             coordinators,
             route,
             request_timeout: time_limit,
-            tls: self.admin.cluster.tls().cloned(),
+            tls: certificates.tls().cloned(),
         })?;
 
         let runtime = build_runtime()?;
@@ -179,6 +200,7 @@ impl Kv {
             Verb::Put { key, .. } => Some(format!("write the row {key:?}")),
             Verb::Delete { key, .. } => Some(format!("delete the row {key:?}")),
             Verb::Load { file, .. } => Some(format!("store the rows of {}", file.display())),
+            Verb::Serve { listen } => Some(format!("accept reads and writes at {listen}")),
             Verb::Get { .. } | Verb::Scan { .. } | Verb::Count => None,
         };
         runtime.block_on(self.dry_run.stop(&self.admin, change))?;
@@ -233,20 +255,17 @@ impl Kv {
                 });
 
                 let key = Bytes::from(key);
-
-                // The server has to answer before this client gives up.
-                let timeout_millis =
-                    u32::try_from(time_limit.as_millis() * 9 / 10).unwrap_or(u32::MAX);
-                match read(Request::Read { key: key.clone(), consistency, timeout_millis })? {
-                    Answer::Value(Some(value)) if json => {
+                let found = runtime.block_on(client.get_with_level(consistency, key.clone()));
+                match found.map_err(client_error)? {
+                    Some(value) if json => {
                         print_json(&row_to_json(&key, &value))?;
                         Ok(Verdict::Good)
                     }
-                    Answer::Value(Some(value)) => {
+                    Some(value) => {
                         print_bytes(&[&value, &b"\n"[..]].concat())?;
                         Ok(Verdict::Good)
                     }
-                    _ => Err(missing),
+                    None => Err(missing),
                 }
             }
             Verb::Count => {
@@ -255,7 +274,12 @@ impl Kv {
                 }
                 Ok(Verdict::Good)
             }
-            Verb::Scan { from, limit } => scan(read, from.into(), limit.unwrap_or(u64::MAX), json),
+            Verb::Scan { from, limit } => {
+                runtime.block_on(scan(&client, from.into(), limit.unwrap_or(u64::MAX), json))
+            }
+            Verb::Serve { listen } => {
+                runtime.block_on(gateway::serve(&listen, &client, time_limit))
+            }
             Verb::Load { file, key, in_flight, skip_malformed, rate, ack_log } => {
                 let on_malformed =
                     if skip_malformed { OnMalformed::Skip } else { OnMalformed::Refuse };
@@ -268,8 +292,8 @@ impl Kv {
     }
 }
 
-fn scan(
-    read: impl Fn(Request) -> Result<Answer, Error>,
+async fn scan(
+    client: &Client,
     mut from: Bytes,
     mut left: u64,
     json: bool,
@@ -277,13 +301,10 @@ fn scan(
     let mut lines = Lines::new();
     while left > 0 {
         let limit = u32::try_from(left.min(MAX_ROWS as u64)).unwrap_or(1);
-        let Answer::Rows(rows) = read(Request::Scan { from: from.clone(), limit, buckets: None })?
-        else {
-            break;
-        };
-        let Some((last, _)) = rows.last() else { break };
+        let Page { rows, next } = client.scan(from, limit).await.map_err(client_error)?;
+        let Some(next) = next else { break };
 
-        from = [last, &b"\0"[..]].concat().into();
+        from = next;
         left = left.saturating_sub(rows.len() as u64);
         for (key, value) in &rows {
             if json {
@@ -302,7 +323,7 @@ fn scan(
 
 fn client_error(error: ClientError) -> Error {
     match error {
-        ClientError::Refused(text) => Error::refused(text),
+        ClientError::Refused(text) | ClientError::TooLong(text) => Error::refused(text),
         ClientError::InDoubt(text) => Error::Partial(format!(
             "the write is in doubt: {text}; read the row, or write it again"
         )),

@@ -232,7 +232,7 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
                     (self.on_ack)(Ack { shard, epoch, lsn, end, key, value_crc32 })?;
                 }
             }
-            Err(ClientError::Refused(text)) if rows.len() > 1 => {
+            Err(ClientError::Refused(text) | ClientError::TooLong(text)) if rows.len() > 1 => {
                 self.refused.extend(rows);
                 self.refusal.get_or_insert(text);
             }
@@ -242,7 +242,7 @@ impl<A: FnMut(Ack) -> Result<(), Error>> Loader<'_, A> {
                 }
 
                 self.fail(match (&error, &rows[..]) {
-                    (ClientError::Refused(_), [row]) => {
+                    (ClientError::Refused(_) | ClientError::TooLong(_), [row]) => {
                         format!("row {:?} was {error}", String::from_utf8_lossy(&row.key))
                     }
                     _ => error.to_string(),

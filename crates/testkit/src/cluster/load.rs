@@ -314,7 +314,7 @@ impl Tally {
     fn record_failure(&self, error: &ClientError) {
         let mut failures = self.failures.lock();
         failures.requests += 1;
-        if !matches!(error, ClientError::Refused(_)) {
+        if matches!(error, ClientError::InDoubt(_)) {
             failures.in_doubt += 1;
         }
         failures.first.get_or_insert_with(|| error.to_string());
