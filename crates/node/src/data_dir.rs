@@ -6,9 +6,9 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
-use outrigger_replica::{ControlError, Identity, Replica, ReplicaError};
+use outrigger_replica::{ControlError, DataPart, Identity, Replica, ReplicaError, claim_volumes};
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::{DirLock, make_dir, remove_all};
+use outrigger_wal::disk::{DirLock, DiskError, make_dir, remove_all};
 
 use crate::error::Error;
 use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
@@ -66,7 +66,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
         |entry: &DirEntry| entry.file_name().to_string_lossy().starts_with(SET_ASIDE_PREFIX);
     let is_successor = ownership::directory_owner(dir) == Some(wanted)
         && entries.iter().any(is_set_aside)
-        && (marker_id.is_some() || !dir.join("wal").exists());
+        && (marker_id.is_some() || DataPart::log(dir).is_vacant());
 
     for entry in entries {
         let name = entry.file_name();
@@ -85,16 +85,21 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
         return Ok(true);
     }
 
-    for name in PARTIAL_ENTRIES {
-        remove_entry(&dir.join(name))?;
+    claim_volumes(dir)?;
+    for part in DataPart::both(dir) {
+        part.clear().map_err(removal_error)?;
     }
+    remove_entry(&dir.join("control-new"))?;
     Ok(true)
 }
 
 /// Durably removes a file or a directory, if it exists. The caller must know that it owns it.
 pub fn remove_entry(path: &Path) -> Result<(), Error> {
-    remove_all(path)
-        .map_err(|cause| Error::system("cannot remove a file", cause, "check its owner and disk"))
+    remove_all(path).map_err(removal_error)
+}
+
+fn removal_error(cause: DiskError) -> Error {
+    Error::system("cannot remove a file", cause, "check its owner and disk")
 }
 
 /// Creates a directory with mode 0700, and its parents, durably. Existing directories are left as

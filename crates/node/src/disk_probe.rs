@@ -1,6 +1,6 @@
-//! The disk probe of a replica: whether its data directory and its log directory accept writes.
+//! The disk probe of a replica: whether the disks of its directory, log and store accept writes.
 //!
-//! It reports the time since a page was last written and synced in *both* directories. A write that
+//! It reports the time since a page was last written and synced in *all* directories. A write that
 //! fails or hangs lets this age grow and blocks nothing else. A cluster's detector, or a node
 //! itself, decides which age is too long.
 
@@ -22,7 +22,7 @@ pub(crate) struct DiskProbe {
     _running: mpsc::Sender<()>,
 }
 
-/// The time since both directories last accepted a write.
+/// The time since all directories last accepted a write.
 #[derive(Clone, Debug)]
 pub struct ProbeAge {
     started: Instant,

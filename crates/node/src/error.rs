@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use outrigger_net::CodecError;
 use outrigger_replica::generation::LogFilesError;
-use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError};
+use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError, VolumeError};
 use outrigger_wal::Error as LogError;
 use outrigger_wal::disk::{DiskError, LockError};
 
@@ -242,6 +242,7 @@ impl From<ReplicaError> for Error {
                 ErrorKind::InUse
             }
             ReplicaError::System { .. }
+            | ReplicaError::Volume(_)
             | ReplicaError::Disk(DiskError::NoSpace { .. })
             | ReplicaError::Log(LogError::Io(DiskError::NoSpace { .. })) => ErrorKind::System,
             ReplicaError::Control { cause: ControlError::UnknownVersion(_), .. }
@@ -249,6 +250,7 @@ impl From<ReplicaError> for Error {
                 ErrorKind::NewerFormat
             }
             ReplicaError::Log(LogError::Config { .. }) => ErrorKind::Config,
+            ReplicaError::Log(LogError::NoLog { .. }) => ErrorKind::CorruptLog,
             ReplicaError::Log(error) if error.is_corruption() => ErrorKind::CorruptLog,
             ReplicaError::Store(error) => store_kind(error),
             _ => ErrorKind::InvalidData,
@@ -275,6 +277,13 @@ impl From<LogFilesError> for Error {
     fn from(error: LogFilesError) -> Self {
         let kind = if error.is_corruption() { ErrorKind::CorruptLog } else { ErrorKind::System };
         Self::caused_by(kind, error)
+    }
+}
+
+/// The data may be sound on a disk that is not mounted, so this is no reason for a rebuild.
+impl From<VolumeError> for Error {
+    fn from(error: VolumeError) -> Self {
+        Self::caused_by(ErrorKind::System, error)
     }
 }
 

@@ -10,7 +10,9 @@ use outrigger_net::{Role, Tls};
 use outrigger_replica::generation::{
     AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
 };
-use outrigger_replica::{Identity, Replica, Rules, TransferRequest, TransferResponse};
+use outrigger_replica::{
+    DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse, claim_volumes,
+};
 use outrigger_wal::disk::{DirLock, move_to};
 use outrigger_wal::{ClusterId, InstanceId, Lsn};
 
@@ -21,18 +23,10 @@ use crate::process::replica_error;
 /// How long a primary may take to tell its history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The files of a replica, in the order in which they are set aside.
+/// The files of a replica besides its store and log, in the order in which they are set aside.
 // ORDER: those with the identity come last, so that an interrupted move can be repeated.
-const REPLICA_ENTRIES: [&str; 8] = [
-    "store",
-    "wal",
-    "rebuilding",
-    "rebuild-new",
-    "control-new",
-    "control-0",
-    "control-1",
-    "rebuild",
-];
+const REPLICA_ENTRIES: [&str; 6] =
+    ["rebuilding", "rebuild-new", "control-new", "control-0", "control-1", "rebuild"];
 
 /// Gives the stopped replica in `dir` the id that the last seal of `standing` has for it, and reads
 /// its log.
@@ -116,23 +110,36 @@ pub fn admit_replica(
 /// # Errors
 /// A file cannot be moved. The call can be repeated.
 pub fn set_generation_aside(dir: &Path, generation: ClusterId) -> Result<(), Error> {
-    let mut kept = dir.join(format!("{SET_ASIDE_PREFIX}{generation}"));
-    let entries = REPLICA_ENTRIES.iter().filter(|name| dir.join(name).exists());
-
-    // A disk that is rolled back twice brings the same generation twice.
-    while entries.clone().any(|name| kept.join(name).exists()) {
-        kept.as_mut_os_string().push(".again");
+    claim_volumes(dir)?;
+    let parts = [DataPart::store(dir), DataPart::log(dir)];
+    let work_dirs = DataPart::work_dirs(dir);
+    let mut entries = Vec::new();
+    for work_dir in &work_dirs {
+        let names = REPLICA_ENTRIES.iter().filter(|name| work_dir.join(name).exists());
+        entries.extend(names.map(|name| (work_dir, name)));
     }
 
-    create_dir(&kept)?;
-    for name in entries {
-        let from = dir.join(name);
-        move_to(&from, &kept.join(name))
-            .map_err(|error| Error::file("cannot be moved", &from, std::io::Error::other(error)))?;
+    // A disk that is rolled back twice brings the same generation twice.
+    let mut kept = format!("{SET_ASIDE_PREFIX}{generation}");
+    while parts.iter().any(|part| !part.is_vacant() && part.path_in(&kept).exists())
+        || entries.iter().any(|(work_dir, name)| work_dir.join(&kept).join(name).exists())
+    {
+        kept.push_str(".again");
+    }
+
+    let failed = |error| Error::file("cannot be set aside", dir, std::io::Error::other(error));
+    create_dir(&dir.join(&kept))?;
+    for part in parts {
+        part.move_out(&kept).map_err(failed)?;
+    }
+    for (work_dir, name) in entries {
+        let target = work_dir.join(&kept);
+        create_dir(&target)?;
+        move_to(&work_dir.join(name), &target.join(name)).map_err(failed)?;
     }
 
     tracing::warn!(
-        dir = %kept.display(),
+        dir = %dir.join(kept).display(),
         "set the files of an earlier generation aside; remove them when they are no longer needed"
     );
     Ok(())

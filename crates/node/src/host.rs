@@ -12,8 +12,8 @@ use std::time::Duration;
 use outrigger_net::rpc::{ConnectionHandler, Services};
 use outrigger_net::{TcpOptions, Tls};
 use outrigger_replica::{
-    ClientService, ConfigStore, Event, Identity, Replica, ReplicaError, ReplicaOptions, Role,
-    StateStore, Status, StoreFault,
+    ClientService, ConfigStore, DataPart, Event, Identity, Replica, ReplicaError, ReplicaOptions,
+    Role, StateStore, Status, StoreFault,
 };
 use outrigger_wal::Micros;
 use outrigger_wal::disk::DirLock;
@@ -77,7 +77,12 @@ impl LockedReplica {
         let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
         release::record_release(dir);
 
-        let probed = vec![dir.to_owned(), dir.join("wal")];
+        let [log, store] = DataPart::both(dir);
+        let mut probed = vec![dir.to_owned(), log.path()];
+        if store.is_volume() {
+            probed.push(store.work_dir());
+        }
+
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
         Ok(Self {
             dir: dir.to_owned(),

@@ -9,10 +9,10 @@ use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use outrigger_replica::Replica;
+use outrigger_replica::{DataPart, Replica, check_volumes};
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::{
-    Dir, DirLock, FileId, LOCK_NAME, PROBE_NAME, create_private, make_dir, remove_all,
+    Dir, DirLock, FileId, LOCK_NAME, PROBE_NAME, create_private, is_log_entry, make_dir, remove_all,
 };
 use rustix::fs::CWD;
 
@@ -27,10 +27,9 @@ pub(crate) const INIT_MARKER: &str = "newborn";
 pub const OWNER_MARKER: &str = "owned-by";
 /// The size of the largest marker or lock file.
 const MAX_MARKER_BYTES: u64 = 64;
-/// What an instance keeps in its directory besides `wal/`, in the order of removal.
+/// What an instance keeps in its directory besides `wal/` and `store/`, in the order of removal.
 // ORDER: the proofs come last, so that an interrupted removal can be repeated.
-pub(crate) const ENTRIES: [&str; 17] = [
-    "store",
+pub(crate) const ENTRIES: [&str; 16] = [
     "rebuilding",
     "set-aside",
     RESTORED_DIR,
@@ -87,11 +86,12 @@ fn is_small_file(metadata: &fs::Metadata) -> bool {
 }
 
 /// Returns whether an entry may be in a directory that counts as empty: `lost+found` of a mount
-/// point, or what an instance writes before it has any data.
+/// point, an empty volume, or what an instance writes before it has any data.
 pub fn is_without_data(entry: &DirEntry) -> bool {
     let name = entry.file_name();
     let is_marker = [LOCK_NAME, INIT_MARKER, OWNER_MARKER].iter().any(|marker| name == *marker);
     name == "lost+found"
+        || DataPart::is_preparation(&entry.path())
         || (is_marker && entry.metadata().is_ok_and(|metadata| is_small_file(&metadata)))
 }
 
@@ -124,7 +124,7 @@ pub fn check_available(dir: &Path, instance: Option<InstanceId>) -> Result<(), E
         }
     }
 
-    Ok(())
+    Ok(check_volumes(dir)?)
 }
 
 /// Lists a directory; one that does not exist is empty.
@@ -144,7 +144,8 @@ pub enum Removal {
     OtherFilesRemain,
 }
 
-/// Removes the files of an instance, and then its directory if nothing else is in it.
+/// Removes the files of an instance, and then its directory if nothing else is in it. Its volumes
+/// are emptied, and stay where they are.
 ///
 /// # Errors
 /// A process uses the directory, or a file cannot be removed. The call can be repeated.
@@ -153,7 +154,7 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
     if directory_owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
         crate::set_aside::preserve_kept(dir)?;
-        remove_log_dir(&dir.join("wal"), Dir::Log).map_err(failed)?;
+        remove_parts(dir).map_err(failed)?;
 
         for name in ENTRIES {
             remove_all(&dir.join(name)).map_err(io::Error::other).map_err(failed)?;
@@ -167,7 +168,23 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
     Ok(if is_empty { Removal::Complete } else { Removal::OtherFilesRemain })
 }
 
-/// Removes the files that the log has named. `wal/` may be a disk of its own, with other files.
+fn remove_parts(dir: &Path) -> io::Result<()> {
+    for name in ["rebuilding", "set-aside", RESTORED_DIR] {
+        DataPart::remove_work(dir, name).map_err(io::Error::other)?;
+    }
+
+    let [log, store] = DataPart::both(dir);
+    if log.is_volume() {
+        log.release_volume().map_err(io::Error::other)?;
+    } else {
+        remove_log_dir(&log.path(), Dir::Log)?;
+    }
+
+    let removed = if store.is_volume() { store.release_volume() } else { store.clear() };
+    removed.map_err(io::Error::other)
+}
+
+/// Removes the files that the log has named, and leaves any others.
 fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
     // Nothing proves that the target of a link belongs to this instance.
     if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
@@ -183,7 +200,7 @@ fn remove_log_dir(path: &Path, kind: Dir) -> io::Result<()> {
         }
     }
 
-    // This fails for a mount point and for a directory with other files, which both stay.
+    // This fails for a directory with other files, which stays.
     fs::remove_dir(path).ok();
     Ok(())
 }
@@ -201,8 +218,8 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
     let log = dir.join("wal");
     let found = dir.join("found-in-wal");
 
-    // A link is replaced, and its target stays as it is.
-    if !log.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+    // On a volume, only the files of the log are replaced.
+    if DataPart::log(dir).is_volume() || !log.is_dir() {
         return Ok(());
     }
 
@@ -210,7 +227,7 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
         directory_entries(&log).map_err(|cause| Error::file("cannot be read", &log, cause))?
     {
         let name = entry.file_name();
-        if !is_log_file(Dir::Log, &name) && name != "saved" {
+        if !is_log_entry(&name) {
             make_dir(&found).map_err(|cause| {
                 Error::file("cannot be created", &found, io::Error::other(cause))
             })?;
@@ -295,6 +312,50 @@ mod tests {
         write(&dir, "set-aside/store/table");
         assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
         assert!(dir.join("set-aside.1/store/table").exists());
+    }
+
+    #[test]
+    fn volumes_stay_in_place_when_their_files_are_set_aside_or_removed() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("data");
+        fs::create_dir(&dir).unwrap();
+        for name in ["wal", "store"] {
+            write(home.path(), &format!("{name}/lost+found/1"));
+            std::os::unix::fs::symlink(home.path().join(name), dir.join(name)).unwrap();
+        }
+
+        let identity = Identity { instance: OWN, segment_bytes: 1 << 20, ..Identity::default() };
+        let create = || {
+            crate::create_data_dir(&dir, identity).unwrap();
+            crate::finish_data_dir(&dir).unwrap();
+            write(&dir, "store/table");
+        };
+        create();
+        write(&dir, "wal/outrigger-volume/rebuilding/wal/1");
+        assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::Complete);
+        for part in DataPart::both(&dir) {
+            assert_eq!(directory_entries(&part.path()).unwrap().len(), 1);
+        }
+
+        // An earlier attempt was killed after it had moved none, one or both of the parts.
+        let [log, store] = DataPart::both(&dir);
+        let mut kept = format!("set-aside.{}", identity.cluster);
+        for moved in 0..=2 {
+            create();
+            [store, log][..moved].iter().for_each(|part| part.move_out(&kept).unwrap());
+            crate::set_generation_aside(&dir, identity.cluster).unwrap();
+
+            assert!(store.path_in(&kept).join("table").exists() && log.path_in(&kept).exists());
+            assert!(dir.join(&kept).join("control-0").exists());
+            kept.push_str(".again");
+        }
+
+        write(&store.path_in("set-aside"), "table");
+        assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::OtherFilesRemain);
+        assert!(store.path_in("set-aside.1").join("table").exists());
+        for path in [log.path(), store.path()] {
+            assert!(path.is_symlink() && path.join("lost+found/1").exists());
+        }
     }
 
     #[test]

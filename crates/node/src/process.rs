@@ -30,7 +30,7 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
             "run the rebuild again to finish it",
         ),
         // Its message names the directory already.
-        error @ ReplicaError::Locked(_) => error.into(),
+        error @ (ReplicaError::Locked(_) | ReplicaError::Volume(_)) => error.into(),
         error => Error::at(path, error),
     }
 }

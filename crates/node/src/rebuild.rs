@@ -16,7 +16,7 @@ use outrigger_net::rpc::{
 use outrigger_net::{Role, Tls};
 use outrigger_replica::{
     Identity, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging,
-    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
+    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse, claim_volumes,
 };
 use outrigger_wal::disk::{DirLock, FileId};
 use outrigger_wal::{InstanceId, Lsn, Micros};
@@ -128,6 +128,7 @@ pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Erro
 /// After an error, a cancellation or a crash, call this again to resume, or call
 /// [`settle_interrupted_rebuild`]. The replica does not open until then.
 pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) -> Result<(), Error> {
+    claim_volumes(dir)?;
     if options.repair && try_log_repair(dir, tls, options).await? {
         return Ok(());
     }
@@ -143,13 +144,13 @@ pub(crate) async fn fetch_replica(
     options: &RebuildOptions,
     is_only_behind: bool,
 ) -> Result<(), Error> {
+    claim_volumes(dir)?;
     set_other_generation_aside(dir, options)?;
     crate::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let open_store = Arc::clone(&options.open_store);
-    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))
-        .map_err(|error| failed(error.into()))?;
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
 
     let identity = identity(&mut staging, dir, options)?;
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
@@ -194,8 +195,7 @@ fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<()
 
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let open_store = Arc::clone(&options.open_store);
-    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))
-        .map_err(|error| failed(error.into()))?;
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
     let found = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
     drop(staging);
 
@@ -214,14 +214,17 @@ fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<()
 /// Finishes an interrupted rebuild without its source: it completes what was being placed, or else
 /// returns to the old files, and keeps the fetched ones for the next rebuild. The caller must
 /// hold the lock of the directory.
+///
+/// # Errors
+/// A disk fails, or a volume of the directory is missing, even if no rebuild was interrupted.
 pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
+    claim_volumes(dir)?;
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
 
     let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let staging = StagingDir::new(dir, move |path: &Path| open_store(path));
-    let mut staging = staging.map_err(|error| failed(error.into()))?;
+    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
     let identity = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
     let identity = identity.ok_or_else(|| {
         Error::path(

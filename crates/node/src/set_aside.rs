@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::{Replica, Status};
+use outrigger_replica::{DataPart, Replica, Status};
 use outrigger_wal::disk::{FileId, move_to, write_private};
 
 use crate::error::Error;
@@ -33,23 +33,34 @@ pub(crate) fn keep_until_in_sync(dir: &Path) {
 /// Renames old data that is not marked for removal to `set-aside.1` and so on, because rebuilds
 /// and removals empty `set-aside/`. During a rebuild, the directory belongs to that rebuild.
 pub(crate) fn preserve_kept(dir: &Path) -> Result<(), Error> {
-    let kept = dir.join(DIRECTORY);
-    let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
     let is_rebuilding = dir.join(FileId::Rebuild.name()).exists();
-    if !kept.exists() || is_empty || is_rebuilding || kept.join(MARKER).exists() {
+    if is_rebuilding || dir.join(DIRECTORY).join(MARKER).exists() {
         return Ok(());
     }
 
-    let mut names = (1..u32::MAX).map(|number| kept.with_extension(number.to_string()));
-    let free = names.find(|name| !name.exists()).unwrap_or_default();
-    move_to(&kept, &free)
-        .map_err(|error| Error::file("cannot be renamed", &kept, std::io::Error::other(error)))
+    let mut work_dirs = DataPart::work_dirs(dir);
+    work_dirs.retain(|work_dir| {
+        let kept = work_dir.join(DIRECTORY);
+        let is_empty = std::fs::read_dir(&kept).is_ok_and(|mut entries| entries.next().is_none());
+        kept.exists() && !is_empty
+    });
+
+    let mut names = (1..u32::MAX).map(|number| format!("{DIRECTORY}.{number}"));
+    let is_free = |name: &String| work_dirs.iter().all(|work_dir| !work_dir.join(name).exists());
+    let free = names.find(is_free).unwrap_or_default();
+
+    for work_dir in work_dirs {
+        let kept = work_dir.join(DIRECTORY);
+        move_to(&kept, &work_dir.join(&free)).map_err(|error| {
+            Error::file("cannot be renamed", &kept, std::io::Error::other(error))
+        })?;
+    }
+    Ok(())
 }
 
 /// Removes the marked data once the replica is in sync; never returns.
 pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
-    let directory = dir.join(DIRECTORY);
-    if directory.join(MARKER).exists() {
+    if dir.join(DIRECTORY).join(MARKER).exists() {
         let own = replica.identity().instance;
         let is_in_sync = |status: Status| {
             !status.is_lost && status.config.is_some_and(|config| config.is_member(own))
@@ -58,7 +69,8 @@ pub async fn remove_when_in_sync(dir: &Path, replica: &Replica) {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
 
-        let removal = tokio::task::spawn_blocking(|| std::fs::remove_dir_all(directory));
+        let dir = dir.to_owned();
+        let removal = tokio::task::spawn_blocking(move || DataPart::remove_work(&dir, DIRECTORY));
         if let Ok(Err(error)) = removal.await {
             tracing::warn!(
                 %error,

@@ -156,9 +156,9 @@ impl Checker {
             let fault = status.store_fault;
             let is_full =
                 fault.as_ref().is_some_and(|it| matches!(it.error, StoreError::DiskFull { .. }));
-            too_little_bytes = too_little_bytes.or(status.free_bytes).filter(|_| is_full);
-            let lacks_space =
-                too_little_bytes.is_some_and(|bytes| status.free_bytes <= Some(bytes + bytes / 4));
+            too_little_bytes = too_little_bytes.or(status.store_free_bytes).filter(|_| is_full);
+            let lacks_space = too_little_bytes
+                .is_some_and(|bytes| status.store_free_bytes <= Some(bytes + bytes / 4));
 
             let now = Instant::now();
             match fault.map(|fault| fault.call) {

@@ -62,6 +62,7 @@ mod config;
 pub mod conformance;
 mod control;
 mod core;
+mod data_part;
 mod epoch_table;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
@@ -100,11 +101,12 @@ pub use core::{
     Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
     SyncLevel, slot_time_left,
 };
+pub use data_part::{DataPart, VolumeError, check_volumes, claim_volumes};
 pub use log_recovery::recover_log;
 pub use panic::{Panic, catch_panic};
 pub use rebuild::{
-    Progress, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, StagedFiles,
-    Staging, StagingDir, rebuilt_control, stale_source,
+    Progress, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Room,
+    StagedFiles, Staging, StagingDir, rebuilt_control, stale_source,
 };
 pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
 pub use rules::{Rule, Rules};

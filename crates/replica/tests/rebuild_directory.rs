@@ -1,6 +1,8 @@
 //! Rebuild in a real directory, with a store in files. It is killed between any two renames, and an
 //! incomplete replica never opens.
 
+use std::path::Path;
+
 use outrigger_replica::{RebuildStep, RebuildTarget, Replica, ReplicaError};
 
 use crate::rebuild_support::directory::{check, run_until};
@@ -9,8 +11,28 @@ use crate::rebuild_support::{Primary, Wire, plan};
 #[test]
 fn a_rebuild_killed_between_any_two_renames_never_opens_half_done() {
     let home = tempfile::tempdir().unwrap();
-    let dir = &home.path().join("copy");
-    let mut primary = Primary::new(1).with_files(&home.path().join("source"));
+    kill_between_renames(&home.path().join("copy"));
+}
+
+#[test]
+fn a_rebuild_killed_at_any_step_keeps_the_volumes_in_place() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("copy");
+    std::fs::create_dir(&dir).unwrap();
+    for name in ["wal", "store"] {
+        std::fs::create_dir_all(home.path().join(name).join("lost+found")).unwrap();
+        std::os::unix::fs::symlink(home.path().join(name), dir.join(name)).unwrap();
+    }
+
+    kill_between_renames(&dir);
+    for path in [dir.join("wal"), dir.join("store")] {
+        assert!(path.is_symlink() && path.join("lost+found").exists());
+        assert_eq!(path.join("outrigger-volume").read_dir().unwrap().count(), 1, "only its id");
+    }
+}
+
+fn kill_between_renames(dir: &Path) {
+    let mut primary = Primary::new(1).with_files(&dir.with_file_name("source"));
     primary.fill(100);
 
     // First into an empty directory, then over the result.

@@ -144,6 +144,40 @@ fn a_coordinator_whose_log_output_hangs_still_fails_over() {
 
 #[test]
 #[ignore = "slow"]
+fn a_primary_whose_log_disk_is_replaced_fails_over_and_is_rebuilt_on_its_volumes() {
+    let mut cluster = Hosts::new(2, 2, KEYS);
+    let dir = cluster.path("data/sdw2/primary/gpseg1");
+    fs::create_dir_all(&dir).unwrap();
+    for name in ["wal", "store"] {
+        fs::create_dir_all(cluster.path(name).join("lost+found")).unwrap();
+        std::os::unix::fs::symlink(cluster.path(name), dir.join(name)).unwrap();
+    }
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.write(20);
+
+    fs::rename(cluster.path("wal"), cluster.path("broken")).unwrap();
+    fs::create_dir(cluster.path("wal")).unwrap();
+    cluster.wait_for_state("-e", "Roles Switched");
+    eventually("the recovery names the step that accepts the disk", || {
+        cluster.ask("recover -a --timeout 2").out.contains("wal/outrigger-new-disk")
+    });
+    assert_eq!(dir.join("wal").read_dir().unwrap().count(), 0);
+
+    fs::write(dir.join("wal/outrigger-new-disk"), "").unwrap();
+    cluster.ask_until_ok("recover -a");
+    cluster.ask("recover -r -a").ok();
+    cluster.assert_all_rows();
+
+    assert!(dir.join("wal").is_symlink() && dir.join("store").is_symlink());
+    let aside = dir.join("store/outrigger-volume/set-aside");
+    eventually("the replaced data is deleted", || !aside.exists());
+}
+
+#[test]
+#[ignore = "slow"]
 fn replaced_data_stays_aside_until_the_replica_is_in_sync() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();

@@ -5,14 +5,15 @@
 //! get the same first block, and need no base backup. Replicas of different plans share no epoch.
 
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::{
-    Identity, SlotError, SlotFormat, StateStore, create_seeded_log, seeded_log_start,
+    DataPart, Identity, SlotError, SlotFormat, StateStore, claim_volumes, create_seeded_log,
+    seeded_log_start,
 };
-use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, move_to, remove_all};
+use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, remove_all};
 use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
 
@@ -22,7 +23,7 @@ use crate::error::{ArchiveError, Result};
 use crate::inventory::ShardPlan;
 use crate::timeline::Position;
 
-/// The directory of an unfinished restore in a data directory.
+/// The directory of an unfinished restore in a data directory, or on the volume of its store.
 pub const STAGING_DIR: &str = "restore";
 /// The file in it that has the end of the restored log, once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
@@ -31,7 +32,7 @@ const COMPLETE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORE\r\n\x1a\n", v
 /// Returns whether a data directory holds a restored store that waits for [`create_replica`].
 #[must_use]
 pub fn is_staged(data_dir: &Path) -> bool {
-    let dir = data_dir.join(STAGING_DIR);
+    let dir = staging_dir(data_dir);
     has_begun(&dir) && dir.join(COMPLETE).exists()
 }
 
@@ -55,12 +56,15 @@ pub fn stage(
     let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
     let is_allowed =
         |name: &OsStr| name == STAGING_DIR || name == LOCK_NAME || name == "lost+found";
-    if !entries.all(|entry| is_allowed(&entry.file_name())) {
+    if !entries
+        .all(|entry| is_allowed(&entry.file_name()) || DataPart::is_preparation(&entry.path()))
+    {
         return Err(not_empty(data_dir));
     }
 
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
-    let dir = data_dir.join(STAGING_DIR);
+    claim_volumes(data_dir).map_err(ArchiveError::local)?;
+    let dir = staging_dir(data_dir);
     claim(&dir)?;
 
     // A store that has other last records is the work of another plan.
@@ -93,6 +97,10 @@ pub fn stage(
     write_durably(&dir.join(COMPLETE), &encode_end(&plan.end)?)
 }
 
+fn staging_dir(data_dir: &Path) -> PathBuf {
+    DataPart::store(data_dir).work_dir().join(STAGING_DIR)
+}
+
 /// Advances a store, closes it, and returns the LSN of its last checkpoint.
 fn checkpoint_at(store: Arc<dyn StateStore>, at: Lsn) -> Result<Lsn> {
     store.advance(at);
@@ -104,8 +112,9 @@ fn checkpoint_at(store: Arc<dyn StateStore>, at: Lsn) -> Result<Lsn> {
 /// # Errors
 /// The restore still runs, or the disk fails. The call can be repeated.
 pub fn unstage(data_dir: &Path) -> Result<()> {
-    let dir = data_dir.join(STAGING_DIR);
-    if !has_begun(&dir) {
+    let dir = staging_dir(data_dir);
+    let is_own = DataPart::work_dirs(data_dir).contains(&DataPart::store(data_dir).work_dir());
+    if !is_own || !has_begun(&dir) {
         return Ok(());
     }
 
@@ -141,11 +150,13 @@ pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotErro
 /// Nothing is staged, or the disk fails.
 pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
-    let dir = data_dir.join(STAGING_DIR);
+    claim_volumes(data_dir).map_err(ArchiveError::local)?;
+    let dir = staging_dir(data_dir);
     if !data_dir.join(FileId::Control(0).name()).exists() {
         let end = read_end(&dir.join(COMPLETE))?;
-        if !data_dir.join("store").exists() {
-            move_to(&dir.join("store"), &data_dir.join("store")).map_err(ArchiveError::local)?;
+        let store = DataPart::store(data_dir);
+        if store.is_vacant() {
+            store.move_in(&dir.join("store")).map_err(ArchiveError::local)?;
         }
 
         // The hash depends on the restored position, so that logs of different plans differ.

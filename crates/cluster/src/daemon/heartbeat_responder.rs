@@ -262,9 +262,9 @@ impl ResponderState {
                 .map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: status.map_or(0, |status| status.ticks),
             free_mib: status
-                .and_then(|status| status.free_bytes)
+                .and_then(Status::least_free_bytes)
                 .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
-            usage: Usage::of_process(),
+            usage: Usage::of_process(status),
             store_fault: status.and_then(|status| status.store_fault.as_ref()).map(Into::into),
         }
     }

@@ -17,7 +17,7 @@ use outrigger_node::{
     admit_replica, check_exposure, create_data_dir, finish_data_dir, primary_history,
     replica_error,
 };
-use outrigger_replica::{Comparison, Event, Identity, Replica, Role, StagingDir};
+use outrigger_replica::{Comparison, Event, Identity, Replica, Role, StagingDir, check_volumes};
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
@@ -66,6 +66,7 @@ pub fn run_instance(
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     outrigger_node::check_release(dir)?;
+    check_volumes(dir)?;
     crate::daemon::known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 

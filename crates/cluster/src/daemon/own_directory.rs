@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_node::{Error, ErrorKind, replica_error, set_generation_aside};
-use outrigger_replica::{Identity, Replica};
+use outrigger_replica::{DataPart, Identity, Replica};
 use outrigger_wal::ClusterId;
 use outrigger_wal::disk::{DirLock, OpenDirectory};
 
@@ -60,19 +60,27 @@ fn is_other_generation(found: Identity, assigned: Identity) -> bool {
     found.cluster != assigned.cluster && found.cluster.is_same_cluster(assigned.cluster)
 }
 
-/// Returns when the log of a running process has been deleted or hidden. Its open files would go on
-/// accepting writes that nobody can read again.
+/// Returns when the log of a running process, or the volume of its store, has been deleted or hidden.
+/// Its open files would go on accepting writes that nobody can read again.
 pub(super) async fn removed(dir: &Path) -> Error {
-    // A log that cannot even be opened counts as removed.
-    let mut log = OpenDirectory::open(&dir.join("wal")).ok();
-    while let Some(directory) = log.take() {
+    let [log, store] = DataPart::both(dir);
+    tokio::select! {
+        error = part_removed(dir, log) => error,
+        error = part_removed(dir, store), if store.is_volume() => error,
+    }
+}
+
+async fn part_removed(dir: &Path, part: DataPart<'_>) -> Error {
+    // A directory that cannot even be opened counts as removed.
+    let mut watched = OpenDirectory::open(&part.path()).ok();
+    while let Some(directory) = watched.take() {
         tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
         let check = move || {
             let is_gone =
                 directory.is_replaced() || matches!(directory.path().try_exists(), Ok(false));
             if is_gone { None } else { Some(directory) }
         };
-        log = tokio::task::spawn_blocking(check).await.unwrap_or(None);
+        watched = tokio::task::spawn_blocking(check).await.unwrap_or(None);
     }
 
     Error::path(

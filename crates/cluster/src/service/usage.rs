@@ -6,10 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use outrigger_replica::{DataPart, Status};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 static USAGE: Mutex<Usage> = Mutex::new(Usage::NONE);
+/// The sizes of the file systems of the log and of the store.
+static DISK_BYTES: Mutex<[u64; 2]> = Mutex::new([0; 2]);
 
 /// The figures of an instance since its process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -18,7 +21,8 @@ pub struct Usage {
     pub commits: u64,
     /// The sum of their latencies.
     pub commit_micros: u64,
-    /// The size of its file system at the start; 0 if it is unknown.
+    /// The size of its file system at the start; 0 if it is unknown. Of two, it is the one with
+    /// less free space.
     pub disk_bytes: u64,
 }
 
@@ -26,8 +30,11 @@ impl Usage {
     /// The figures of an instance that has reported none.
     pub const NONE: Self = Self { commits: 0, commit_micros: 0, disk_bytes: 0 };
 
-    pub(crate) fn of_process() -> Self {
-        *USAGE.lock()
+    pub(crate) fn of_process(status: Option<&Status>) -> Self {
+        let [log_bytes, store_bytes] = *DISK_BYTES.lock();
+        let is_store_fuller =
+            status.is_some_and(|status| status.store_free_bytes < status.free_bytes);
+        Self { disk_bytes: if is_store_fuller { store_bytes } else { log_bytes }, ..*USAGE.lock() }
     }
 }
 
@@ -40,9 +47,14 @@ pub fn record_commit(latency: Duration) {
 }
 
 pub(crate) fn measure_disk(dir: &Path) {
-    let Ok(disk) = rustix::fs::statvfs(dir) else { return };
+    let sizes = DataPart::both(dir).map(|part| disk_bytes(&part.work_dir()));
+    *DISK_BYTES.lock() = sizes;
+}
+
+fn disk_bytes(dir: &Path) -> u64 {
+    let Ok(disk) = rustix::fs::statvfs(dir) else { return 0 };
 
     // Reserved blocks are left out, so that the share in use is the one that `df` shows.
     let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
-    USAGE.lock().disk_bytes = blocks.saturating_mul(disk.f_frsize);
+    blocks.saturating_mul(disk.f_frsize)
 }

@@ -51,7 +51,8 @@ impl<S: StateStore> Engine<S> {
     /// Takes the function that opens the store in a directory, at its latest checkpoint.
     ///
     /// The directory exists and belongs to the store, except for names that begin with
-    /// `outrigger-`. It is empty at the first start. It may also hold the files of a
+    /// `outrigger-`. It is empty at the first start, except for those and for the
+    /// `lost+found` of a disk of its own. It may also hold the files of a
     /// [snapshot](StateStore::snapshot), or those of [`NodeConfig::import`](crate::NodeConfig::import),
     /// which must open at LSN zero.
     pub fn new(open: impl Fn(&Path) -> Result<S, StoreError> + Send + Sync + 'static) -> Self {

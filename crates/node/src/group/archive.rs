@@ -9,14 +9,14 @@ use outrigger_archive::restore::{self, STAGING_DIR, create_replica, is_staged};
 use outrigger_archive::{
     Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
 };
-use outrigger_replica::Identity;
+use outrigger_replica::{DataPart, Identity};
 use outrigger_wal::disk::{move_to, remove_all};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Node;
 use super::config::NodeConfig;
-use super::directory::FOUNDING_DIR;
+use super::directory::founding_dir;
 use super::local_node::LocalNode;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
@@ -45,7 +45,8 @@ pub(super) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
 /// Reads the first state of a new group from its archive, if it has one. An interrupted call
 /// resumes.
 pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
-    let (dir, staging) = (&config.data_dir, config.data_dir.join(FOUNDING_DIR));
+    let dir = &config.data_dir;
+    let staging = founding_dir(dir);
     let unusable = |cause: &str, advice| Err(Error::path(dir, cause.to_owned(), advice));
     let Restore { from, to, key_file } = match config.restore.clone() {
         None if staging.exists() => {
@@ -57,7 +58,7 @@ pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
             let advice = "give the option `import` again, or remove the directory";
             return unusable("holds an unfinished import", advice);
         }
-        Some(_) if dir.join("store").exists() => {
+        Some(_) if !DataPart::store(dir).is_vacant() => {
             let advice = "a restore overwrites nothing, so choose an empty directory";
             return unusable("has a store from a start without `restore`", advice);
         }
@@ -76,10 +77,11 @@ pub(super) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
 /// Creates the replica of a founder from what [`stage`] has read. Returns `false` if the group
 /// begins with the empty state. The call can be repeated after a crash.
 pub(super) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
-    let staging = dir.join(FOUNDING_DIR);
+    let staging = founding_dir(dir);
     let failed = |cause| Error::file("cannot be moved", &staging, std::io::Error::other(cause));
     if is_staged(&staging) {
-        move_to(&staging.join(STAGING_DIR), &dir.join(STAGING_DIR)).map_err(failed)?;
+        move_to(&staging.join(STAGING_DIR), &staging.with_file_name(STAGING_DIR))
+            .map_err(failed)?;
     }
     if !is_staged(dir) {
         return Ok(false);

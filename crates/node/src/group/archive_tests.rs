@@ -65,6 +65,19 @@ async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone
 }
 
 #[tokio::test]
+async fn a_restore_keeps_the_log_and_the_store_on_their_volumes() {
+    let old = Group::new(1);
+    let new = Group::new(1);
+    let dir = config(&new, 0).data_dir;
+    super::healing_tests::link_volumes(&dir);
+
+    let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
+    let node = Node::<Counters>::open(config(&new, 0).with_restore(restore)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
+    assert!(dir.join("wal").is_symlink() && dir.join("store").is_symlink());
+}
+
+#[tokio::test]
 async fn an_engine_is_restored_from_a_log_that_ends_inside_a_large_record() {
     let open = |config| Node::<Engine<Ledger>>::open_with(config, Ledger::engine(Leak::Nowhere));
     let old = Group::new(1);

@@ -11,7 +11,8 @@ use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, VoterFile};
 use outrigger_replica::{
-    ControlError, DualSlotFile, FileKind, FileSlots, Identity, Replica, ReplicaError, Rules,
+    ControlError, DataPart, DualSlotFile, FileKind, FileSlots, Identity, Replica, ReplicaError,
+    Rules,
 };
 use outrigger_wal::disk::{DirLock, LOCK_NAME, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
@@ -27,7 +28,7 @@ use crate::{data_dir, ownership, release};
 pub(super) const VOTE_DIR: &str = "vote";
 /// The directory in which a restored first state waits for the founding. Until then the node is
 /// empty, and may still join a group instead.
-pub(super) const FOUNDING_DIR: &str = "founding";
+const FOUNDING_DIR: &str = "founding";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
 /// A founding names the id, so it has to survive a restart.
 const INSTANCE_FILE: &str = "instance";
@@ -94,6 +95,11 @@ pub(super) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     Ok(NodeFiles { lock, instance, replica_group, vote, standing })
 }
 
+/// Returns the path of [`FOUNDING_DIR`], which is on the disk of the store.
+pub(super) fn founding_dir(dir: &Path) -> PathBuf {
+    DataPart::store(dir).work_dir().join(FOUNDING_DIR)
+}
+
 fn standing_slots(dir: &Path) -> Box<FileSlots> {
     Box::new(FileSlots::new(dir.join(VOTE_DIR), "standing"))
 }
@@ -139,7 +145,7 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     // A start that failed early leaves its lock, which holds a process id.
     let is_pid = |text: String| text.trim().bytes().all(|byte| byte.is_ascii_digit());
     let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME)).is_ok_and(is_pid);
-    let mut names = ownership::ENTRIES.into_iter().chain(["wal", FOUNDING_DIR]);
+    let mut names = ownership::ENTRIES.into_iter().chain(["store", "wal", FOUNDING_DIR]);
     let is_taken = |name: &&str| is_in_use(&dir.join(name)) && !(*name == LOCK_NAME && is_own_lock);
     let Some(name) = names.find(is_taken) else {
         return Ok(());
@@ -152,7 +158,8 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
 }
 
 fn is_in_use(path: &Path) -> bool {
-    path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+    !DataPart::is_preparation(path)
+        && path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
 }
 
 /// Refuses a directory that belongs to no group and holds data all the same. Its node would tell
@@ -160,7 +167,8 @@ fn is_in_use(path: &Path) -> bool {
 fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let (dir, store) = (&config.data_dir, config.data_dir.join("store"));
     // A restore puts its own store here, so the place has to stay free.
-    let has_state = if config.founding_terms().restore.is_some() && !store.exists() {
+    let has_state = if config.founding_terms().restore.is_some() && DataPart::store(dir).is_vacant()
+    {
         false
     } else {
         let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
@@ -226,6 +234,11 @@ pub(super) fn create_replica(
             && (super::import::create_replica(dir, identity)?
                 || super::archive::create_restored_replica(dir, identity)?);
         if !has_first_state {
+            // An empty primary would hide that the state was lost with the disk of the store.
+            if is_founder && config.founding_terms().restore.is_some() {
+                let advice = "empty the directories of all nodes, and start them again";
+                return Err(Error::path(dir, "has lost its restored or imported state", advice));
+            }
             Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
         }
     }

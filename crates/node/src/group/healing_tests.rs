@@ -1,6 +1,6 @@
 //! Tests of a node whose state is wrong or damaged, and which fetches that of its primary.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use outrigger_replica::ReadLevel;
 use outrigger_testkit::eventually_async;
@@ -15,6 +15,16 @@ use crate::{ErrorKind, WaitingFor};
 
 fn data_dir(group: &Group, at: usize) -> PathBuf {
     config(group, at).data_dir
+}
+
+/// Links the log and the store of a new node to directories that look like empty disks.
+pub(super) fn link_volumes(dir: &Path) {
+    std::fs::create_dir(dir).unwrap();
+    for name in ["wal", "store"] {
+        let disk = dir.with_extension(name);
+        std::fs::create_dir_all(disk.join("lost+found")).unwrap();
+        std::os::unix::fs::symlink(disk, dir.join(name)).unwrap();
+    }
 }
 
 /// Lets the node `odd` apply a command wrongly, and checks that it alone gets another state.
@@ -97,6 +107,7 @@ async fn a_missing_snapshot_is_fetched_again() {
     let path = group.dir.path().join("counters.cbor");
     ciborium::into_writer(&Counters::default(), std::fs::File::create(&path).unwrap()).unwrap();
 
+    link_volumes(&data_dir(&group, 0));
     let snapshot = data_dir(&group, 0).join("store/snapshot");
     let remove_snapshot = || std::fs::remove_file(snapshot).unwrap();
     assert_heals(&group, |at| config(&group, at).with_import(&path), remove_snapshot).await;
@@ -115,4 +126,40 @@ async fn a_corrupt_log_is_fetched_again() {
         std::fs::write(&segment, bytes).unwrap();
     };
     assert_heals(&group, |at| config(&group, at), corrupt_log).await;
+}
+
+#[tokio::test]
+async fn a_new_log_disk_is_refused_until_it_is_accepted_and_then_counts_as_lost() {
+    let group = Group::new(3);
+    let dir = data_dir(&group, 0);
+    link_volumes(&dir);
+    let nodes = open_all::<OnDisk<Sum>>(|at| (config(&group, at), SumOptions::default())).await;
+    nodes[0].write_once(1, 1, 5).await.unwrap();
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+
+    let open = |at| Node::<OnDisk<Sum>>::open_with(config(&group, at), SumOptions::default());
+    let disk = dir.with_extension("wal");
+    let acceptance = dir.join("wal/outrigger-new-disk");
+    std::fs::remove_dir_all(&disk).unwrap();
+    for state in ["dangling", "empty"] {
+        let error = open(0).await.unwrap_err().to_string();
+        assert!(error.contains(acceptance.to_str().unwrap()), "{state}: {error}");
+        std::fs::create_dir_all(&disk).unwrap();
+    }
+
+    std::fs::write(acceptance, "").unwrap();
+    let first = open(0).await.unwrap();
+    wait_for_status(&first, |it| it.waiting.as_ref().is_some_and(|it| it.on == WaitingFor::State))
+        .await;
+
+    let _others = tokio::try_join!(open(1), open(2)).unwrap();
+    wait_for_status(&first, |it| it.readiness.is_ready()).await;
+    assert_eq!(first.read(ReadLevel::Linearizable, Sum::total).await, Ok(5));
+    assert!(dir.join("wal").is_symlink() && dir.join("store").is_symlink());
+    eventually_async("the disk of the store is probed", async || {
+        dir.join("store/outrigger-volume/probe").exists()
+    })
+    .await;
 }

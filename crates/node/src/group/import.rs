@@ -5,11 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{Identity, create_seeded_log, seeded_log_start};
-use outrigger_wal::disk::{DirLock, DiskError, move_to, remove_all};
+use outrigger_replica::{DataPart, Identity, create_seeded_log, seeded_log_start};
+use outrigger_wal::disk::{DirLock, DiskError, remove_all};
 use outrigger_wal::{Lsn, RunningHash};
 
-use super::directory::FOUNDING_DIR;
+use super::directory::founding_dir;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::state_machine::ReplicatedState;
@@ -20,7 +20,7 @@ const START: Lsn = seeded_log_start(Lsn::ZERO);
 /// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
 /// log has to begin at [`START`].
 pub(super) fn staging(dir: &Path) -> PathBuf {
-    dir.join(FOUNDING_DIR).join("import")
+    founding_dir(dir).join("import")
 }
 
 /// Copies the first state of a new group. An interrupted call begins again.
@@ -29,7 +29,7 @@ pub(super) fn stage<S: ReplicatedState>(
     dir: &Path,
     options: &S::Options,
 ) -> Result<(), Error> {
-    if dir.join("store").exists() {
+    if !DataPart::store(dir).is_vacant() {
         let advice = "an import overwrites nothing, so choose an empty directory";
         return Err(Error::path(dir, "has a store from a start without `import`", advice));
     }
@@ -47,11 +47,11 @@ pub(super) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Err
     }
     let (_lock, store) = (DirLock::acquire(dir)?, staging(dir).join("store"));
     if store.exists() {
-        move_to(&store, &dir.join("store")).map_err(disk_error)?;
+        DataPart::store(dir).move_in(&store).map_err(disk_error)?;
     }
     create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
         .map_err(|error| replica_error(dir, error))?;
-    remove_all(&dir.join(FOUNDING_DIR)).map_err(disk_error)?;
+    remove_all(&founding_dir(dir)).map_err(disk_error)?;
     Ok(true)
 }
 

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use outrigger_replica::Identity;
+use outrigger_replica::{DataPart, Identity};
 
 use super::NodeConfig;
-use super::directory::FOUNDING_DIR;
+use super::directory::founding_dir;
 use super::local_node::LocalNode;
 use crate::error::Error;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
@@ -38,7 +38,7 @@ pub(super) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, E
 
 /// A group that was founded without the restored state would hide that it is missing.
 fn refuse_restore(dir: &Path) -> Result<(), Error> {
-    if [FOUNDING_DIR, RESTORED_DIR].iter().any(|name| dir.join(name).exists()) {
+    if founding_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
         let advice =
             "give `import` again, or restore with a program that has the feature `archive`";
         return Err(Error::path(dir, "holds an unfinished restore or import", advice));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile, is_safe_name};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{create_private, make_dir, remove_all};
+use outrigger_wal::disk::{create_private, is_volume_entry, make_dir, remove_all};
 
 /// The node's own names in the directory of a state.
 const OWN_NAMES: [&str; 4] =
@@ -20,7 +20,8 @@ const NEW_MARKER: &str = "outrigger-new";
 /// Returns whether the directory is empty, or has a database whose creation was interrupted.
 pub(super) fn mark_if_new(dir: &Path) -> Result<bool, StoreError> {
     let marker = dir.join(NEW_MARKER);
-    if fs::read_dir(dir).map_err(cannot("list", dir))?.next().is_none() {
+    let mut entries = fs::read_dir(dir).map_err(cannot("list", dir))?;
+    if entries.all(|entry| entry.is_ok_and(|entry| is_volume_entry(&entry.file_name()))) {
         make_dir(&marker).map_err(StoreError::other)?;
     }
     Ok(marker.exists())
@@ -107,7 +108,9 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
         let path = root.join(&directory);
         for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
             let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
-            if OWN_NAMES.iter().any(|own| name == Path::new(own)) {
+            if OWN_NAMES.iter().any(|own| name == Path::new(own))
+                || is_volume_entry(name.as_os_str())
+            {
                 continue;
             }
 

@@ -68,7 +68,8 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     const STATE_VERSION: u32 = 0;
 
     /// Opens the state in a directory that belongs to it. The directory is empty at the first
-    /// start, except for names that begin with `outrigger-`, and a rebuild replaces it as a whole.
+    /// start, except for `lost+found` and names that begin with `outrigger-`, and a rebuild
+    /// replaces it as a whole.
     /// A node also opens copies of the state, in other directories and at the same time.
     ///
     /// It may create tables, but every row must come from a command. A node refuses a database that

@@ -165,9 +165,11 @@ impl Service {
         }
     }
 
-    /// Returns the free space of the node's disk. One that cannot be asked counts as full.
+    /// Returns the free space of the store's disk. One that cannot be asked counts as full.
     fn free_bytes(&self) -> u64 {
-        match rustix::fs::statvfs(&self.config.node.data_dir) {
+        // The store is missing for a moment while a rebuild replaces it.
+        let dir = &self.config.node.data_dir;
+        match rustix::fs::statvfs(dir.join("store")).or_else(|_| rustix::fs::statvfs(dir)) {
             Ok(disk) => disk.f_bavail.saturating_mul(disk.f_frsize),
             Err(_) => 0,
         }

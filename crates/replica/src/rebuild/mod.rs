@@ -28,6 +28,6 @@ pub use error::RebuildError;
 pub use file_receiver::StagedFiles;
 pub use plan::{Progress, RebuildAction, RebuildPlan};
 pub use promises::{rebuilt_control, stale_source};
-pub use staging::{Staging, StagingDir};
+pub use staging::{Room, Staging, StagingDir};
 pub use state_file::RebuildStep;
 pub use target::RebuildTarget;

@@ -9,7 +9,7 @@
 //! | `set-aside/` | the old `wal/`, `store/` and control file |
 //!
 //! The old files are never written to. They are moved aside once the new replica is complete and
-//! verified.
+//! verified. A [`DataPart`] that is a volume has its share of both directories on that volume.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,16 +24,15 @@ use super::file_receiver::StagedFiles;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
 use crate::control::ControlFile;
+use crate::data_part::{DataPart, VolumeError, claim_volumes, failed, path_exists};
 use crate::if_missing::IfMissing;
 use crate::store::{StateStore, StoreError};
 use crate::transfer::ListedFile;
 
-/// Parts of a replica, in the order in which they are replaced.
-const INSTALLED_PARTS: [&str; 4] = ["control-0", "control-1", "wal", "store"];
+const CONTROL_FILES: [&str; 2] = ["control-0", "control-1"];
 const STAGING: &str = "rebuilding";
 const SUSPENDED_MARKER: &str = "suspended-rebuild";
 const SET_ASIDE: &str = "set-aside";
-const STORE: &str = "store";
 
 /// Storage of a rebuild. Each call either succeeds or can be repeated, even after a crash.
 pub trait Staging {
@@ -62,7 +61,7 @@ pub trait Staging {
 
     /// Returns how many bytes the new replica may use, including what it uses already. `None`, the
     /// default, means that this is not known.
-    fn available_bytes(&mut self) -> Option<u64> {
+    fn room(&mut self) -> Option<Room> {
         None
     }
 
@@ -72,6 +71,39 @@ pub trait Staging {
 
     /// Deletes the staging directory. Deletes what was set aside, too, unless `keep_old` is true.
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError>;
+}
+
+/// The disk space that a new replica may use, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Room {
+    /// Log and store are on one disk.
+    Shared(u64),
+    /// They are on different disks.
+    Separate {
+        /// The space for the log.
+        log: u64,
+        /// The space for the store.
+        store: u64,
+    },
+}
+
+impl Room {
+    /// Describes what does not fit, if anything.
+    pub(super) fn shortage(self, log_bytes: u64, store_bytes: u64) -> Option<String> {
+        let (what, needed, free) = match self {
+            Self::Shared(free) => ("replica", log_bytes.saturating_add(store_bytes), free),
+            Self::Separate { log, .. } if log < log_bytes => ("log", log_bytes, log),
+            Self::Separate { store, .. } => ("store", store_bytes, store),
+        };
+        if needed <= free {
+            return None;
+        }
+
+        Some(format!(
+            "the new {what} needs about {needed} bytes, but its disk has room for {free}; free \
+             some space"
+        ))
+    }
 }
 
 type OpenStore = Arc<dyn Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync>;
@@ -96,8 +128,9 @@ impl StagingDir {
     pub fn new(
         dir: &Path,
         open_store: impl Fn(&Path) -> Result<Arc<dyn StateStore>, StoreError> + Send + Sync + 'static,
-    ) -> Result<Self, DiskError> {
+    ) -> Result<Self, VolumeError> {
         make_dir(dir)?;
+        claim_volumes(dir)?;
 
         // The old log is not read, and may be missing.
         let mut instance_disk = open_disk(dir, dir, IfMissing::Fail)?;
@@ -109,11 +142,7 @@ impl StagingDir {
             }
         };
         let staging_disk = match step {
-            Some(step) if step < RebuildStep::Placing => {
-                let staging = dir.join(STAGING);
-                make_dir(&staging)?;
-                open_disk(&staging, &staging.join("wal"), IfMissing::Create)?
-            }
+            Some(step) if step < RebuildStep::Placing => open_staging(dir)?,
             // Either there is no staging directory yet, or its parts are being moved into place. A
             // `wal/` created in it now would be taken for a part of the new replica.
             _ => instance_disk.clone(),
@@ -176,6 +205,10 @@ impl StagingDir {
             return Ok(());
         }
 
+        for work_dir in DataPart::work_dirs(dir).iter().filter(|work_dir| *work_dir != dir) {
+            remove_all(&work_dir.join(STAGING)).map_err(std::io::Error::other)?;
+        }
+
         let staging = dir.join(STAGING);
         for entry in std::fs::read_dir(&staging)? {
             let entry = entry?;
@@ -187,6 +220,25 @@ impl StagingDir {
         // ORDER: the marker goes last, so that an interrupted removal can be repeated.
         remove_all(&staging).map_err(std::io::Error::other)
     }
+}
+
+/// Opens the staging directory, and creates what is missing of it.
+fn open_staging(dir: &Path) -> Result<PlainDisk, DiskError> {
+    let staging = dir.join(STAGING);
+    make_dir(&staging)?;
+
+    for part in DataPart::both(dir) {
+        if let Some(stranded) = stranded_files(dir, part) {
+            remove_all(&stranded)?;
+        }
+    }
+    open_disk(&staging, &DataPart::log(dir).path_in(STAGING), IfMissing::Create)
+}
+
+/// Returns what was staged for a part before it became a volume, and cannot be renamed into it.
+fn stranded_files(dir: &Path, part: DataPart<'_>) -> Option<PathBuf> {
+    let path = dir.join(STAGING).join(part.path().file_name()?);
+    (part.is_volume() && path_exists(&path)).then_some(path)
 }
 
 fn open_disk(dir: &Path, log: &Path, if_missing: IfMissing) -> Result<PlainDisk, DiskError> {
@@ -214,10 +266,6 @@ fn is_directory(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
-fn path_exists(path: &Path) -> bool {
-    path.symlink_metadata().is_ok()
-}
-
 impl Staging for StagingDir {
     fn instance_dir(&mut self) -> &mut dyn Disk {
         &mut self.instance_disk
@@ -229,56 +277,85 @@ impl Staging for StagingDir {
 
     fn reset(&mut self) -> Result<(), DiskError> {
         let staging = self.dir.join(STAGING);
-        if is_directory(&staging) && is_directory(&staging.join(STORE)) {
+        let [log, store] = DataPart::both(&self.dir);
+        if is_directory(&staging) && is_directory(&store.path_in(STAGING)) {
             remove_all(&staging.join(SUSPENDED_MARKER))?;
-            for part in INSTALLED_PARTS.into_iter().filter(|part| *part != STORE) {
-                remove_all(&staging.join(part))?;
+            for name in CONTROL_FILES {
+                remove_all(&staging.join(name))?;
             }
+            remove_all(&log.path_in(STAGING))?;
         } else {
-            remove_all(&staging)?;
+            DataPart::remove_work(&self.dir, STAGING)?;
         }
 
-        remove_all(&self.dir.join(SET_ASIDE))?;
-        make_dir(&staging)?;
-        self.staging_disk = open_disk(&staging, &staging.join("wal"), IfMissing::Create)?;
+        DataPart::remove_work(&self.dir, SET_ASIDE)?;
+        self.staging_disk = open_staging(&self.dir)?;
         Ok(())
     }
 
     fn stage_files(&mut self, files: &[ListedFile]) -> Result<Box<dyn StagedFiles>, StoreError> {
-        let path = self.dir.join(STAGING).join(STORE);
-        Ok(Box::new(StoreDir::new(path, self.dir.join(STORE), files)?))
+        let store = DataPart::store(&self.dir);
+        Ok(Box::new(StoreDir::new(store.path_in(STAGING), store.path(), files)?))
     }
 
     fn open_staged_store(&mut self) -> Result<Arc<dyn StateStore>, StoreError> {
-        (self.open_store)(&self.dir.join(STAGING).join(STORE))
+        (self.open_store)(&DataPart::store(&self.dir).path_in(STAGING))
     }
 
-    fn available_bytes(&mut self) -> Option<u64> {
-        let free = free_bytes(&self.dir)?.saturating_add(disk_usage(&self.dir.join(STAGING)));
+    fn room(&mut self) -> Option<Room> {
         // The files that an earlier rebuild has set aside are deleted when this one begins.
-        let begun = path_exists(&self.dir.join(FileId::Rebuild.name()));
-        let aside = if begun { 0 } else { disk_usage(&self.dir.join(SET_ASIDE)) };
-        Some(free.saturating_add(aside))
+        let has_begun = path_exists(&self.dir.join(FileId::Rebuild.name()));
+        let reusable = |part: DataPart<'_>| {
+            let aside = if has_begun { 0 } else { disk_usage(&part.path_in(SET_ASIDE)) };
+            disk_usage(&part.path_in(STAGING)).saturating_add(aside)
+        };
+        let room =
+            |part: DataPart<'_>| Some(free_bytes(&part.work_dir())?.saturating_add(reusable(part)));
+        let device = |part: DataPart<'_>| Some(part.work_dir().metadata().ok()?.dev());
+
+        let [log, store] = DataPart::both(&self.dir);
+        if device(log)? == device(store)? {
+            return Some(Room::Shared(room(log)?.saturating_add(reusable(store))));
+        }
+        Some(Room::Separate { log: room(log)?, store: room(store)? })
     }
 
     fn install_next(&mut self) -> Result<bool, DiskError> {
-        let staging = self.dir.join(STAGING);
         let aside = self.dir.join(SET_ASIDE);
         make_dir(&aside)?;
 
-        for part in INSTALLED_PARTS {
-            let new = staging.join(part);
-            let old = aside.join(part);
-            let installed = self.dir.join(part);
+        // ORDER: each old file or part moves aside first, so that nothing is ever overwritten.
+        for name in CONTROL_FILES {
+            let new = self.dir.join(STAGING).join(name);
+            let installed = self.dir.join(name);
             if !path_exists(&new) {
                 continue;
             }
 
-            // ORDER: the old part moves aside first, so that nothing is ever overwritten.
             if path_exists(&installed) {
-                move_to(&installed, &old)?;
+                move_to(&installed, &aside.join(name))?;
             } else {
                 move_to(&new, &installed)?;
+            }
+            return Ok(true);
+        }
+
+        for part in DataPart::both(&self.dir) {
+            // A new part that is merely out of sight must not count as installed.
+            let new = part.path_in(STAGING);
+            part.check_attached()?;
+            if let Some(stranded) = stranded_files(&self.dir, part) {
+                let cause = format!("it is not on its volume; move it to {}", new.display());
+                return Err(failed(&stranded, "rename", &std::io::Error::other(cause)));
+            }
+            if !path_exists(&new) {
+                continue;
+            }
+
+            if part.is_vacant() {
+                part.move_in(&new)?;
+            } else {
+                part.move_out(SET_ASIDE)?;
             }
             return Ok(true);
         }
@@ -287,7 +364,21 @@ impl Staging for StagingDir {
     }
 
     fn clean_up(&mut self, keep_old: bool) -> Result<(), DiskError> {
-        remove_all(&self.dir.join(STAGING))?;
-        if keep_old { Ok(()) } else { remove_all(&self.dir.join(SET_ASIDE)) }
+        DataPart::remove_work(&self.dir, STAGING)?;
+        if keep_old { Ok(()) } else { DataPart::remove_work(&self.dir, SET_ASIDE) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_part_has_to_fit_on_its_own_disk() {
+        let room = Room::Separate { log: 10, store: 100 };
+        assert_eq!(room.shortage(10, 100), None);
+        assert!(room.shortage(11, 1).unwrap().contains("new log"));
+        assert!(room.shortage(1, 101).unwrap().contains("new store"));
+        assert!(Room::Shared(100).shortage(10, 100).is_some());
     }
 }

@@ -384,15 +384,10 @@ impl RebuildTarget {
 
         // ORDER: before anything is changed. Other replicas may use the same disk, and would run
         // out of space as well.
-        let needed_bytes =
-            info.state_bytes.saturating_add(info.log_end.0.saturating_sub(info.log_start.0));
-        if let Some(free) = staging.available_bytes()
-            && free < needed_bytes
+        let log_bytes = info.log_end.0.saturating_sub(info.log_start.0);
+        if let Some(reason) =
+            staging.room().and_then(|room| room.shortage(log_bytes, info.state_bytes))
         {
-            let reason = format!(
-                "the new replica needs about {needed_bytes} bytes, but its disk has room for \
-                 {free}; free some space"
-            );
             self.retry_later(now, reason);
             self.not_before = now.plus(FULL_DISK_POLL_INTERVAL);
             return Ok(());
@@ -405,7 +400,7 @@ impl RebuildTarget {
         self.state.identity.segment_bytes = info.segment_bytes;
         self.state.state_lsn = info.state_lsn;
         self.state.done_bytes = 0;
-        self.state.total_bytes = needed_bytes;
+        self.state.total_bytes = info.state_bytes.saturating_add(log_bytes);
 
         self.session = Some(info);
         self.phase = Phase::List(Vec::new());

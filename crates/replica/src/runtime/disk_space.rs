@@ -1,8 +1,8 @@
-//! Thread that monitors the log's disk space, and reports the slots as metrics.
+//! Thread that monitors the disk space of log and store, and reports the slots as metrics.
 //!
 //! It has its own thread because a hanging file system may never answer. It exits with the replica.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use outrigger_wal::disk::free_bytes;
 
 use super::driver::Shared;
 use super::{Role, Status};
+use crate::data_part::DataPart;
 
 /// Interval of the checks. A fast log writes a quarter of a gigabyte in this time.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -18,15 +19,19 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the thread.
-pub(super) fn watch(dir: PathBuf, weak: Weak<Shared>) -> std::io::Result<()> {
+pub(super) fn watch(data_dir: &Path, weak: Weak<Shared>) -> std::io::Result<()> {
+    let [log_dir, store_dir] = DataPart::both(data_dir).map(DataPart::path);
     let run = move || {
         let mut last_end = None;
         loop {
-            let free_bytes = free_bytes(&dir);
+            let log_free_bytes = free_bytes(&log_dir);
+            // A store may keep its files elsewhere, or have none.
+            let store_free_bytes = free_bytes(&store_dir).or(log_free_bytes);
 
             // The thread must not keep the replica alive while it sleeps.
             let Some(shared) = weak.upgrade() else { return };
-            if let Some(free) = free_bytes {
+            shared.set_store_free_bytes(store_free_bytes);
+            if let Some(free) = log_free_bytes {
                 shared.set_free_bytes(free);
             }
 
@@ -64,7 +69,7 @@ fn report_status(status: &Status, labels: &[Label]) {
         .set(number(status.end.since(status.commit)));
     gauge!("outrigger_replica_unapplied_bytes", labels())
         .set(number(status.commit.since(status.applied)));
-    if let Some(free) = status.free_bytes {
+    if let Some(free) = status.least_free_bytes() {
         gauge!("outrigger_replica_free_bytes", labels()).set(number(free));
     }
 }

@@ -3,6 +3,7 @@
 use outrigger_wal::disk::{DiskError, LockError};
 
 use crate::control::ControlError;
+use crate::data_part::VolumeError;
 use crate::store::StoreError;
 
 /// Error of a replica.
@@ -42,6 +43,9 @@ pub enum ReplicaError {
         /// What is wrong with the file.
         cause: ControlError,
     },
+    /// The volume of the log or of the store cannot be used.
+    #[error("{0}")]
+    Volume(#[from] VolumeError),
     /// The log failed.
     #[error("{0}")]
     Log(outrigger_wal::Error),

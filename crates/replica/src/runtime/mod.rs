@@ -187,6 +187,8 @@ pub struct Status {
     pub flapping: Option<(InstanceId, u32)>,
     /// Free space on the log's disk, in bytes. `None`: not known yet.
     pub free_bytes: Option<u64>,
+    /// The same for the store's disk, which may be another one.
+    pub store_free_bytes: Option<u64>,
     /// Why the log cannot grow at the moment: its disk is full. Records that no longer fit wait,
     /// and are written once there is space.
     pub disk_full: Option<String>,
@@ -208,6 +210,14 @@ pub struct Status {
     pub failed: Option<String>,
     /// The same as a value, for programs. It may be set a moment before `failed`.
     pub failure_cause: Option<FailureCause>,
+}
+
+impl Status {
+    /// Returns the free space on the disk of the log or of the store, whichever has less.
+    #[must_use]
+    pub fn least_free_bytes(&self) -> Option<u64> {
+        self.free_bytes.into_iter().chain(self.store_free_bytes).min()
+    }
 }
 
 /// Why a mirror cannot follow a primary with the data that it has.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_wal::disk::{
     Dir, DirLock, Disk, DiskExt, FileId, MethodConstraints, PlainDisk, PlainOptions, choose_method,
+    make_dir,
 };
 use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
 
@@ -21,6 +22,7 @@ use super::{AcceptedVersion, ClientService, ReplicaError, ReplicaOptions, disk_s
 use crate::control::{ControlError, ControlFile, Identity};
 use crate::core::checkpoint_schedule::CheckpointSchedule;
 use crate::core::{ReplicaCore, RetainReason};
+use crate::data_part::{DataPart, claim_volumes};
 use crate::if_missing::IfMissing;
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
@@ -30,7 +32,7 @@ use crate::store::StateStore;
 const BLANK_CHUNK_BYTES: u32 = 1 << 20;
 
 fn log_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("wal")
+    DataPart::log(data_dir).path()
 }
 
 /// Opens the disk for setup, with a single thread.
@@ -39,6 +41,14 @@ fn disk(data_dir: &Path, if_missing: IfMissing) -> Result<PlainDisk, ReplicaErro
     options.instance_dir = Some(data_dir.to_owned());
     options.threads = 1;
     options.create = if_missing == IfMissing::Create;
+    Ok(PlainDisk::open(options)?)
+}
+
+/// Opens the disk for the control file alone. A replica whose log is missing still exists.
+fn control_disk(data_dir: &Path) -> Result<PlainDisk, ReplicaError> {
+    let mut options = PlainOptions::new(data_dir);
+    options.instance_dir = Some(data_dir.to_owned());
+    options.threads = 1;
     Ok(PlainDisk::open(options)?)
 }
 
@@ -62,8 +72,11 @@ pub(super) fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> Replica
 }
 
 pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaError> {
-    let mut disk = disk(data_dir, IfMissing::Create)?;
+    make_dir(data_dir)?;
     let lock = DirLock::acquire(data_dir)?;
+    claim_volumes(data_dir)?;
+
+    let mut disk = disk(data_dir, IfMissing::Create)?;
     if disk.blocking().len(FileId::Control(0))?.is_some() || !remove_blank_log(&mut disk)? {
         return Err(ReplicaError::Exists { directory: data_dir.display().to_string() });
     }
@@ -118,11 +131,7 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
     }
 
     check_not_rebuilding(data_dir)?;
-    let mut disk = disk(data_dir, IfMissing::Fail).map_err(|error| {
-        tracing::debug!(%error, "the log directory cannot be opened, so there is no replica");
-        control_error(data_dir)(ControlError::Missing)
-    })?;
-
+    let mut disk = control_disk(data_dir)?;
     let (_, control) = ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
     Ok(control)
@@ -130,7 +139,7 @@ pub(super) fn control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
 
 pub(super) fn set_cluster(data_dir: &Path, cluster: ClusterId) -> Result<(), ReplicaError> {
     let _lock = lock(data_dir)?;
-    let mut disk = disk(data_dir, IfMissing::Fail)?;
+    let mut disk = control_disk(data_dir)?;
     let (generation, mut control) =
         ControlFile::read(&mut disk.blocking()).map_err(control_error(data_dir))?;
     control.identity.cluster = cluster;
@@ -145,6 +154,7 @@ pub(super) fn with_files<T>(
     work: impl FnOnce(&mut dyn Disk) -> T,
 ) -> Result<T, ReplicaError> {
     check_not_rebuilding(data_dir)?;
+    claim_volumes(data_dir)?;
     let mut disk = disk(data_dir, IfMissing::Fail)?;
     let result = work(&mut disk);
     disk.close();
@@ -157,6 +167,11 @@ pub(super) fn lock(data_dir: &Path) -> Result<DirLock, ReplicaError> {
     }
     let lock = DirLock::acquire(data_dir)?;
     check_not_rebuilding(data_dir)?;
+
+    // Without a control file, nothing proves that the directory is a replica's.
+    if (0..2).any(|slot| data_dir.join(FileId::Control(slot).name()).exists()) {
+        claim_volumes(data_dir)?;
+    }
     Ok(lock)
 }
 
@@ -279,7 +294,7 @@ pub(super) fn open(
     // The cell is set only here, so this cannot fail.
     shared_cell.set(weak.clone()).ok();
     shared.links.start_timer(weak.clone());
-    disk_space::watch(log_dir(&data_dir), weak.clone()).map_err(|error| ReplicaError::System {
+    disk_space::watch(&data_dir, weak.clone()).map_err(|error| ReplicaError::System {
         doing: "starting the thread that monitors the disk space".to_owned(),
         cause: error.to_string(),
     })?;

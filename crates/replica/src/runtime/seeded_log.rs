@@ -5,13 +5,14 @@
 
 use std::path::Path;
 
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, PlainDisk, PlainOptions, remove_all};
+use outrigger_wal::disk::{DiskExt, DiskOp, FileId, PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, EpochEntry, MAX_SEGMENT_BYTES, Seal, SegmentHead};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 
 use super::ReplicaError;
 use super::open::control_error;
 use crate::control::{ControlFile, Identity};
+use crate::data_part::{DataPart, claim_volumes};
 
 /// Returns where the log after a state at `applied` starts: a boundary for segments of any size.
 #[must_use]
@@ -58,8 +59,11 @@ pub fn create_seeded_log(
     };
 
     let block = Block::segment_head(&head, &seal);
-    let mut options = PlainOptions::new(data_dir.join("wal"));
-    remove_all(&options.log_dir)?;
+    let part = DataPart::log(data_dir);
+    claim_volumes(data_dir)?;
+    part.clear()?;
+
+    let mut options = PlainOptions::new(part.path());
     options.instance_dir = Some(data_dir.to_owned());
     options.threads = 1;
     options.create = true;

@@ -24,7 +24,7 @@ use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
     BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, ListedFile,
     LogSource, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaError,
-    ReplicaSummary, Rules, StagedFiles, Staging, StateStore, StoreError, TransferRequest,
+    ReplicaSummary, Room, Rules, StagedFiles, Staging, StateStore, StoreError, TransferRequest,
     TransferResponse, TransferServer, TransferSource, UnrepairedRange, recover_log,
 };
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
@@ -391,8 +391,8 @@ impl Staging for Directory {
         Ok(store)
     }
 
-    fn available_bytes(&mut self) -> Option<u64> {
-        Some(self.room_bytes.load(Ordering::Relaxed))
+    fn room(&mut self) -> Option<Room> {
+        Some(Room::Shared(self.room_bytes.load(Ordering::Relaxed)))
     }
 
     fn install_next(&mut self) -> Result<bool, DiskError> {

@@ -9,6 +9,7 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
+use outrigger_replica::DataPart;
 use outrigger_wal::disk::{PlainDisk, PlainOptions};
 
 use crate::Error;
@@ -30,8 +31,18 @@ pub(crate) fn log_directory(dir: &Path) -> Result<PathBuf, Error> {
         ));
     }
 
-    let below = dir.join("wal");
+    let below = part_dir(dir, DataPart::log);
     Ok(if below.is_dir() { below } else { dir.to_owned() })
+}
+
+/// Returns the log or the store of a data directory, or of a `set-aside` directory in one, whose
+/// parts have stayed on their volumes.
+fn part_dir<'a>(dir: &'a Path, part: fn(&'a Path) -> DataPart<'a>) -> PathBuf {
+    let path = part(dir).path();
+    match dir.parent().zip(dir.file_name()) {
+        Some((data_dir, name)) if !path.exists() => part(data_dir).path_in(name),
+        _ => path,
+    }
 }
 
 /// Opens the directory of a log for reading. Missing directories are not created.

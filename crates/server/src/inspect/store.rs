@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use outrigger_kv::{LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
-use outrigger_replica::{Replay, StateStore};
-use outrigger_wal::disk::DirLock;
+use outrigger_replica::{DataPart, Replay, StateStore};
+use outrigger_wal::disk::{DirLock, is_volume_entry};
 use outrigger_wal::{Lsn, VerifyOptions, scan_blocks, verify};
 
 use crate::output::{Lines, print_error};
@@ -29,7 +29,7 @@ pub(crate) struct StoreDumpOptions {
 /// # Errors
 /// There is no store, it is in use, or it cannot be copied or read.
 pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Error> {
-    let original = dir.join("store");
+    let original = super::part_dir(dir, DataPart::store);
     if !original.is_dir() {
         return Err(Error::path(
             dir,
@@ -44,7 +44,7 @@ pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Err
     let failed = |error| Error::at(&original, error);
     let store = LsmStore::open(copy.path(), LsmOptions::default()).map_err(failed)?;
 
-    let replayed = replay(&dir.join("wal"), &store, options);
+    let replayed = replay(&super::part_dir(dir, DataPart::log), &store, options);
     if let Err(error) = &replayed {
         let at = store.applied();
         print_error(format_args!("warning: changes after LSN {at} may be missing: {error}"));
@@ -144,6 +144,10 @@ fn copy_directory(from: &Path, to: &Path) -> Result<(), Error> {
     let unreadable = |cause| Error::file("cannot be read", from, cause);
     for entry in fs::read_dir(from).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
+        if is_volume_entry(&entry.file_name()) {
+            continue;
+        }
+
         let source = entry.path();
         let target = to.join(entry.file_name());
         let failed = |cause| Error::file("cannot be copied into TMPDIR", &source, cause);

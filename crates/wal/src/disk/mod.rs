@@ -27,6 +27,7 @@ pub(crate) mod method_choice;
 pub(crate) mod plain;
 mod private;
 mod probe;
+mod volume;
 
 pub use crate::platform::{evict, read_ahead};
 pub use blocking::{BlockingDisk, DiskExt};
@@ -42,6 +43,7 @@ pub use plain::{
 };
 pub use private::{check_key, create_private, private_options, read_key, write_private};
 pub use probe::{PROBE_NAME, Probe};
+pub use volume::{NEW_DISK_NAME, VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry};
 
 /// Id of a submitted operation. The caller chooses it, unique among the operations in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

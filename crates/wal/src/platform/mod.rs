@@ -14,6 +14,7 @@ mod portable;
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
+use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicU32;
 
@@ -77,6 +78,9 @@ pub(crate) trait Platform {
 
     /// Fails unless a direct read of the file is known to return the bytes of the device.
     fn check_reads_reach_device(&self, file: &File) -> io::Result<()>;
+
+    /// Returns whether the system reports a directory as the root of a mount.
+    fn is_mount_root(&self, dir: &Path) -> bool;
 
     fn read_ahead(&self, file: &File, range: Range<u64>);
 

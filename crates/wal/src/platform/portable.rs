@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::BytesMut;
@@ -44,6 +45,10 @@ impl Platform for Portable {
 
     fn check_reads_reach_device(&self, _: &File) -> io::Result<()> {
         Err(io::Error::new(ErrorKind::Unsupported, "this system has no direct I/O"))
+    }
+
+    fn is_mount_root(&self, _: &Path) -> bool {
+        false
     }
 
     fn read_ahead(&self, _: &File, _: Range<u64>) {}

@@ -532,10 +532,10 @@ fn own_program() -> PathBuf {
 pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
     let find_problem = |(dbid, spec): &(Dbid, InstanceSpec)| {
         let dir = Path::new(&spec.data_dir);
-        let reason = match outrigger_replica::Replica::read_identity(dir) {
+        let reason = match super::inspection::read_replica(dir).map(|control| control.identity) {
             Ok(found) if found.instance == spec.instance => return None,
             Ok(found) => format!("{} belongs to instance {}", dir.display(), found.instance),
-            Err(error) => format!("{}: {error}", dir.display()),
+            Err(reason) => reason,
         };
         Some((*dbid, reason))
     };

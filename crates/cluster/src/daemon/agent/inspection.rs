@@ -11,8 +11,8 @@ use std::path::Path;
 use bytes::Bytes;
 use outrigger_node::{Error, directory_entries, is_without_data, replica_error, seal_replica};
 use outrigger_replica::generation::Standing;
-use outrigger_replica::{ControlFile, Identity, Replica};
-use outrigger_wal::disk::FileId;
+use outrigger_replica::{ControlFile, DataPart, Identity, Replica, check_volumes};
+use outrigger_wal::disk::{Dir, FileId};
 use outrigger_wal::format::{Block, BlockError};
 use outrigger_wal::{DurableMark, Lsn, PAGE_BYTES};
 
@@ -63,10 +63,8 @@ fn seal_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Resu
 /// under. The agent's own directory may have been rolled back to a disk snapshot.
 pub(super) fn followed_epoch(agent: &AgentState) -> u64 {
     let data = agent.specs.values().filter(|spec| spec.shard.0 >= 0);
-    let epochs = data.map(|spec| match inspect_dir(Path::new(&spec.data_dir)) {
-        DataDirState::Replica(control) if control.identity.cluster == agent.cluster() => {
-            control.coordinator_epoch
-        }
+    let epochs = data.map(|spec| match read_control(Path::new(&spec.data_dir)) {
+        Ok(control) if control.identity.cluster == agent.cluster() => control.coordinator_epoch,
         _ => 0,
     });
     epochs.fold(agent.coordinator_epoch, u64::max)
@@ -83,14 +81,36 @@ fn inspect_dir(dir: &Path) -> DataDirState {
         }
     }
 
+    match read_replica(dir) {
+        Ok(control) => DataDirState::Replica(Box::new(accepted_state(dir, control))),
+        Err(reason) => DataDirState::Unreadable { reason },
+    }
+}
+
+/// Reads the control file of a replica that still has the log which that file describes.
+pub(super) fn read_replica(dir: &Path) -> Result<ControlFile, String> {
+    let control = read_control(dir)?;
+    check_volumes(dir).map_err(|error| error.to_string())?;
+
+    let log = DataPart::log(dir).path();
+    let entries = directory_entries(&log).map_err(|error| format!("{}: {error}", log.display()))?;
+    let mut files =
+        entries.iter().filter_map(|entry| FileId::parse(Dir::Log, entry.file_name().to_str()?));
+    if !files.any(|file| matches!(file, FileId::Segment(_))) {
+        return Err(format!("{} holds no log", log.display()));
+    }
+    Ok(control)
+}
+
+fn read_control(dir: &Path) -> Result<ControlFile, String> {
     let mut reason = String::new();
     for _ in 0..MAX_ATTEMPTS {
         match Replica::read_control(dir) {
-            Ok(control) => return DataDirState::Replica(Box::new(accepted_state(dir, control))),
+            Ok(control) => return Ok(control),
             Err(error) => reason = format!("{}: {error}", dir.display()),
         }
     }
-    DataDirState::Unreadable { reason }
+    Err(reason)
 }
 
 fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {

@@ -7,6 +7,8 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use outrigger_node::Error;
+use outrigger_replica::DataPart;
+use outrigger_wal::disk::is_volume_entry;
 use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 
 /// A disk with less room counts as full.
@@ -25,8 +27,12 @@ pub(super) fn find(dir: &Path) -> Option<Error> {
         .or_else(|| full_disk(dir))
 }
 
-/// Returns an error that says so if the disk of a directory is full.
+/// Returns an error that says so if one of the disks of a data directory is full.
 pub(super) fn full_disk(dir: &Path) -> Option<Error> {
+    DataPart::work_dirs(dir).iter().find_map(|dir| full_file_system(dir))
+}
+
+fn full_file_system(dir: &Path) -> Option<Error> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     let is_full = disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES;
     let what = if is_full { "its disk is full" } else { missing_inodes(dir)? };
@@ -35,8 +41,8 @@ pub(super) fn full_disk(dir: &Path) -> Option<Error> {
 
 /// Returns a message if a directory's disk is out of inodes. A process sees only a full disk then.
 pub(super) fn missing_inodes(dir: &Path) -> Option<&'static str> {
-    let disk = statvfs(dir).ok().filter(|disk| disk.f_files > 0)?;
-    if disk.f_favail >= MIN_FREE_INODES {
+    let mut disks = DataPart::work_dirs(dir).into_iter().flat_map(statvfs);
+    if !disks.any(|disk| disk.f_files > 0 && disk.f_favail < MIN_FREE_INODES) {
         return None;
     }
     Some("its disk runs out of inodes (`df -i`)")
@@ -65,7 +71,11 @@ fn search(path: &Path) -> Option<Error> {
     if let Some(error) = inaccessible(path) {
         return Some(error);
     }
-    path.read_dir().ok()?.flatten().find_map(|entry| search(&entry.path()))
+
+    let entries = path.read_dir().ok()?.flatten();
+    entries
+        .filter(|entry| !is_volume_entry(&entry.file_name()))
+        .find_map(|entry| search(&entry.path()))
 }
 
 fn inaccessible(path: &Path) -> Option<Error> {

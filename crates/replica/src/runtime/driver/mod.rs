@@ -423,6 +423,7 @@ impl Shared {
                 last_truncation: update.last_truncation.or_else(|| status.last_truncation.take()),
                 needs_base_backup: status.needs_base_backup.take(),
                 store_fault: status.store_fault.take(),
+                store_free_bytes: status.store_free_bytes,
                 failed: status.failed.take().or(update.failed),
                 failure_cause: status.failure_cause,
                 ..fresh
@@ -626,7 +627,11 @@ impl Shared {
         let status = self.status.lock();
         let replicas = status.config.iter().flat_map(|config| &config.replicas);
         let turn = Turn::of(self.identity.instance, replicas.map(|replica| replica.instance));
-        CheckpointNeed { rewritten_bytes, free_bytes: status.free_bytes, turn }
+        CheckpointNeed { rewritten_bytes, free_bytes: status.least_free_bytes(), turn }
+    }
+
+    pub(super) fn set_store_free_bytes(&self, free_bytes: Option<u64>) {
+        self.status.lock().store_free_bytes = free_bytes;
     }
 
     pub(super) fn set_store_fault(&self, fault: Option<StoreFault>) {
@@ -674,6 +679,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         has_caught_up: core.has_caught_up(),
         flapping: core.flapping(),
         free_bytes: core.free_bytes(),
+        store_free_bytes: None,
         disk_full: core.log().space_fault().map(ToString::to_string),
         switchover_target: core.switchover_target(),
         config: core.config().cloned(),

@@ -7,12 +7,14 @@ use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::AtomicU32;
 
 use bytes::BytesMut;
 use memmap2::Mmap;
 use rustix::fs::{
-    Advice, AtFlags, FallocateFlags, OFlags, StatxFlags, fadvise, fallocate, fstatfs, statx,
+    Advice, AtFlags, CWD, FallocateFlags, OFlags, StatxAttributes, StatxFlags, fadvise, fallocate,
+    fstatfs, statx,
 };
 use rustix::io::{Errno, ReadWriteFlags, pwritev2};
 use rustix::thread::futex;
@@ -76,6 +78,11 @@ impl Platform for Linux {
             return unknown("a loop device has another page cache below it");
         }
         Ok(())
+    }
+
+    fn is_mount_root(&self, dir: &Path) -> bool {
+        let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+        found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
     }
 
     fn read_ahead(&self, file: &File, range: Range<u64>) {

@@ -22,6 +22,7 @@ use crate::disk::lock::LOCK_NAME;
 use crate::disk::method::WriteMethod;
 use crate::disk::plain::aligned::AlignedBuffers;
 use crate::disk::probe::PROBE_NAME;
+use crate::disk::volume::{SAVED_NAME, is_volume_entry};
 use crate::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId};
 
 mod durable;
@@ -34,8 +35,6 @@ pub(in crate::disk::plain) use durable::DirectFile;
 use handles::Handles;
 #[cfg(test)]
 pub(super) use handles::MAX_IDLE_FILES;
-
-const SAVED_NAME: &str = "saved";
 
 /// Zeros are written in pieces of this size.
 const ZERO_BYTES: usize = 256 * 1024;
@@ -314,7 +313,8 @@ impl Files {
             let name = entry.file_name().to_string_lossy().into_owned();
             // Subdirectories of the instance are its log and its store; `saved` belongs to the log.
             let may_be_directory = dir == Dir::Instance || (dir == Dir::Log && name == SAVED_NAME);
-            let is_known_file = [LOCK_NAME, PROBE_NAME].contains(&name.as_str());
+            let is_known_file =
+                [LOCK_NAME, PROBE_NAME].contains(&name.as_str()) || is_volume_entry(name.as_ref());
             if is_known_file || (kind.is_dir() && may_be_directory) {
                 continue;
             }
