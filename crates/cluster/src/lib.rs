@@ -6,9 +6,9 @@
 //! I/O, clock or randomness, and run under the simulator. [`run_coordinator`], [`run_agent`] and
 //! [`run_instance`] are the processes around them.
 //!
-//! To serve the shards with your own state machine, see [`ClusterInstance`]. A server that also
-//! routes its clients and moves rows between shards supplies an [`Application`] and a
-//! [`ClientRouter`].
+//! To serve the shards with your own engine or state machine, see [`ClusterInstance`]; its clients
+//! find the primaries with a [`Locator`]. A server that also routes its clients and moves rows
+//! between shards supplies an [`Application`] and a [`ClientRouter`].
 //!
 //! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
@@ -58,9 +58,11 @@ pub use catalog::{
 pub use client::admin_rpc::{ask_coordinator, ask_coordinator_once, locate_shard};
 pub use client::agent_rpc::{AgentTarget, VoterAnswer, ask_agent, read_voters};
 pub use client::comparison::compare_replicas;
+pub use client::locator::{BlockingLocator, Locator};
 pub use client::machine_rpc::{
     MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
 };
+pub use client::routes::{Primary, Routes};
 pub use config::settings::{
     AutoRejoin, ClusterSettings, CoordinatorFailover, LAYOUT, MirroringPolicy, RESTORED_EPOCH,
     RESTORED_SHARDS, listed_settings, setting_number, settings_table,
@@ -100,6 +102,8 @@ pub use founding::{
     ArchiveLead, ArchivedContent, ClusterFounding, ClusterFoundingError, ContentRisk,
     FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Survivor,
 };
+pub use outrigger_wal::ShardId;
+pub use service::announcer::Announcer;
 pub use service::application::{
     Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,
 };

@@ -389,7 +389,7 @@ impl Service {
 }
 
 impl ApplicationRequests for Service {
-    fn set_replica(&self, replica: &Replica) {
+    fn set_replica(&self, replica: &Replica, _: outrigger_cluster::Announcer) {
         Self::set_replica(self, replica);
     }
 

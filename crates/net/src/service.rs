@@ -99,6 +99,10 @@ services! {
     21 ClusterAdmin: Operator, Instance;
     /// Registers the key for the heartbeats of an instance.
     22 HeartbeatKey: Instance, Instance;
+    /// Registers the address at which an instance serves its clients.
+    23 ClientAddress: Instance, Instance;
+    /// Reports those addresses whenever they or the primaries change.
+    24 Routes: Operator | Instance | Client, Instance;
 
     /// Tells who an agent is, and the state of its processes.
     30 AgentStatus: Operator | Instance, Nothing;

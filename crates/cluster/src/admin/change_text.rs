@@ -14,6 +14,7 @@ impl Request {
             | Self::State
             | Self::LookUp { .. }
             | Self::Check(_)
+            | Self::Announce { .. }
             | Self::CheckVotes
             | Self::ReadSource(_)
             | Self::Operations

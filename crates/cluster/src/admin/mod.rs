@@ -113,6 +113,8 @@ pub enum Request {
     Introduce { administrator: String },
     /// Plan an operation without beginning it. It is denied if the cluster's state rules it out.
     Check(Task),
+    /// Register the client address of the instance on this connection, until it closes.
+    Announce { address: String },
 }
 
 /// Whether a promotion may lose data.
@@ -184,13 +186,18 @@ derive_encoding!(compressed Answer);
 impl Call for Request {
     type Response = Answer;
 
-    const SERVICES: &'static [Service] =
-        &[Service::ClusterStatus, Service::HeartbeatKey, Service::ClusterAdmin];
+    const SERVICES: &'static [Service] = &[
+        Service::ClusterStatus,
+        Service::HeartbeatKey,
+        Service::ClientAddress,
+        Service::ClusterAdmin,
+    ];
 
     fn service(&self) -> Service {
         match self {
             Self::State | Self::LookUp { .. } => Service::ClusterStatus,
             Self::HeartbeatKey { .. } => Service::HeartbeatKey,
+            Self::Announce { .. } => Service::ClientAddress,
             _ => Service::ClusterAdmin,
         }
     }

@@ -19,6 +19,7 @@ use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request, Task};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::catalog::{CatalogError, Change};
+use crate::service::announcer::check_client_address;
 
 impl Coordinator {
     pub(super) fn handle_request(
@@ -73,6 +74,13 @@ impl Coordinator {
             Request::LookUp { shard } => match self.catalog.location(shard) {
                 Some(location) => self.respond(requester, &Answer::Location(location), out),
                 None => self.deny(requester, no_shard(shard), out),
+            },
+            Request::Announce { address } => match check_client_address(&address) {
+                Ok(()) => {
+                    self.connections.set_client_address(requester.link, address);
+                    self.respond_done(requester, String::new(), out);
+                }
+                Err(error) => self.deny(requester, error.to_string(), out),
             },
             Request::CreateCluster(spec) => self.create_cluster(requester, spec, out),
             Request::Submit(task) => {

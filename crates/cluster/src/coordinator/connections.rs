@@ -35,6 +35,7 @@ pub(super) struct Requester {
 struct Connection {
     peer: Peer,
     administrator: Option<String>,
+    client_address: Option<String>,
     last_received: Micros,
     /// The last configuration version that was sent.
     notified_version: Option<ConfigVersion>,
@@ -65,8 +66,13 @@ impl Connections {
     }
 
     pub(super) fn insert(&mut self, link: LinkId, peer: Peer, now: Micros) {
-        let connection =
-            Connection { peer, administrator: None, last_received: now, notified_version: None };
+        let connection = Connection {
+            peer,
+            administrator: None,
+            client_address: None,
+            last_received: now,
+            notified_version: None,
+        };
         self.open.insert(link, connection);
 
         if peer.role == Role::Instance {
@@ -93,6 +99,17 @@ impl Connections {
     /// `user@host`.
     pub(super) fn administrator(&self, requester: Requester) -> Option<String> {
         self.open.get(&requester.link)?.administrator.clone()
+    }
+
+    pub(super) fn set_client_address(&mut self, link: LinkId, address: String) {
+        if let Some(connection) = self.open.get_mut(&link) {
+            connection.client_address = Some(address);
+        }
+    }
+
+    /// Returns the address that a connected instance has announced.
+    pub(super) fn client_address(&self, shard: ShardId, instance: InstanceId) -> Option<String> {
+        self.open.get(&self.to(shard, instance)?)?.client_address.clone()
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {

@@ -15,6 +15,7 @@ use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
 use crate::catalog::state::SegmentStatus;
 use crate::catalog::tables::{Dbid, Instance};
+use crate::client::routes::{Routes, RoutesVersion, ShardRoute};
 use crate::config::settings;
 use crate::failover::detect::{FailureReason, Health};
 use crate::failover::{Decision, PrimaryChange};
@@ -55,6 +56,33 @@ impl Coordinator {
                 expansion_progress: state.move_progress().map(|moves| (moves.moved, moves.planned)),
             }
         })
+    }
+
+    /// Returns the client addresses of all shards; `None` while this coordinator does not serve, or
+    /// has an empty catalog.
+    pub(crate) fn client_routes(&self) -> Option<Routes> {
+        let version = RoutesVersion {
+            generation: self.catalog.identity().cluster,
+            coordinator_epoch: self.serving()?.number,
+            revision: 0,
+        };
+
+        let mut routes = Routes { version, ..Routes::default() };
+        self.catalog.read(|state| {
+            for shard in state.data_shards() {
+                let Some(config) = self.catalog.config_in(state, shard) else { continue };
+                let address_of = |instance| self.connections.client_address(shard, instance);
+                let mirrors = config.members().filter(|member| *member != config.primary);
+                let route = ShardRoute {
+                    epoch: config.epoch.number,
+                    primary: address_of(config.primary),
+                    mirrors: mirrors.filter_map(address_of).collect(),
+                };
+                routes.shards.insert(shard, route);
+            }
+        });
+
+        if routes.shards.is_empty() { None } else { Some(routes) }
     }
 
     /// Returns the letters of the `gp_` tables. A pair that may not shrink keeps a dead mirror as a
@@ -246,6 +274,7 @@ impl Coordinator {
             ReplicaState {
                 instance,
                 addresses: replica.addresses.clone(),
+                client_address: self.connections.client_address(shard, instance),
                 role: if instance == config.primary { Role::Primary } else { Role::Mirror },
                 in_sync: replica.is_member,
                 excluded: replica.excluded,

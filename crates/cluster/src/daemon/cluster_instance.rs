@@ -23,6 +23,7 @@ use std::time::Duration;
 use outrigger_net::rpc::Services;
 use outrigger_node::{Error, ErrorKind, RebuildOptions, ReplicatedState, StateHandle};
 use outrigger_replica::{Replica, StateStore, Status};
+use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -30,6 +31,7 @@ use crate::archive::restore;
 use crate::config::InstanceConfig;
 use crate::daemon::signals::{self, Stop};
 use crate::daemon::{StartMode, exit_report, instance};
+use crate::service::announcer::Announcer;
 use crate::service::application::{Application, ApplicationRequests};
 
 /// How long the source of a rebuild may refuse or be unreachable.
@@ -60,12 +62,17 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// ```
 pub struct ClusterInstance<S: ReplicatedState> {
     replica: Replica,
+    announcer: Announcer,
     handle: StateHandle<S>,
 }
 
 impl<S: ReplicatedState> Clone for ClusterInstance<S> {
     fn clone(&self) -> Self {
-        Self { replica: self.replica.clone(), handle: self.handle.clone() }
+        Self {
+            replica: self.replica.clone(),
+            announcer: self.announcer.clone(),
+            handle: self.handle.clone(),
+        }
     }
 }
 
@@ -127,6 +134,25 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     #[must_use]
     pub fn status(&self) -> Status {
         self.replica.status()
+    }
+
+    /// Announces where this instance serves its clients, who find it with a
+    /// [`Locator`](crate::Locator). Call it as soon as you listen, also on a mirror. It does not wait,
+    /// and holds until the next call or until the process exits.
+    ///
+    /// The address is any text that your clients understand, such as `host:port` or a URL. The
+    /// wildcards `0.0.0.0` and `[::]` are replaced with the host's first address in the cluster.
+    ///
+    /// # Errors
+    /// The address is empty, longer than 255 bytes, or not printable ASCII without spaces.
+    pub fn announce(&self, client_address: impl ToString) -> io::Result<()> {
+        self.announcer.announce(client_address)
+    }
+
+    /// Returns the shard that this instance holds, which administrators call its content.
+    #[must_use]
+    pub fn shard(&self) -> ShardId {
+        self.replica.identity().shard
     }
 
     /// Returns the address of the instance. Its port is for the cluster, so clients need another
@@ -269,7 +295,7 @@ struct Requests<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
-    fn set_replica(&self, replica: &Replica) {
+    fn set_replica(&self, replica: &Replica, announcer: Announcer) {
         let replica = replica.clone();
         let store = Arc::clone(&self.store);
         let Some(serve) = self.serve.lock().take() else { return };
@@ -277,7 +303,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
         let serve = move || {
             let handle =
                 StateHandle::of_replica(replica.clone(), store).map_err(io::Error::other)?;
-            serve(ClusterInstance { replica, handle })
+            serve(ClusterInstance { announcer, replica, handle })
         };
         let serve_or_exit = move || {
             let cause = match outrigger_replica::catch_panic(serve) {

@@ -18,6 +18,7 @@ use outrigger_replica::{AcceptedVersion, ConfigSink, ConfigStore, Identity, Swit
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
+use crate::admin::Request;
 use crate::daemon::heartbeat_responder::HeartbeatAnswers;
 use crate::failover::detect::DiskVerdict;
 use crate::placement::CATALOG;
@@ -55,6 +56,7 @@ struct State {
     /// The coordinator epoch that was accepted durably. Reports carry this one.
     durable_coordinator_epoch: u64,
     truncation: Option<(Epoch, Message)>,
+    client_address: Option<String>,
 }
 
 impl State {
@@ -124,6 +126,22 @@ impl CoordinatorClient {
     /// Returns whether a coordinator has accepted this instance.
     pub(crate) fn is_connected(&self) -> bool {
         self.state.lock().open_connection().is_some()
+    }
+
+    /// Reports the address of this instance's clients, now and on every later connection.
+    pub(crate) fn announce(&self, address: String) {
+        let state = &mut *self.state.lock();
+        state.client_address = Some(address);
+        self.send_client_address(state);
+    }
+
+    fn send_client_address(&self, state: &mut State) {
+        if let Some(address) = state.client_address.clone()
+            && let Ok(body) = (Request::Announce { address }).encode()
+        {
+            let service = Service::ClientAddress;
+            self.send(state, Epoch::NONE, |op| Message::Request { op, service, body });
+        }
     }
 
     fn on_event(&self, event: PeerEvent) {
@@ -257,6 +275,8 @@ impl CoordinatorClient {
         }
 
         tracing::info!("connected to the coordinator");
+        self.send_client_address(state);
+
         let truncation = state.truncation.clone();
         self.send(state, Epoch::NONE, |op| Message::ReadConfig { op });
         if let Some((epoch, report)) = truncation {

@@ -35,6 +35,7 @@ use crate::daemon::monitoring::{self, ReplicaReporter};
 use crate::daemon::reserved_ports::ReservedPorts;
 use crate::daemon::signals::{Signals, Stop};
 use crate::daemon::{StartMode, own_directory, random_u64};
+use crate::service::announcer::Announcer;
 use crate::service::application::{Application, OnListening, OpenApplication};
 
 /// Limit of client writes that are not durable yet. Together with the limits on requests it keeps
@@ -295,7 +296,9 @@ fn open(
     })?);
 
     let replica = host.replica();
-    requests.set_replica(replica);
+    let announcer =
+        Announcer { coordinator: Arc::clone(&coordinator), advertise: config.advertise.clone() };
+    requests.set_replica(replica, announcer);
     heartbeat.set_replica(replica);
     crate::service::usage::measure_disk(dir);
 

@@ -13,6 +13,7 @@ use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
 use tokio::sync::watch;
 
 use crate::config::InstanceConfig;
+use crate::service::announcer::Announcer;
 use crate::service::client_port::RoutedRequests;
 use crate::service::partition_map_writer::PartitionMapWriter;
 use crate::service::routing_table::RoutingTable;
@@ -31,8 +32,9 @@ pub struct Application {
 
 /// Answers the requests of an instance's clients.
 pub trait ApplicationRequests: Send + Sync {
-    /// Receives the instance's replica, once, before the instance serves.
-    fn set_replica(&self, replica: &Replica);
+    /// Receives the instance's replica, once, before the instance serves. An application whose
+    /// clients use a port of their own reports it to `announcer`.
+    fn set_replica(&self, replica: &Replica, announcer: Announcer);
 
     fn services(self: Arc<Self>) -> Services;
 }

@@ -2,7 +2,7 @@
 //!
 //! Events are handled in the order in which they arrive, and nothing here waits for the disk or the
 //! network. While its own replica of the catalog is not primary, the process accepts one request
-//! only: to become the coordinator.
+//! only: to become the coordinator. Requests for routes wait until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use crate::admin::{Answer, CertificateEnd, Notice, Request};
 use crate::archive::ClusterArchive;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, Ticket};
+use crate::client::routes::RoutesPublisher;
 use crate::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoordinatorEvent, Input,
 };
@@ -117,6 +118,8 @@ pub(super) struct EventLoop {
     pub(super) routes: RoutingTablePublisher,
     /// The applied LSN of the catalog and the epoch with which it was published.
     pub(super) published: (Lsn, Option<Epoch>),
+    /// The routes for which the clients of an embedder's program wait.
+    pub(super) client_routes: RoutesPublisher,
     /// The listener keeps a connection free for each instance.
     pub(super) expected_peers: ExpectedPeers,
     pub(super) voter_client: Arc<VoterClient>,
@@ -513,6 +516,7 @@ impl EventLoop {
                     history: History::default(),
                 };
                 connection.send(&envelope, &welcome);
+                connection.keep_alive(&envelope);
             }
             Err((reason, text)) => {
                 connection.send(&envelope, &Message::Refuse { reason, text });
@@ -537,7 +541,7 @@ impl EventLoop {
         self.perform_all(out);
     }
 
-    /// Passes the state of the catalog on to the archive and the router.
+    /// Passes the state of the catalog on to the archive, the router and the waiting clients.
     fn publish(&mut self) {
         let serving = self.coordinator.serving();
         self.published = (self.catalog.applied(), serving);
@@ -551,6 +555,7 @@ impl EventLoop {
             &self.archive,
         );
         self.routes.publish(table);
+        self.client_routes.publish(self.coordinator.client_routes());
     }
 
     fn perform_all(&mut self, out: Vec<Action>) {

@@ -21,7 +21,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::Services;
 use outrigger_net::{ExpectedPeers, Tls, TransportConfig};
 use outrigger_node::{
     Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
@@ -39,6 +38,7 @@ use self::event_log::EventLog;
 use self::event_loop::{EventLoop, LoopEvent, MapRequests, NetworkEvents};
 use crate::archive::ClusterArchive;
 use crate::catalog::Catalog;
+use crate::client::routes::RoutesPublisher;
 use crate::config::InstanceConfig;
 use crate::coordinator::{CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Input};
 use crate::daemon::heartbeat_prober::HeartbeatProber;
@@ -102,8 +102,14 @@ pub fn run_coordinator(
     raise_file_limit();
     let expected_peers = ExpectedPeers::default();
     let (events, receiver) = unbounded_channel();
-    let OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client } =
-        open(config, ports.bound(), tls, &events, &expected_peers, start_router)?;
+    let OpenCoordinator {
+        host,
+        catalog,
+        identity: coordinator_identity,
+        routes,
+        client_routes,
+        voter_client,
+    } = open(config, ports.bound(), tls, &events, &expected_peers, start_router)?;
     let catalog_replica = host.replica().clone();
     on_listening(catalog_replica.local_addr());
 
@@ -158,6 +164,7 @@ pub fn run_coordinator(
         catalog,
         identity: coordinator_identity,
         routes,
+        client_routes,
         published: (Lsn::ZERO, None),
         expected_peers,
         voter_client,
@@ -267,6 +274,7 @@ struct OpenCoordinator {
     catalog: Arc<Catalog>,
     identity: CoordinatorIdentity,
     routes: RoutingTablePublisher,
+    client_routes: RoutesPublisher,
     voter_client: Arc<VoterClient>,
 }
 
@@ -339,11 +347,13 @@ fn open(
     // All clients of the cluster connect here, so the limit for an instance does not apply.
     options.net.max_clients = TransportConfig::default().max_clients;
 
+    let client_routes = RoutesPublisher::default();
+    let services = client_routes.services(options.net.max_clients);
     let host = locked.open(ReplicaParts {
         options,
         store: Arc::clone(&catalog) as _,
         config_store,
-        services: Services::default(),
+        services,
         connections: Some(Arc::new(port)),
     })?;
     let catalog_replica = host.replica();
@@ -365,7 +375,14 @@ fn open(
     }
 
     catalog_replica.spawn(task);
-    Ok(OpenCoordinator { host, catalog, identity: coordinator_identity, routes, voter_client })
+    Ok(OpenCoordinator {
+        host,
+        catalog,
+        identity: coordinator_identity,
+        routes,
+        client_routes,
+        voter_client,
+    })
 }
 
 fn forward_voter_event(event: VoterEvent, events: &UnboundedSender<LoopEvent>) {

@@ -7,7 +7,7 @@ use outrigger_cluster::{ClusterRunState, ProcessState};
 
 use super::problems::recovery_type;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
-use super::tables::{port, role};
+use super::tables::{client_address, port, role, shown_columns};
 use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
 /// Of a larger cluster, the counts are followed only by the contents that need a look.
@@ -21,6 +21,7 @@ const SHARDS: &[Label] = &[
     ("In-sync set", "in_sync_set"),
     ("Bytes behind", "lag_bytes"),
     ("Condition", "note"),
+    ("Client address", "client_address"),
 ];
 
 fn head(state: &ClusterState) -> Vec<Fact> {
@@ -99,7 +100,8 @@ fn add_contents(page: &mut Page, mut pairs: Vec<Pair<'_>>) {
     }
 
     if pairs.len() == total || !pairs.is_empty() {
-        page.rows("summary", "Contents and their acting primary", SHARDS, shards(&pairs));
+        let columns = shown_columns(SHARDS, &pairs);
+        page.rows("summary", "Contents and their acting primary", columns, shards(&pairs, columns));
     }
     if pairs.len() < total {
         page.line(format!(
@@ -131,7 +133,7 @@ fn counts(replicas: &[&ReplicaEntry<'_>]) -> Vec<Fact> {
     ]
 }
 
-fn shards(pairs: &[Pair<'_>]) -> Vec<Row> {
+fn shards(pairs: &[Pair<'_>], columns: &[Label]) -> Vec<Row> {
     let row = |pair: &Pair<'_>| {
         let nothing = || Cell::Missing("-");
         let primary = pair.primary();
@@ -141,7 +143,7 @@ fn shards(pairs: &[Pair<'_>]) -> Vec<Row> {
             .map(ReplicaEntry::lag_bytes)
             .max();
 
-        Row::new([
+        let cells = [
             Cell::Signed(i64::from(pair.shard.0)),
             primary.map_or(nothing(), |replica| replica.host().into()),
             primary.map_or(nothing(), port),
@@ -149,8 +151,9 @@ fn shards(pairs: &[Pair<'_>]) -> Vec<Row> {
             pair.in_sync_set().into(),
             behind.map_or(nothing(), Cell::from),
             pair.note().into(),
-        ])
-        .bad_if(!pair.is_usable())
+            primary.map_or(nothing(), client_address),
+        ];
+        Row::new(cells.into_iter().take(columns.len())).bad_if(!pair.is_usable())
     };
     pairs.iter().map(row).collect()
 }
@@ -183,6 +186,10 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
         (("Preferred role", "preferred_role"), word(replica.prefers_primary()).into()),
         (("Mirror status", "mirror_status"), mirror_status(pair, replica).into()),
     ];
+
+    if let Some(address) = replica.client_address() {
+        facts.push((("Client address", "client_address"), address.into()));
+    }
 
     if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {
         facts.push((("Recovery type", "recovery_type"), recovery_type(replica).into()));

@@ -195,6 +195,10 @@ impl ReplicaEntry<'_> {
         outrigger_net::split_address(self.first_address()).map_or("", |(address, _)| address)
     }
 
+    pub(super) fn client_address(&self) -> Option<&str> {
+        self.status?.client_address.as_deref()
+    }
+
     pub(in crate::cli) fn port(&self) -> u16 {
         let port = self.first_address().rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         port.unwrap_or(0)

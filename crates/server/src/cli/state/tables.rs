@@ -33,6 +33,7 @@ const PORTS: &[Label] = &[
     ("Port", "port"),
     ("Content", "content"),
     ("Role", "role"),
+    ("Client address", "client_address"),
 ];
 
 /// A page, and whether what it shows calls for exit code 1.
@@ -188,17 +189,21 @@ pub(super) fn configured(state: &ClusterState) -> CheckedPage {
 pub(super) fn ports(state: &ClusterState) -> Page {
     let mut page = Page::default();
     page.line("Port assignments");
-    let replicas = pairs(state).into_iter().flat_map(|pair| pair.replicas);
+    let pairs = pairs(state);
+    let columns = shown_columns(PORTS, &pairs);
+    let replicas = pairs.into_iter().flat_map(|pair| pair.replicas);
     let rows = replicas.map(|replica| {
-        Row::new([
+        let cells = [
             replica.host().into(),
             replica.data_dir().into(),
             port(&replica),
             Cell::Signed(i64::from(replica.shard.0)),
             role(&replica).into(),
-        ])
+            client_address(&replica),
+        ];
+        Row::new(cells.into_iter().take(columns.len()))
     });
-    page.rows("ports", UNTITLED, PORTS, rows.collect());
+    page.rows("ports", UNTITLED, columns, rows.collect());
     page
 }
 
@@ -214,4 +219,17 @@ pub(super) fn role(replica: &ReplicaEntry<'_>) -> &'static str {
 
 pub(super) fn port(replica: &ReplicaEntry<'_>) -> Cell {
     u64::from(replica.port()).into()
+}
+
+pub(super) fn client_address(replica: &ReplicaEntry<'_>) -> Cell {
+    replica.client_address().map_or(Cell::Missing("-"), Cell::from)
+}
+
+/// Leaves out the last column, which has the client address, unless an instance has announced one.
+pub(super) fn shown_columns(columns: &'static [Label], pairs: &[Pair<'_>]) -> &'static [Label] {
+    let mut replicas = pairs.iter().flat_map(|pair| &pair.replicas);
+    if replicas.any(|replica| replica.client_address().is_some()) {
+        return columns;
+    }
+    &columns[..columns.len() - 1]
 }

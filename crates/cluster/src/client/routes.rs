@@ -1,0 +1,193 @@
+//! Where the clients of an embedder's program find each shard, and the request that waits for news.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use outrigger_net::rpc::{Call, Service, Services};
+use outrigger_net::{RefusalReason, derive_encoding};
+use outrigger_wal::{ClusterId, ShardId};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, watch};
+
+/// The client addresses of all shards at one moment.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Routes {
+    pub(crate) version: RoutesVersion,
+    pub(crate) shards: BTreeMap<ShardId, ShardRoute>,
+}
+
+impl Routes {
+    /// Returns the shards in ascending order, without the catalog. An expansion adds to them, so
+    /// their number is no basis for the place of existing rows.
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> {
+        self.shards.keys().copied()
+    }
+
+    /// Returns the primary of a shard, if its address is known.
+    #[must_use]
+    pub fn primary(&self, shard: ShardId) -> Option<Primary> {
+        let route = self.shards.get(&shard)?;
+        Some(Primary { shard, address: route.primary.clone()?, epoch: route.epoch })
+    }
+
+    /// Returns the client addresses of a shard's mirrors that are in sync and connected to the
+    /// coordinator.
+    #[must_use]
+    pub fn mirrors(&self, shard: ShardId) -> &[String] {
+        self.shards.get(&shard).map_or(&[], |route| &route.mirrors)
+    }
+
+    /// Takes over the routes that a coordinator has sent, unless they are outdated.
+    pub(crate) fn update(&mut self, mut received: Self) {
+        if received.version <= self.version {
+            return;
+        }
+
+        // A primary serves on without a connection to the coordinator, as after an activation.
+        if received.version.generation == self.version.generation {
+            for (shard, route) in &mut received.shards {
+                if let Some(known) = self.shards.remove(shard)
+                    && known.epoch == route.epoch
+                    && route.primary.is_none()
+                {
+                    route.primary = known.primary;
+                }
+            }
+        }
+        *self = received;
+    }
+}
+
+/// The primary of a shard, as the coordinator has recorded it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Primary {
+    pub shard: ShardId,
+    /// What the instance has [announced](crate::ClusterInstance::announce).
+    pub address: String,
+    /// The number of its epoch, which grows with every failover and switchover.
+    pub epoch: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardRoute {
+    pub(crate) epoch: u64,
+    pub(crate) primary: Option<String>,
+    pub(crate) mirrors: Vec<String>,
+}
+
+/// Orders the routes of all coordinators, so that a deposed one cannot mislead a client that has
+/// heard its successor. The default precedes every version that is published.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct RoutesVersion {
+    /// The ids of a cluster ascend with its generations.
+    pub(crate) generation: ClusterId,
+    pub(crate) coordinator_epoch: u64,
+    /// Counts the changes within the coordinator's epoch.
+    pub(crate) revision: u64,
+}
+
+/// Asks for routes that are newer than `known`. The response waits until there are some, so that of
+/// a standby comes with its activation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct WatchRoutes {
+    pub(crate) known: RoutesVersion,
+}
+
+derive_encoding!(WatchRoutes);
+derive_encoding!(compressed Routes);
+
+impl Call for WatchRoutes {
+    type Response = Routes;
+
+    const SERVICES: &'static [Service] = &[Service::Routes];
+
+    fn service(&self) -> Service {
+        Service::Routes
+    }
+}
+
+/// The coordinator's end of [`WatchRoutes`].
+#[derive(Default)]
+pub(crate) struct RoutesPublisher(watch::Sender<Routes>);
+
+impl RoutesPublisher {
+    /// Gives the routes their revision, and answers the waiting clients if anything has changed.
+    pub(crate) fn publish(&self, routes: Option<Routes>) {
+        self.0.send_if_modified(|published| {
+            let Some(mut routes) = routes else {
+                *published = Routes::default();
+                return false;
+            };
+
+            routes.version.revision = published.version.revision;
+            if routes == *published {
+                return false;
+            }
+
+            routes.version.revision += 1;
+            *published = routes;
+            true
+        });
+    }
+
+    pub(crate) fn services(&self, max_clients: usize) -> Services {
+        let published = self.0.subscribe();
+        let places = Arc::new(Semaphore::new(max_clients));
+        Services::default().serve(move |WatchRoutes { known }, reply| {
+            // LIMIT: without TLS the listener takes locators for administrators, and they must not
+            // use up the connections that it keeps for instances.
+            let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
+                let text = format!("{max_clients} clients wait for routes already");
+                return reply.caller().refuse(RefusalReason::NotReady, text);
+            };
+
+            let mut published = published.clone();
+            tokio::spawn(async move {
+                let caller = reply.caller().clone();
+                tokio::select! {
+                    Ok(routes) = published.wait_for(|routes| routes.version > known) => {
+drop(place);
+                        reply.send(&routes);
+                    }
+                    () = caller.closed() => {}
+                }
+            });
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHARD: ShardId = ShardId(0);
+
+    fn routes(version: [u64; 3], epoch: u64, primary: Option<&str>) -> Routes {
+        let [generation, coordinator_epoch, revision] = version;
+        let generation = ClusterId(7).next_generation(generation, 1);
+        let route = ShardRoute { epoch, primary: primary.map(str::to_owned), mirrors: Vec::new() };
+        Routes {
+            version: RoutesVersion { generation, coordinator_epoch, revision },
+            shards: [(SHARD, route)].into(),
+        }
+    }
+
+    #[test]
+    fn a_deposed_coordinator_cannot_replace_the_routes_of_its_successor() {
+        let mut known = routes([2, 2, 1], 5, Some("new"));
+        known.update(routes([2, 1, 9], 4, Some("deposed")));
+        known.update(routes([1, 7, 9], 8, Some("of an earlier generation")));
+        assert_eq!(known.primary(SHARD).unwrap().address, "new");
+    }
+
+    #[test]
+    fn the_address_of_a_primary_is_kept_until_its_epoch_ends() {
+        let mut known = routes([1, 1, 1], 4, Some("first"));
+        known.update(routes([1, 2, 1], 4, None));
+        assert_eq!(known.primary(SHARD).unwrap().address, "first");
+
+        known.update(routes([1, 2, 2], 5, None));
+        assert_eq!(known.primary(SHARD), None);
+    }
+}
