@@ -770,3 +770,48 @@ fn a_new_coordinator_continues_adding_a_standby() {
     assert_eq!(fleet.swaps.last().unwrap().1.replica(STANDBY).unwrap().durable, floor);
     assert_eq!(ShardId(-1), CATALOG);
 }
+
+/// Reports that the store of a mirror is corrupt, and asks for its rebuild.
+fn recover_corrupt_mirror(fleet: &mut Fleet) -> outrigger_cluster::admin::OperationId {
+    let call = outrigger_replica::StoreCall::Verify;
+    let fault = outrigger_cluster::StoreFaultSummary { call, calls_for_switchover: true };
+    fleet.fake(0, Mirror).store_fault = Some(fault);
+    fleet.settle();
+    fleet.orders.clear();
+
+    let recovered = vec![(instance_of(0, Mirror), RecoverMode::Full)];
+    fleet.submit(ReplicaPlan { recovered, ..Default::default() }.into())
+}
+
+fn has_ordered_a_rebuild(fleet: &Fleet) -> bool {
+    fleet.orders.iter().any(|(_, order, _)| matches!(order, DesiredState::Rebuild(_)))
+}
+
+#[test]
+fn a_corrupt_mirror_that_is_in_sync_is_rebuilt_on_request() {
+    for min_in_sync in [MinInSync::One, MinInSync::Two] {
+        let mut fleet = Fleet::mirrored(1, 2);
+        fleet.shrinks = min_in_sync == MinInSync::One;
+        let config = fleet.config(0);
+        fleet.change(0, &config, next(&config, |new| new.min_in_sync = min_in_sync));
+
+        let operation = recover_corrupt_mirror(&mut fleet);
+        assert!(fleet.finish(operation).failures.is_empty());
+        assert!(has_ordered_a_rebuild(&fleet), "{min_in_sync:?}");
+    }
+}
+
+#[test]
+fn a_corrupt_mirror_keeps_its_files_if_the_primary_fails_before_it_has_left_the_set() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.shrinks = false;
+    let operation = recover_corrupt_mirror(&mut fleet);
+    fleet.settle();
+    assert!(!fleet.running(dbid_of(0, Mirror)));
+
+    fleet.lose_host(&fleet.host_of(dbid_of(0, Primary)));
+    assert!(!fleet.finish(operation).failures.is_empty());
+    fleet.settle();
+    assert!(!has_ordered_a_rebuild(&fleet));
+    assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+}

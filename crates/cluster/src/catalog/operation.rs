@@ -159,6 +159,8 @@ pub(crate) enum RecoveryStage {
     Readmitted,
     /// The operation itself creates it.
     New,
+    /// It runs with an unsound store, and has to stop and leave the in-sync set to be rebuilt.
+    Unsound,
 }
 
 impl Operation {

@@ -145,6 +145,9 @@ impl Coordinator {
             let is_hung = hung.contains(&instance) && !self.is_alive(row);
             let stage = match self.pid_of(row) {
                 Some(pid) if is_hung => RecoveryStage::Hung { pid },
+                _ if mode == RecoverMode::Full && self.is_unsound_mirror(row) => {
+                    RecoveryStage::Unsound
+                }
                 _ => RecoveryStage::Planned,
             };
 

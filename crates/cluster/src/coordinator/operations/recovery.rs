@@ -78,6 +78,7 @@ impl Coordinator {
                 self.retire(Some(instance), turn);
                 return Ok(None);
             }
+            RecoveryStage::Unsound => self.replace_unsound(recovery, dbid, row, turn)?,
             // ORDER: a process that still ran when it was readmitted would join with its old data.
             RecoveryStage::Hung { .. } | RecoveryStage::Planned if must_stop => {
                 if row.desired_state.should_run() {
@@ -123,6 +124,45 @@ impl Coordinator {
             return Ok(None);
         }
         Ok(Some(self.replica_wait(state, dbid, row)))
+    }
+
+    /// Returns whether a mirror's store is corrupt or supplies no snapshot, unlike its primary's.
+    pub(super) fn is_unsound_mirror(&self, row: &Instance) -> bool {
+        let is_unsound = |instance| {
+            self.detection.store_fault(instance).is_some_and(|fault| fault.calls_for_switchover)
+        };
+        let config = self.catalog.config(row.shard);
+        is_unsound(row.instance) && config.is_some_and(|config| !is_unsound(config.primary))
+    }
+
+    /// Stops a running mirror, and orders its rebuild once the primary can do without its files.
+    fn replace_unsound(
+        &mut self,
+        recovery: &mut Recovery,
+        dbid: Dbid,
+        row: &Instance,
+        turn: &mut Turn<'_>,
+    ) -> Result<(), &'static str> {
+        let Some(config) = self.catalog.config(row.shard) else { return Ok(()) };
+        let source = self.detection.observation(config.primary);
+
+        // Its log may be the only one with every commit by now.
+        if self.is_primary(row) || source.is_some_and(|source| source.health.is_dead()) {
+            if !row.desired_state.should_run() {
+                turn.changes.push(self.order(dbid, row, DesiredState::Up));
+            }
+            return Err("its primary has failed, so its files are kept");
+        }
+        if !self.detection.is_up(config.primary) || !self.is_reachable(row.shard, config.primary) {
+            return Ok(());
+        }
+
+        if row.desired_state.should_run() {
+            turn.changes.push(self.order(dbid, row, DesiredState::Down));
+        } else if !self.may_run(dbid, row) && config.may_rebuild(row.instance) {
+            self.readmit(recovery, dbid, row, turn);
+        }
+        Ok(())
     }
 
     /// Returns whether a replica has a process, or could get one without a further order. An agent

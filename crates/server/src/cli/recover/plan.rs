@@ -93,7 +93,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Recovers in place every replica that is not in sync or does not run.
+    /// Recovers in place every replica that is not in sync, does not run, or has an unsound store.
     fn from_failed(recover: &Recover, pairs: &[Pair<'_>]) -> Self {
         let mode = if recover.full { RecoverMode::Full } else { RecoverMode::Auto };
 
@@ -111,7 +111,10 @@ impl Plan {
                 items.extend(item(pair, primary, RecoverMode::Auto));
             }
 
-            for mirror in pair.mirrors().filter(|mirror| needs_recovery(mirror)) {
+            for mirror in pair
+                .mirrors()
+                .filter(|mirror| needs_recovery(mirror) || is_unsound_mirror(pair, mirror))
+            {
                 items.extend(item(pair, mirror, mode));
             }
         }
@@ -157,7 +160,7 @@ impl Plan {
                 };
                 item.in_progress = false;
                 item.target = Some(Target { place, instance: None });
-            } else if !needs_recovery(replica) {
+            } else if !needs_recovery(replica) && !is_unsound_mirror(pair, replica) {
                 // The coordinator never replaces the files of a healthy replica, even for `F`.
                 plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
                 continue;
@@ -380,6 +383,17 @@ fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
     !replica.is_being_removed() && is_known && (!replica.is_member() || !replica.is_alive())
 }
 
+/// Returns whether a mirror's store is corrupt or supplies no snapshot, unlike its primary's.
+fn is_unsound_mirror(pair: &Pair<'_>, mirror: &ReplicaEntry<'_>) -> bool {
+    let is_unsound = |replica: &ReplicaEntry<'_>| {
+        let fault = replica.instance.and_then(|instance| instance.store_fault);
+        fault.is_some_and(|fault| fault.calls_for_switchover)
+    };
+    is_unsound(mirror)
+        && !mirror.is_being_removed()
+        && pair.primary().is_some_and(|primary| primary.is_alive() && !is_unsound(primary))
+}
+
 /// Returns the newer of two mirrors if it has failed, and the primary can do without it. A mirror
 /// on one of the `named` hosts counts as failed whenever it is not recovering.
 fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
@@ -397,6 +411,8 @@ fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
 }
 
 fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Option<Item> {
+    let mode = if is_unsound_mirror(pair, replica) { RecoverMode::Full } else { mode };
+
     // A replica with a higher dbid is already replacing this one.
     let newer = pair.mirrors().filter(|other| {
         let replaces = other.dbid() > replica.dbid() && !replica.is_primary();

@@ -518,7 +518,7 @@ impl Evidence<'_> {
             _ => "its log and its `/health` have the error",
         };
         let next = if fault.calls_for_switchover {
-            "a mirror in sync takes over by itself; then rebuild this replica with `outrigger recover -F`"
+            "a mirror in sync takes over by itself; `outrigger recover` then rebuilds this replica"
         } else {
             "remove the cause; the instance tries again by itself"
         };
