@@ -57,6 +57,10 @@ impl RouteReceiver {
         self.decode(table)
     }
 
+    pub(crate) fn has_embedders_program(&self) -> bool {
+        self.tables.borrow().has_embedders_program
+    }
+
     /// Waits for routes that were not seen yet. Returns `false` if none can come, because the
     /// process is shutting down.
     pub(crate) async fn changed(&mut self) -> bool {
@@ -72,7 +76,8 @@ impl RouteReceiver {
     }
 
     fn decode(&self, table: Arc<RoutingTable>) -> Routes {
-        let buckets = table.partition_map.as_ref().and_then(|map| {
+        let own_map = table.partition_map.as_ref().filter(|_| !table.has_embedders_program);
+        let buckets = own_map.and_then(|map| {
             let mut decoded = self.decoded.lock();
             if let Some(known) = &*decoded
                 && known.version().0 == map.version

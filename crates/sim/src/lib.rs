@@ -73,3 +73,7 @@ pub use {
 #[cfg(all(doctest, feature = "simulators"))]
 #[doc = include_str!("../../../docs/embedding/guide.md")]
 struct Embedding;
+
+#[cfg(all(doctest, feature = "simulators"))]
+#[doc = include_str!("../../../docs/embedding/cluster.md")]
+struct EmbeddingInACluster;

@@ -42,6 +42,14 @@ pub struct ClusterState {
     pub expansion_progress: Option<(u32, u32)>,
 }
 
+impl ClusterState {
+    /// Returns whether the cluster file has named a `program` for the shards.
+    #[must_use]
+    pub fn has_embedders_program(&self) -> bool {
+        self.hosts.iter().any(|member| !member.host.program.is_empty())
+    }
+}
+
 /// The state of a host.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HostState {

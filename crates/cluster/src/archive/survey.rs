@@ -138,7 +138,7 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
             moves: map.moves.map(|moves| (moves.moved, moves.planned)),
             value: map.value.to_vec(),
         }),
-        is_key_value: state.hosts.values().all(|host| host.program.is_empty()),
+        is_key_value: !state.has_embedders_program(),
     }
 }
 

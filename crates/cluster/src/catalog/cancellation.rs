@@ -54,8 +54,7 @@ impl CatalogState {
         }
 
         // An embedder's clients write without the map.
-        let is_written_by_map =
-            self.partition_map.is_some() && self.hosts.values().all(|host| host.program.is_empty());
+        let is_written_by_map = self.partition_map.is_some() && !self.has_embedders_program();
         let has_moved = match self.move_progress() {
             Some(progress) => progress.moved > 0,
             None => self.unused_shards().is_empty(),

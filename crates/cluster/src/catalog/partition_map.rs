@@ -63,6 +63,11 @@ impl CatalogState {
             return Err(CatalogError::ExpansionCancelled);
         }
 
+        // Such a map has no moves, and completes its expansion at once.
+        if self.has_embedders_program() {
+            self.has_inherited_expansion = false;
+        }
+
         let before = self.partition_map.replace(Arc::clone(new)).and_then(|map| map.moves);
         let text = match (before, new.moves) {
             (None, Some(MoveProgress { planned, .. })) => {
@@ -77,6 +82,11 @@ impl CatalogState {
         };
         self.add_history(at, Dbid::WHOLE_CLUSTER, text);
         Ok(())
+    }
+
+    /// Returns whether the cluster file has named a `program` for the shards.
+    pub(crate) fn has_embedders_program(&self) -> bool {
+        self.hosts.values().any(|host| !host.program.is_empty())
     }
 
     /// Returns the shards that can hold rows: all but the catalog's own.

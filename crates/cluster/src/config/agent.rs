@@ -144,8 +144,7 @@ impl ConfigFile for AgentConfig {
                 "program",
                 "list of text",
                 "[]",
-                "the program that serves the contents, with its first arguments; if empty, \
-                 the key-value server. See `ClusterInstance` in the library",
+                "another path, a wrapper or first arguments for the `program` of the cluster file",
             ),
         ]
     }

@@ -37,6 +37,9 @@ pub struct InstanceConfig {
     /// Whether its shard has begun a new, empty log after the loss of all its replicas.
     #[serde(default)]
     pub has_begun_empty: bool,
+    /// Whether the cluster file names a `program` for the shards.
+    #[serde(default)]
+    pub has_embedders_program: bool,
     /// The identity that the coordinator has assigned.
     #[serde(with = "IdentityKeys")]
     pub identity: Identity,

@@ -67,7 +67,7 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
     }
 
     let empty = state.shards.keys().find(|shard| !map.shards.contains(shard))?;
-    let text = format!("content {empty} gets its rows once all new contents are in sync");
+    let text = format!("content {empty} comes into use once all new contents are in sync");
     Some(Wait { text, ..Wait::default() })
 }
 

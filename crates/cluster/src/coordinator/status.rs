@@ -59,7 +59,7 @@ impl Coordinator {
     }
 
     /// Returns the client addresses of all shards; `None` while this coordinator does not serve, or
-    /// has an empty catalog.
+    /// its cluster is being created.
     pub(crate) fn client_routes(&self) -> Option<Routes> {
         let version = RoutesVersion {
             generation: self.catalog.identity().cluster,
@@ -69,7 +69,12 @@ impl Coordinator {
 
         let mut routes = Routes { version, ..Routes::default() };
         self.catalog.read(|state| {
-            for shard in state.data_shards() {
+            // New shards appear together, and only when restore points cover them. A founding may
+            // have lost the map that listed them, and must not hide their data.
+            let Some(map) = &state.partition_map else { return };
+            let is_shown = |shard: &_| map.shards.contains(shard) || state.has_inherited_expansion;
+
+            for shard in state.data_shards().filter(is_shown) {
                 let Some(config) = self.catalog.config_in(state, shard) else { continue };
                 let address_of = |instance| self.connections.client_address(shard, instance);
                 let mirrors = config.members().filter(|member| *member != config.primary);

@@ -1,8 +1,8 @@
 //! An embedder's program as an instance of a cluster: it serves a shard under an agent and a
 //! coordinator, and the administrator's commands work for it.
 //!
-//! The configuration of each agent names the program (`program`). The agent starts it with one of
-//! these commands after the program's own arguments:
+//! The cluster file names the program (`program`). The agent starts it with one of these commands
+//! after the program's own arguments:
 //!
 //! | command | options |
 //! |---|---|
@@ -20,7 +20,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::Services;
+use outrigger_net::RefusalReason;
+use outrigger_net::rpc::{ClientHandle, Service, Services};
 use outrigger_node::{Error, ErrorKind, RebuildOptions, ReplicatedState, StateHandle};
 use outrigger_replica::{Replica, StateStore, Status};
 use outrigger_wal::ShardId;
@@ -229,6 +230,13 @@ impl Arguments {
         }
 
         let config = InstanceConfig::read(&self.config)?;
+        if !config.has_embedders_program {
+            // Its coordinator would try to move rows, and its archive would count as one of rows.
+            let cause = "the agent has started an embedder's program in a key-value cluster";
+            return Err(Error::new(ErrorKind::Config, cause)
+                .with_advice("create the cluster with `program` in the cluster file"));
+        }
+
         if self.rebuilds {
             return crate::daemon::rebuild::run_rebuild(
                 &config,
@@ -334,7 +342,11 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
     }
 
     fn services(self: Arc<Self>) -> Services {
-        Services::default()
+        let refuse = |caller: &ClientHandle, _, _| {
+            let text = "an embedder's program serves this content, not the key-value store";
+            caller.refuse(RefusalReason::NoSuchService, text.to_owned());
+        };
+        Services::default().serve_encoded(Service::Rows, Arc::new(refuse))
     }
 }
 

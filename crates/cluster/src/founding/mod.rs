@@ -332,7 +332,7 @@ impl ClusterFounding {
             empty_replicas: created.iter().filter(|row| row.shard != CATALOG).cloned().collect(),
             archive,
             archive_failure: self.archived.clone().and_then(Result::err),
-            is_key_value: rows.hosts.values().all(|host| host.program.is_empty()),
+            is_key_value: !rows.has_embedders_program(),
             may_have_moved_rows: emptied.keys().any(|shard| self.may_have_moved_rows(*shard, rows)),
         };
 

@@ -51,6 +51,9 @@ pub struct RoutingTable {
     pub instance: InstanceId,
     /// Whether this process is the acting coordinator. Otherwise it routes nothing.
     pub is_serving: bool,
+    /// Whether the cluster file names a `program`. The router then has no rows to serve or to move,
+    /// and the partition map is not its own.
+    pub has_embedders_program: bool,
     /// The primary of each shard that has one.
     pub shards: BTreeMap<ShardId, PrimaryRoute>,
     /// Distribution of the rows; `None` until the service has set one.
@@ -66,6 +69,7 @@ impl RoutingTable {
             cluster,
             instance,
             is_serving: false,
+            has_embedders_program: false,
             shards: BTreeMap::new(),
             partition_map: None,
             move_conditions: None,

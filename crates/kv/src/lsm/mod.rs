@@ -155,6 +155,12 @@ impl LsmStore {
         Ok(Self { flusher, _compactor: compactor, shared })
     }
 
+    /// Returns whether a directory has the files of such a store, be they sound or not.
+    #[must_use]
+    pub fn exists(path: &Path) -> bool {
+        [manifest::CURRENT, manifest::TABLES].iter().any(|name| path.join(name).exists())
+    }
+
     /// Returns all rows in key order. Records that are applied later do not change them.
     pub fn rows(&self) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> {
         let rows = self.shared.tree.range(&[ROW_PREFIX], &[ROWS_END]);

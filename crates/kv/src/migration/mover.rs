@@ -92,6 +92,7 @@ impl Mover {
     async fn step(&mut self, routes: &Routes, conditions: &MoveConditions) -> bool {
         let shards: Vec<_> = routes.shards.keys().copied().collect();
         let action = match &routes.buckets {
+            None if routes.has_embedders_program => None,
             None if conditions.is_layout_complete && !shards.is_empty() => {
                 if let Err(reason) = self.create_map(&shards).await {
                     tracing::warn!(

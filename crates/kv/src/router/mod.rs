@@ -151,6 +151,10 @@ impl Router {
         if request == Request::BucketMap {
             return client.answer(op, &merge::bucket_map(&self.routes.current()));
         }
+        if self.routes.has_embedders_program() {
+            let text = "an embedder's program serves this cluster, not the key-value store";
+            return client.answer(op, &Answer::Failed { text: text.to_owned() });
+        }
         if request == Request::BucketOwners {
             let owners = self.routes.current().buckets.as_deref().map(BucketOwners::new);
             return client.answer(op, &Answer::BucketOwners(owners));

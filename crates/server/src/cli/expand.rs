@@ -1,7 +1,8 @@
 //! `outrigger expand`: adds hosts with their primaries and mirrors.
 //!
 //! The plan is shown before anything is changed, and existing hosts stay as they are. The
-//! coordinator then moves rows to the new shards, whether the command waits or not.
+//! coordinator then moves rows to the new shards, whether the command waits or not. Those of an
+//! embedder's program stay empty.
 
 use std::path::PathBuf;
 
@@ -19,6 +20,9 @@ use super::operations::Follow;
 use super::page::Page;
 use super::state::replicas::CATALOG;
 use crate::{Error, Verdict};
+
+const NO_DATA_MOVES: &str =
+    "the new contents begin empty; moving data to them is the job of your program";
 
 #[derive(Debug, Args)]
 pub(super) struct Expand {
@@ -79,12 +83,18 @@ impl Expand {
         let mut plan = Page::default();
         plan.line(format!("{} new hosts, mirroring {mirroring}", fresh.len()));
         add_instances(&mut plan, &rows);
+        if state.has_embedders_program() {
+            plan.remark("notes", NO_DATA_MOVES);
+        }
         self.confirm.plan(&plan, client, "Expand the cluster?").await?;
         claim_agents(client, &state, &hosts).await?;
 
         let segment_bytes = config.segment_bytes;
         let spec = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
         let report = self.follow.run(client, Task::Expand(spec)).await?;
+        if state.has_embedders_program() {
+            return report.print(client, NO_DATA_MOVES);
+        }
         report.print(client, "the rows are distributed over all contents")
     }
 }

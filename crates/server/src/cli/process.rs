@@ -66,6 +66,8 @@ impl Process {
 
     pub(super) fn instance(self) -> Result<Verdict, Error> {
         let config = self.begin(false)?;
+        check_is_key_value(&config)?;
+
         let mode = self.start_mode();
         let open = &outrigger_kv::open_application;
         let stop = run_instance(&config, &self.config, mode, self.incarnation, open, announce)?;
@@ -106,6 +108,18 @@ impl Process {
         }
         output::log_to_stderr(log)
     }
+}
+
+/// Keeps the key-value store out of the data directory of another program.
+pub(super) fn check_is_key_value(config: &InstanceConfig) -> Result<(), Error> {
+    if config.has_embedders_program {
+        return Err(Error::path(
+            &config.data_dir,
+            "belongs to an embedder's program",
+            "`outrigger recover` has the agent start or rebuild it with that program",
+        ));
+    }
+    Ok(())
 }
 
 /// Ctrl-C counts as an interruption, SIGTERM as success.

@@ -52,6 +52,8 @@ enum ProgressArg {
 impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
         let config = InstanceConfig::read(&self.config)?;
+        super::process::check_is_key_value(&config)?;
+
         // A directory that was lost belongs to the owner of its parent.
         if let Some(existing) = config.data_dir.ancestors().take(2).find(|dir| dir.exists()) {
             super::data_owner::become_owner(existing)?;

@@ -80,6 +80,7 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
         },
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
         has_begun_empty: setting_number(&spec.settings, BEGUN_EMPTY).is_some(),
+        has_embedders_program: !spec.program.is_empty(),
         identity: Identity { cluster, shard, instance, log, segment_bytes },
         settings: listed_settings(&spec.settings),
         store: listed_settings(&spec.settings),

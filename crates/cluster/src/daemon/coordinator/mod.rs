@@ -15,6 +15,7 @@ mod event_log;
 mod event_loop;
 mod event_queue;
 mod routes;
+mod shard_list;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -325,6 +326,7 @@ fn open(
         // If the queue is closed, the process is exiting.
         drop(map_events.send(LoopEvent::PartitionMap(request)));
     });
+    let listing = shard_list::keep_complete(routes.subscribe(), map_writer.clone());
     let network = Arc::new(NetworkEvents { events: events.clone() });
     let ClientRouter { requests, task } =
         start_router(routes.subscribe(), map_writer, tls.cloned());
@@ -375,6 +377,7 @@ fn open(
     }
 
     catalog_replica.spawn(task);
+    catalog_replica.spawn(listing);
     Ok(OpenCoordinator {
         host,
         catalog,

@@ -45,6 +45,7 @@ pub(super) fn from_catalog(
             cluster,
             instance,
             is_serving: true,
+            has_embedders_program: state.has_embedders_program(),
             shards: routes.filter(|(shard, _)| shard.0 >= 0).collect(),
             partition_map: state.partition_map.clone(),
             move_conditions: (may_move || is_cancelled).then(|| MoveConditions {

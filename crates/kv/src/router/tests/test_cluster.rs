@@ -151,6 +151,7 @@ impl TestCluster {
             cluster: CLUSTER,
             instance: self.router.replica.instance(),
             is_serving: true,
+            has_embedders_program: false,
             shards: routes.collect(),
             partition_map: Some(Arc::new(self.buckets.to_partition_map(0))),
             move_conditions: None,

@@ -187,7 +187,7 @@ impl Site {
         });
 
         // An embedder's program has metrics of its own, or none.
-        let is_ours = state.hosts.iter().all(|member| member.host.program.is_empty());
+        let is_ours = !state.has_embedders_program();
         let instances =
             state.instances.iter().filter(|instance| is_ours && instance.row.shard != CATALOG);
         let instances = instances.filter_map(|instance| {
