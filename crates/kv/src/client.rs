@@ -136,10 +136,16 @@ pub struct Client {
 #[derive(Debug)]
 struct Shared {
     request_timeout: Duration,
-    connector: Arc<Connector>,
+    link: Arc<Link>,
     sequences: Mutex<Sequences>,
     /// Notified when a sequence number is released.
     sequence_released: Notify,
+}
+
+/// The way to the cluster. Sessions share it, so that a failover costs one handshake for all.
+#[derive(Debug)]
+struct Link {
+    connector: Connector,
     connection: Mutex<Option<Arc<RpcConnection>>>,
     /// Held while connecting, so that only one task looks for the primary.
     connect_lock: tokio::sync::Mutex<()>,
@@ -226,19 +232,24 @@ impl Client {
     /// If the system has no random numbers.
     pub fn new(options: ClientOptions) -> Result<Self, outrigger_node::Error> {
         let connector = Connector::new(options.coordinators, options.route, options.tls);
-        Self::with_connector(Arc::new(connector), options.request_timeout)
+        let link = Link {
+            connector,
+            connection: Mutex::default(),
+            connect_lock: tokio::sync::Mutex::default(),
+        };
+        Self::with_link(Arc::new(link), options.request_timeout)
     }
 
-    /// Creates another client of the same cluster, with an id and a connection of its own.
+    /// Creates a client on the same connection, with an id and sequence numbers of its own.
     ///
     /// # Errors
     /// If the system has no random numbers.
     pub fn new_session(&self) -> Result<Self, outrigger_node::Error> {
-        Self::with_connector(Arc::clone(&self.shared.connector), self.shared.request_timeout)
+        Self::with_link(Arc::clone(&self.shared.link), self.shared.request_timeout)
     }
 
-    fn with_connector(
-        connector: Arc<Connector>,
+    fn with_link(
+        link: Arc<Link>,
         request_timeout: Duration,
     ) -> Result<Self, outrigger_node::Error> {
         let client = random_id().map_err(|error| {
@@ -252,11 +263,9 @@ impl Client {
         Ok(Self {
             shared: Arc::new(Shared {
                 request_timeout,
-                connector,
+                link,
                 sequences: Mutex::new(Sequences { client, ..Sequences::default() }),
                 sequence_released: Notify::new(),
-                connection: Mutex::default(),
-                connect_lock: tokio::sync::Mutex::default(),
             }),
         })
     }
@@ -345,7 +354,7 @@ impl Client {
         }
 
         // The map version is read only now, because a new connection reports the current one.
-        let map_version = shared.connector.map_version();
+        let map_version = shared.link.connector.map_version();
         let request =
             write_request(level, sequence.client, sequence.number, map_version, changes.clone());
         let mut response = None;
@@ -372,7 +381,7 @@ impl Client {
     /// Checks that a direct write goes to the shard that owns its rows. Without a coordinator, only
     /// a row that exists there proves that.
     async fn check_owner(&self, changes: &[Change]) -> Result<(), ClientError> {
-        if let Some(owns) = self.shared.connector.owns(changes).await {
+        if let Some(owns) = self.shared.link.connector.owns(changes).await {
             return if owns { Ok(()) } else { Err(ClientError::Refused(moved_message())) };
         }
 
@@ -414,7 +423,7 @@ impl Client {
     /// # Errors
     /// As for [`Client::read`].
     pub async fn bucket_owners(&self) -> Result<Option<BucketOwners>, ClientError> {
-        if !self.shared.connector.is_by_key() {
+        if !self.shared.link.connector.is_by_key() {
             return Ok(None);
         }
         match self.read(&Request::BucketOwners).await? {
@@ -541,7 +550,7 @@ impl PendingWrite {
                 Ok(Answer::Refused { text }) => return Err(ClientError::Refused(text)),
                 Ok(Answer::TooLong { text }) => return Err(ClientError::TooLong(text)),
                 Ok(Answer::Failed { text }) => return Err(ClientError::Unavailable(text)),
-                Ok(Answer::Moved { .. }) if !self.shared.connector.is_by_key() => {
+                Ok(Answer::Moved { .. }) if !self.shared.link.connector.is_by_key() => {
                     return Err(ClientError::Refused(moved_message()));
                 }
                 // The write was not appended, so it keeps its number and goes by the newer map.
@@ -549,7 +558,7 @@ impl PendingWrite {
                     if map_version <= self.map_version {
                         sleep(backoff.next_delay()).await;
                     }
-                    self.shared.connector.observe_map_version(map_version);
+                    self.shared.link.connector.observe_map_version(map_version);
                     answer = self.resend().await;
                     continue;
                 }
@@ -593,7 +602,7 @@ impl PendingWrite {
         // The router asks every shard that may have received the write under this map version.
         let map_version = self.map_version;
         let key = || match self.changes.first() {
-            Some(change) if self.shared.connector.is_by_key() => Some(change.key().clone()),
+            Some(change) if self.shared.link.connector.is_by_key() => Some(change.key().clone()),
             _ => None,
         };
         let outcome = encode(Request::WriteStatus { client, sequence, map_version, key: key() })?;
@@ -629,7 +638,7 @@ impl PendingWrite {
     async fn resend(&mut self) -> Result<Answer, RequestError> {
         // ORDER: connect first, because a new connection may report a newer map.
         self.shared.connection(self.deadline).await?;
-        self.map_version = self.map_version.max(self.shared.connector.map_version());
+        self.map_version = self.map_version.max(self.shared.link.connector.map_version());
 
         let client = self.sequence.client;
         let changes = self.changes.clone();
@@ -709,7 +718,7 @@ impl Shared {
             biased;
             result = timeout_at(deadline, response.wait()) => result,
             found = self.connect_elsewhere() => {
-                *self.connection.lock() = Some(found);
+                *self.link.connection.lock() = Some(found);
                 connection.close("another replica serves now");
                 return Err(RequestError::Disconnected);
             }
@@ -726,8 +735,8 @@ impl Shared {
         };
 
         if matches!(answer, Answer::NotPrimary { .. }) {
-            let mut current = self.connection.lock();
-            self.connector.skip_current();
+            let mut current = self.link.connection.lock();
+            self.link.connector.skip_current();
             if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, connection)) {
                 *current = None;
             }
@@ -741,22 +750,22 @@ impl Shared {
     /// Never completes if no other replica is known. That includes the coordinator's port, which
     /// waits for a primary itself.
     async fn connect_elsewhere(&self) -> Arc<RpcConnection> {
-        if !self.connector.has_alternatives() {
+        if !self.link.connector.has_alternatives() {
             return std::future::pending().await;
         }
 
         loop {
             sleep(HEDGE_DELAY).await;
             // One task probes on behalf of all that wait.
-            let Ok(_connecting) = self.connect_lock.try_lock() else { continue };
-            if let Some(connection) = self.connector.connect_to_alternative().await {
+            let Ok(_connecting) = self.link.connect_lock.try_lock() else { continue };
+            if let Some(connection) = self.link.connector.connect_to_alternative().await {
                 return connection;
             }
         }
     }
 
     fn current_connection(&self) -> Option<Arc<RpcConnection>> {
-        self.connection.lock().clone().filter(|connection| !connection.is_closed())
+        self.link.connection.lock().clone().filter(|connection| !connection.is_closed())
     }
 
     /// Returns the connection to the primary; connects if there is none.
@@ -769,7 +778,7 @@ impl Shared {
             }
 
             let finding = timeout_at(deadline, async {
-                let _connecting = self.connect_lock.lock().await;
+                let _connecting = self.link.connect_lock.lock().await;
                 match self.current_connection() {
                     Some(connection) => Ok(connection),
                     None => self.connect().await,
@@ -791,8 +800,8 @@ impl Shared {
     }
 
     async fn connect(&self) -> Result<Arc<RpcConnection>, RpcError> {
-        let connection = self.connector.connect().await?;
-        *self.connection.lock() = Some(Arc::clone(&connection));
+        let connection = self.link.connector.connect().await?;
+        *self.link.connection.lock() = Some(Arc::clone(&connection));
         Ok(connection)
     }
 

@@ -8,6 +8,9 @@ use std::os::unix::fs::FileTypeExt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
 
+/// Connections beyond the gateway's limit wait here, and the kernel may reset any further ones.
+const BACKLOG: i32 = 4096;
+
 pub(super) enum Listener {
     Tcp(TcpListener),
     Unix(UnixListener),
@@ -35,6 +38,7 @@ impl Listener {
         }
 
         let listener = TcpListener::bind(&found[..]).await?;
+        rustix::net::listen(&listener, BACKLOG)?;
         let bound = listener.local_addr()?.to_string();
         Ok((Self::Tcp(listener), bound))
     }

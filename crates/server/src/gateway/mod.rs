@@ -29,7 +29,7 @@ use crate::{Error, Verdict};
 /// Each connection holds at most one value or one page.
 const MAX_CONNECTIONS: usize = 256;
 /// A connection that has made no request for this long gives way to a new one, if all are taken.
-const EVICTION_AGE: Duration = Duration::from_secs(1);
+const EVICTION_AGE: Duration = Duration::from_secs(5);
 /// The pause before the connections are looked at again, or an `accept` is repeated.
 const PAUSE: Duration = Duration::from_millis(20);
 

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use crate::Error;
 
-/// Each client that is used takes one of the coordinator's connections.
-const CLIENTS: usize = 32;
+/// They share one connection, on which the router lets twice as many requests wait.
+const CLIENTS: usize = 128;
 
 pub(super) struct Pool {
     clients: Vec<Mutex<Client>>,
@@ -35,7 +35,7 @@ impl Pool {
         Ok(Self { clients, free: Semaphore::new(CLIENTS), max_wait })
     }
 
-    /// Takes the first free client, so that a light load needs few connections.
+    /// Takes the first free client, so that a light load needs few client sessions.
     pub(super) async fn lease(&self) -> Result<Lease<'_>, ClientError> {
         if let Ok(Ok(permit)) = timeout(self.max_wait, self.free.acquire()).await
             && let Some(client) = self.clients.iter().find_map(|client| client.try_lock().ok())

@@ -43,6 +43,22 @@ fn all_rows(cluster: &TestCluster, client: &Client, limit: u32) -> Vec<(Bytes, B
 }
 
 #[test]
+fn sessions_of_a_client_share_one_connection() {
+    let cluster = TestCluster::new(1, 1, RouterOptions::default());
+    let first = cluster.client(&[&cluster.router.address]);
+    let second = first.new_session().unwrap();
+
+    cluster.runtime.block_on(async {
+        first.put("key", "1").await.unwrap();
+        second.put("key", "2").await.unwrap();
+        assert_eq!(first.get("key").await, Ok(Some("2".into())));
+
+        let clients = &cluster.router.router.clients;
+        eventually_async("one connection is left", async || clients.lock().len() == 1).await;
+    });
+}
+
+#[test]
 fn rows_are_stored_by_bucket_and_scanned_in_key_order() {
     let cluster = TestCluster::new(3, 1, RouterOptions::default());
     let client = cluster.client(&[&cluster.router.address]);
