@@ -96,7 +96,10 @@ async fn wait_in_sync(
     loop {
         let mut missing = "the coordinator does not answer".to_owned();
         if let Ok(Answer::State(state)) = ask(Request::State).await {
-            let waiting = |replica: &&outrigger_cluster::admin::ReplicaState| !replica.in_sync;
+            // A primary is in sync by definition, even if its process has never started.
+            let waiting = |replica: &&outrigger_cluster::admin::ReplicaState| {
+                !replica.in_sync || !replica.is_reachable
+            };
             let late: Vec<_> = state
                 .shards
                 .iter()
@@ -114,7 +117,8 @@ async fn wait_in_sync(
             let ended: Vec<_> = state.instances.iter().filter_map(exit_reason).collect();
             if !ended.is_empty() {
                 missing = ended.join("; ");
-                if first_exit.is_none() && state.run_state.is_running() {
+                let has_shut_down = matches!(state.run_state, ClusterRunState::ShutDown { .. });
+                if first_exit.is_none() && (state.run_state.is_running() || has_shut_down) {
                     // The cause may be gone, and the agent's next attempt a minute away.
                     drop(ask(Request::Submit(Task::Start)).await);
                 }
