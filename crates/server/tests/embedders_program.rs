@@ -1,76 +1,303 @@
-//! Real processes: an embedder's program serves the contents of a cluster. It fails over, and is
-//! recovered and rebuilt, as the key-value server is.
+//! Real processes: the administrator's commands on a cluster of an embedder's program, which is
+//! `programs/counter.rs`. Its clients find every address through one `Locator`.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
+use std::io::{self, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use outrigger_cluster::{Locator, Primary, ShardId};
 use outrigger_testkit::eventually;
-use serde_json::Value;
+use rustix::process::Signal;
 
 use crate::support::BINARY;
-use crate::support::hosts::Hosts;
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY, STANDBY};
 
-/// Adds to the counter at a replica, and returns the total; `None` if this is not the primary.
-fn add(replica: &Value, number: u64) -> Option<u64> {
-    let mut address: SocketAddr = replica["addresses"][0].as_str()?.parse().ok()?;
-    address.set_port(address.port() + 10_000);
-    let mut client = TcpStream::connect(address).ok()?;
-    client.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
-    writeln!(client, "{number}").ok()?;
+const ARCHIVE: &str = "file:///data/archive";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-    let mut reply = String::new();
-    BufReader::new(client).read_line(&mut reply).ok()?;
-    reply.trim().strip_prefix("Ok(")?.strip_suffix(')')?.parse().ok()
-}
+#[test]
+#[ignore = "slow"]
+fn an_engine_keeps_its_commits_through_failovers_recoveries_and_restarts() {
+    let (cluster, client) = cluster(3, 3, PATIENT, "");
+    client.add(0, 5);
+    let first = client.primary(0);
+    for view in ["state", "state -s", "state -p", "state --json"] {
+        assert!(cluster.ask(view).out.contains(&first.address), "{view}");
+    }
 
-fn total(cluster: &Hosts) -> u64 {
-    eventually("a primary answers", || {
-        cluster.replicas(0).iter().find_map(|replica| add(replica, 0))
-    })
+    cluster.kill(2);
+    assert!(client.0.blocking().next_primary(&first).unwrap().epoch > first.epoch);
+    assert_eq!(client.add(0, 1), 6);
+    cluster.ask("recover -a").ok();
+    cluster.ask("recover -r -a").ok();
+    assert_eq!(client.add(0, 1), 7);
+
+    cluster.kill(2);
+    assert_eq!(client.add(0, 1), 8);
+    cluster.ask("recover -a -F").ok();
+    client.wait_for_mirror(0, 8);
+    assert!(ask(&client.mirror(0), "1").is_err());
+    assert!(ask(&client.mirror(0), "linearizable").is_err());
+
+    for command in ["recover -r", "restart --content 0", "restart --host sdw2", "restart"] {
+        cluster.ask(&format!("{command} -a")).ok();
+        client.add(0, 1);
+    }
+    client.wait_for_mirror(0, 12);
+    assert_eq!(compare(&cluster), "equal");
+
+    // The mirror's checkpoint gets another total, which no log explains.
+    cluster.ask("stop -a").ok();
+    let file = cluster.path(&format!("{MIRROR}/store/counter"));
+    let mut checkpoint = std::fs::read(&file).unwrap();
+    checkpoint[9] = 1;
+    std::fs::write(file, checkpoint).unwrap();
+    cluster.ask("start --cluster cluster.toml").ok();
+    client.wait_for_mirror(0, 12 + 256);
+    assert_eq!(compare(&cluster), "different");
 }
 
 #[test]
 #[ignore = "slow"]
-fn an_embedders_program_fails_over_and_is_rebuilt() {
-    let program = Path::new(BINARY).with_file_name("examples").join("shard");
-    assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
+fn an_engine_may_be_slow_give_up_its_epoch_and_report_corruption() {
+    let keys = format!("{PATIENT}\nstuck_after = '3s'\narchive = '{ARCHIVE}'");
+    let (cluster, client) = cluster(2, 2, &keys, "");
+    client.add(0, 1);
+    let first = client.primary(0);
+    assert_eq!(ask(&first.address, "1 slowly"), Ok(2));
+    assert_eq!(client.add(0, 1), 3);
+    assert_eq!(client.primary(0), first);
 
-    // After a failover that a busy machine has caused, the cluster would not get in sync by itself.
-    let keys = format!("program = [{program:?}]\nfts_probe_timeout = '10s'");
-    let cluster = Hosts::empty_cluster(3, 3, &keys);
-    let primary = cluster.replicas(0).into_iter().find(|replica| add(replica, 5) == Some(5));
-    let dbid = primary.expect("a primary")["dbid"].as_u64().expect("a number");
-    cluster.kill(u16::try_from(dbid).expect("a small number"));
-    assert_eq!(total(&cluster), 5, "the mirror has taken over");
+    ask(&first.address, "abandon").unwrap();
+    client.0.blocking().next_primary(&first).unwrap();
+    assert_eq!(client.add(0, 1), 4, "the change that was never logged is gone");
+    client.wait_for_mirror(0, 4);
+
+    let corrupt = client.primary(0);
+    ask(&corrupt.address, "corrupt").unwrap();
+    assert_ne!(client.0.blocking().next_primary(&corrupt).unwrap().address, corrupt.address);
+    assert_eq!(client.add(0, 1), 5);
+    cluster.wait_for_state("-e", "corrupt");
 
     cluster.ask("recover -a").ok();
+    client.wait_for_mirror(0, 5);
     cluster.ask("recover -r -a").ok();
     cluster.wait_in_sync();
-    cluster.ask("compare --content 0").ok();
+}
 
-    // A full rebuild runs the program, too.
-    let mirror = cluster.replicas(0).into_iter().find(|replica| replica["role"] == "mirror");
-    let dbid = mirror.expect("a mirror")["dbid"].as_u64().expect("a number");
-    cluster.kill(u16::try_from(dbid).expect("a small number"));
-    assert_eq!(total(&cluster), 5);
+#[test]
+#[ignore = "slow"]
+fn an_engine_gets_mirrors_and_empty_contents_and_is_restored_with_them() {
+    let keys = format!("{PATIENT}\nmirroring = 'none'");
+    let (cluster, client) = cluster(4, 2, &keys, "no-fingerprint");
+    client.add(0, 5);
+    ask(&client.primary(0).address, "abandon").unwrap();
+    assert_eq!(client.add(0, 0), 5);
 
-    cluster.ask("recover -a -F").ok();
-    cluster.wait_in_sync();
-    assert_eq!(total(&cluster), 5);
+    cluster.ask("mirrors add -a").ok();
+    client.wait_for_mirror(0, 5);
+    assert_eq!(compare(&cluster), "logs equal");
+    cluster.ask(&format!("backup configure --archive {ARCHIVE} --interval 1s")).ok();
 
-    // So does a restore.
-    let url = format!("file://{}", cluster.path("archive").display());
-    cluster.ask(&format!("backup configure --archive {url}")).ok();
-    assert_eq!(cluster.replicas(0).iter().find_map(|replica| add(replica, 2)), Some(7));
+    let before = client.0.blocking().routes().unwrap();
+    cluster.write_cluster_file("cluster.toml", 4, &with_program(&keys));
+    let report = cluster.ask("expand cluster.toml -a --timeout 20").ok();
+    assert!(report.contains("moving data to them is the job of your program"), "{report}");
+    assert_eq!(client.0.blocking().changed(&before).unwrap().shards().len(), 4);
+    assert_eq!(client.add(3, 2), 2);
 
+    cluster.shell("echo '0|sdw3|8010|/data/sdw3/mirror/moved' > moves").ok();
+    cluster.ask("mirrors move -i moves -a").ok();
+    client.wait_for_mirror(0, 5);
+
+    cluster.ask("backup mark expanded").ok();
+    client.add(0, 1);
+    cluster.ask("backup verify").ok();
     cluster.ask("stop -a").ok();
-    let mut new = Hosts::new(3, 3, &keys);
+    cluster.ask("wipe cluster.toml -a").ok();
+
+    cluster.write_cluster_file("cluster.toml", 4, &with_program(PATIENT));
+    cluster.ask(&format!("backup restore --from {ARCHIVE} --to expanded cluster.toml -a")).ok();
+    let client = Client::new(&cluster, None);
+    assert_eq!([0, 1, 2, 3].map(|shard| client.add(shard, 1)), [6, 1, 1, 3]);
+    client.wait_for_mirror(0, 6);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_engine_and_its_clients_go_on_in_a_new_generation() {
+    let (mut cluster, client) = cluster(3, 3, PATIENT, "");
+    for shard in 0..3 {
+        client.add(shard, 5);
+    }
+    cluster.kill_host(2);
+    cluster.kill_host(3);
+
+    let found = "standby activate --cluster cluster.toml -a --lost sdw2,sdw3";
+    cluster.expect_refusal(found, "--begin-empty");
+    cluster.ask(&format!("{found} --begin-empty 1 --accept-data-loss")).ok();
+    assert_eq!([0, 1, 2].map(|shard| client.add(shard, 1)), [6, 1, 6]);
+
+    cluster.start_agent(2);
+    cluster.start_agent(3);
+    cluster.ask_until_ok("recover -a -F");
+    client.wait_for_mirror(0, 6);
+    client.wait_for_mirror(1, 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_silent_coordinator() {
+    let mut cluster = Hosts::new(3, 3, &with_program(&format!("{PATIENT}\n{STANDBY}")));
+    cluster.ask("cert tls --cluster cluster.toml --operator ann --reader bi").ok();
     for host in 1..=3 {
-        new.start_agent(host);
+        let tls = cluster.path(&format!("tls/host-sdw{host}"));
+        add_agent_key(&cluster, host, &format!("tls = {tls:?}"));
+        start_agent(&mut cluster, host, "state-machine");
     }
 
-    new.ask(&format!("restore --from {url} --to latest cluster.toml -a")).ok();
-    assert_eq!(total(&new), 7);
+    let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
+    ann("init cluster.toml -a").ok();
+    eventually("the standby is in sync", || ann("state -e"));
+    let stranger = Client::new(&cluster, None).0.with_timeout(Duration::from_millis(300));
+    assert!(stranger.blocking().routes().is_err());
+
+    let client = Client::new(&cluster, Some(&cluster.path("tls/reader-bi")));
+    client.add(1, 5);
+    cluster.signal(1, Signal::STOP);
+    assert_eq!(client.add(1, 1), 6);
+
+    ann("standby activate --standby sdw2:7000 -a").ok();
+    eventually("the roles are switched", || ann("switchover --content 1 -a"));
+    assert_eq!(client.add(1, 1), 7);
+}
+
+#[test]
+#[ignore = "slow"]
+fn commands_that_need_the_key_value_store_refuse_and_change_nothing() {
+    let (cluster, client) = cluster(2, 2, &format!("{PATIENT}\narchive = '{ARCHIVE}'"), "");
+    client.add(0, 5);
+    cluster.shell("printf 'key\\n1\\n' > rows.csv").ok();
+    for command in [
+        "kv put a 1",
+        "kv get a",
+        "kv count",
+        "kv load rows.csv",
+        "kv put a 1 --direct --content 0 --timeout 3",
+        "backup export",
+        "backup get a",
+        "backup verify --deep",
+    ] {
+        cluster.expect_refusal(command, "an embedder's program");
+    }
+
+    cluster.write_cluster_file("site.toml", 2, &with_program(&format!("follow = '{ARCHIVE}'")));
+    cluster.expect_refusal("init site.toml -a", "only the key-value server");
+    cluster.expect_refusal(&format!("backup follow {ARCHIVE} -a"), "follows no archive");
+
+    cluster.ask("stop -a").ok();
+    cluster.expect_refusal(&format!("store dump {PRIMARY}"), "an embedder's program");
+    let config = "--config data/sdw1/agent/instances/2.toml";
+    cluster.expect_refusal(&format!("rebuild {config} --from sdw2:1 -a"), "an embedder's program");
+    cluster.expect_refusal(&format!("instance {config}"), "an embedder's program");
+
+    cluster.ask("start --cluster cluster.toml").ok();
+    assert_eq!(client.add(0, 1), 6);
+}
+
+/// The commands would take such a cluster for one of the key-value store.
+#[test]
+#[ignore = "slow"]
+fn a_program_that_only_the_agents_name_does_not_start() {
+    let mut cluster = Hosts::new(1, 1, "mirroring = 'none'");
+    start_agent(&mut cluster, 1, "state-machine");
+
+    let result = cluster.ask("init cluster.toml -a --timeout 5");
+    assert_ne!(result.code, Some(0));
+    assert!(result.err.contains("`program` in the cluster file"), "{}", result.err);
+}
+
+/// Returns a cluster that is in sync, as [`Hosts::empty_cluster`] does.
+fn cluster(hosts: u8, listed: u8, keys: &str, argument: &str) -> (Hosts, Client) {
+    let mut cluster = Hosts::new(hosts, listed, &with_program(keys));
+    for host in 1..=hosts {
+        start_agent(&mut cluster, host, argument);
+    }
+
+    let client = Client::new(&cluster, None);
+    cluster.ask("init cluster.toml -a").ok();
+    cluster.wait_in_sync();
+    (cluster, client)
+}
+
+fn program() -> PathBuf {
+    let program = Path::new(BINARY).with_file_name("examples").join("test-counter");
+    assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
+    program
+}
+
+fn with_program(keys: &str) -> String {
+    format!("program = [{:?}]\n{keys}", program())
+}
+
+fn start_agent(cluster: &mut Hosts, host: u8, argument: &str) {
+    if !argument.is_empty() {
+        add_agent_key(cluster, host, &format!("program = [{:?}, {argument:?}]", program()));
+    }
+    cluster.start_agent(host);
+}
+
+fn add_agent_key(cluster: &Hosts, host: u8, line: &str) {
+    let path = cluster.path(&format!("data/sdw{host}/etc/agent.toml"));
+    writeln!(std::fs::File::options().append(true).open(path).unwrap(), "{line}").unwrap();
+}
+
+fn compare(cluster: &Hosts) -> serde_json::Value {
+    let report = cluster.ask("compare --content 0 --json").out;
+    serde_json::from_str::<serde_json::Value>(&report).unwrap()["compared"][0]["result"].take()
+}
+
+struct Client(Locator);
+
+impl Client {
+    fn new(cluster: &Hosts, tls: Option<&Path>) -> Self {
+        let coordinators = ["sdw1:7000", "sdw2:7000"].map(|address| cluster.localize(address));
+        Self(Locator::new(coordinators, tls).unwrap().with_timeout(TIMEOUT))
+    }
+
+    fn primary(&self, shard: i32) -> Primary {
+        self.0.blocking().primary(ShardId(shard)).unwrap()
+    }
+
+    #[track_caller]
+    fn mirror(&self, shard: i32) -> String {
+        eventually("a mirror is in sync", || {
+            self.0.blocking().routes().unwrap().mirrors(ShardId(shard)).first().cloned()
+        })
+    }
+
+    /// Adds to a counter once, and returns the total.
+    #[track_caller]
+    fn add(&self, shard: i32, number: u64) -> u64 {
+        eventually("a primary commits", || ask(&self.primary(shard).address, "0").is_ok());
+        ask(&self.primary(shard).address, &number.to_string()).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for_mirror(&self, shard: i32, total: u64) {
+        eventually("the mirror has the total", || ask(&self.mirror(shard), "read") == Ok(total));
+    }
+}
+
+fn ask(address: &str, request: &str) -> Result<u64, String> {
+    let exchange = || {
+        let mut connection = TcpStream::connect(address)?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
+        writeln!(connection, "{request}")?;
+        io::read_to_string(connection)
+    };
+
+    let answer = exchange().map_err(|error| error.to_string())?;
+    answer.parse().map_err(|_| answer)
 }

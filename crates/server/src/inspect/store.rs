@@ -16,6 +16,8 @@ use crate::output::{Lines, print_error};
 use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
 
+const OTHER_PROGRAM: &str = "if an embedder's program has written it, only that can read it";
+
 #[derive(Clone, Copy)]
 pub(crate) struct StoreDumpOptions {
     /// Whether to leave out the log that is not known to be committed.
@@ -38,6 +40,13 @@ pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Err
         ));
     }
 
+    // An empty directory may be a store that was lost, whose rows are still in the log.
+    let has_tree = LsmStore::exists(&original);
+    let mut entries = fs::read_dir(&original).into_iter().flatten().flatten();
+    if !has_tree && entries.any(|entry| !is_volume_entry(&entry.file_name())) {
+        return Err(Error::path(&original, "holds no key-value store", OTHER_PROGRAM));
+    }
+
     let _lock = lock_for_reading(dir)?;
     let copy = scratch_dir()?;
     copy_directory(&original, copy.path())?;
@@ -46,6 +55,10 @@ pub(crate) fn dump(dir: &Path, options: StoreDumpOptions) -> Result<Verdict, Err
 
     let replayed = replay(&super::part_dir(dir, DataPart::log), &store, options);
     if let Err(error) = &replayed {
+        if !has_tree && store.rows().next().is_none() {
+            return Err(Error::path(dir, format!("has no readable rows: {error}"), OTHER_PROGRAM));
+        }
+
         let at = store.applied();
         print_error(format_args!("warning: changes after LSN {at} may be missing: {error}"));
     }

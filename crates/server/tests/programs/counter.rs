@@ -1,0 +1,220 @@
+//! The embedder's program of `embedders_program.rs`: a counter as an engine that runs ahead.
+//!
+//! With the argument `no-fingerprint` the engine has none, and with `state-machine` the counter is
+//! one. A client sends one line, and gets the total or an error.
+
+use std::collections::VecDeque;
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use outrigger_cluster::ClusterInstance;
+use outrigger_node::{Engine, ReplicatedState, StateHandle, StateMachine};
+use outrigger_replica::{FingerprintJob, ReadLevel, Snapshot, StateStore, StoreError};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Record;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+type Answer = Result<u64, Box<dyn Error>>;
+
+fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
+
+    let exit_code = if has_argument("state-machine") {
+        ClusterInstance::run_if_started_by_agent((), |instance| serve(&instance, write_command))
+    } else {
+        let engine = Engine::new(Store::open);
+        ClusterInstance::run_if_started_by_agent(engine, |instance| serve(&instance, execute))
+    };
+    exit_code.unwrap_or(ExitCode::FAILURE)
+}
+
+fn has_argument(wanted: &str) -> bool {
+    std::env::args().any(|argument| argument == wanted)
+}
+
+fn serve<S: ReplicatedState>(
+    instance: &ClusterInstance<S>,
+    answer: fn(&StateHandle<S>, &str) -> Answer,
+) -> io::Result<()> {
+    let listener = TcpListener::bind((instance.address().ip(), 0))?;
+    instance.announce(listener.local_addr()?)?;
+
+    loop {
+        let (mut client, _) = listener.accept()?;
+        let handle = instance.handle().clone();
+        std::thread::spawn(move || {
+            let mut request = String::new();
+            BufReader::new(&client).read_line(&mut request)?;
+            match answer(&handle, request.trim()) {
+                Ok(total) => write!(client, "{total}"),
+                Err(error) => write!(client, "{error}"),
+            }
+        });
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, add: u64) -> u64 {
+        self.0 += add;
+        self.0
+    }
+}
+
+fn write_command(handle: &StateHandle<Counter>, request: &str) -> Answer {
+    let primary = handle.try_primary().ok_or("not the primary")?;
+    Ok(primary.blocking().write(request.parse()?)?)
+}
+
+fn execute(handle: &StateHandle<Engine<Store>>, request: &str) -> Answer {
+    let read = |level| Ok(handle.blocking().read(level, |store| store.state.lock().latest())?);
+    match request {
+        "read" => return read(ReadLevel::Local),
+        "linearizable" => return read(ReadLevel::Linearizable),
+        "corrupt" => {
+            handle.report_corruption("page 7 is torn");
+            return Ok(0);
+        }
+        _ => {}
+    }
+
+    let primary = handle.try_primary().ok_or("not the primary")?;
+    let store = primary.store()?;
+    let mut state = store.state.lock();
+    if request == "abandon" {
+        state.ahead.push_back((Lsn(u64::MAX), 999));
+        primary.step_down();
+        return Ok(0);
+    }
+
+    // The redo is the difference, so that a record that is replayed twice shows.
+    let add: u64 = request.trim_end_matches(" slowly").parse()?;
+    let commit = primary.append(add.to_le_bytes())?;
+    state.ahead.push_back((commit.end(), add));
+    if request.ends_with(" slowly") {
+        std::thread::sleep(Duration::from_secs(6));
+    }
+
+    let total = state.latest();
+    drop(state);
+    if commit.wait().is_committed() { Ok(total) } else { Err("in doubt".into()) }
+}
+
+struct Store {
+    dir: PathBuf,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    committed: u64,
+    /// What the primary has added after `applied`, with the ends of the records.
+    ahead: VecDeque<(Lsn, u64)>,
+    applied: Lsn,
+    checkpointed: Lsn,
+}
+
+impl State {
+    fn latest(&self) -> u64 {
+        self.committed + self.ahead.iter().map(|(_, add)| add).sum::<u64>()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [self.applied.0, self.committed].map(u64::to_le_bytes).concat()
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<u64, StoreError> {
+    Ok(u64::from_le_bytes(bytes.try_into().map_err(StoreError::other)?))
+}
+
+impl Store {
+    fn open(dir: &Path) -> Result<Self, StoreError> {
+        let mut state = State::default();
+        match fs::read(dir.join("counter")) {
+            Ok(bytes) => {
+                let (lsn, total) = bytes.split_at(bytes.len() / 2);
+                state.committed = decode(total)?;
+                state.applied = Lsn(decode(lsn)?);
+                state.checkpointed = state.applied;
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => return Err(StoreError::io(dir, "opening", &error)),
+        }
+        Ok(Self { dir: dir.to_owned(), state: Mutex::new(state) })
+    }
+
+    fn save(&self, bytes: &[u8]) -> io::Result<()> {
+        let new = self.dir.join("counter.new");
+        fs::write(&new, bytes)?;
+        File::open(&new)?.sync_all()?;
+        fs::rename(new, self.dir.join("counter"))?;
+        File::open(&self.dir)?.sync_all()
+    }
+}
+
+impl StateStore for Store {
+    fn runs_ahead(&self) -> bool {
+        true
+    }
+
+    fn apply(&self, records: &[Record]) -> Result<(), StoreError> {
+        let mut state = self.state.lock();
+        for record in records {
+            state.committed += decode(&record.body)?;
+            state.applied = record.end;
+        }
+        Ok(())
+    }
+
+    fn advance(&self, to: Lsn) {
+        let mut state = self.state.lock();
+        while let Some(&(end, add)) = state.ahead.front()
+            && end <= to
+        {
+            state.committed += add;
+            state.ahead.pop_front();
+        }
+        state.applied = state.applied.max(to);
+    }
+
+    fn applied(&self) -> Lsn {
+        self.state.lock().applied
+    }
+
+    fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        let mut state = self.state.lock();
+        self.save(&state.encode()).map_err(|error| StoreError::io(&self.dir, "saving", &error))?;
+        state.checkpointed = state.applied;
+        Ok(state.checkpointed)
+    }
+
+    fn checkpointed(&self) -> Lsn {
+        self.state.lock().checkpointed
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        let state = self.state.lock();
+        Ok(Snapshot::inline(state.applied, "counter", state.encode()))
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        if has_argument("no-fingerprint") {
+            return Ok(None);
+        }
+
+        let total = self.state.lock().committed;
+        Ok(Some(FingerprintJob::new(move |hash| hash.add(total.to_le_bytes()))))
+    }
+}
