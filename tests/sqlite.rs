@@ -4,18 +4,26 @@
 mod database;
 #[path = "../examples/sqlite/frames.rs"]
 mod frames;
+#[path = "../examples/sqlite/session.rs"]
+mod session;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-use outrigger::{Engine, PrimaryGuard};
+use outrigger::store::{StateStore, StoreError};
+use outrigger::wal::{Lsn, Record, RecordFlag};
+use outrigger::{Engine, Node, NodeConfig, PrimaryGuard, ReadLevel};
 use outrigger_testkit::{TIMEOUT, eventually};
+use rusqlite::{Connection, ErrorCode};
 use serde_json::{Value, json};
 
 use self::database::Database;
+use self::session::Session;
 use crate::support::{Group, NODES, unused_addresses};
 
 const AIRPORTS: &str = include_str!("../crates/server/data/airports.csv");
@@ -96,10 +104,10 @@ fn load(writer: usize, clients: &[String], acked: &Sender<()>) -> Vec<i64> {
 #[test]
 fn the_sqlite_store_keeps_the_wal_rule() {
     let execute = |guard: &PrimaryGuard<Engine<Database>>, number| {
-        let database = guard.store()?;
-        let mut writer = database.writer()?;
-        writer.connection.execute(&format!("CREATE TABLE t{number} AS SELECT random()"), [])?;
-        writer.log(guard).map(drop)
+        let sql = format!("CREATE TABLE t{number} AS SELECT random()");
+        let (created, _) =
+            Session::new(guard.clone()).execute(|writer| writer.execute_batch(&sql))?;
+        Ok(created?)
     };
     let observe = |database: &Database| -> String {
         let sql = "SELECT group_concat(name) FROM sqlite_schema";
@@ -112,6 +120,190 @@ fn the_sqlite_store_keeps_the_wal_rule() {
         .unwrap();
 }
 
+type SqliteNode = Node<Engine<Database>>;
+
+fn open_node(dir: &Path, address: &str, peers: &[String]) -> SqliteNode {
+    let config = NodeConfig::new(dir.join(address), address, peers);
+    let config = config.with_init(true).with_takeover(TIMEOUT).with_write_timeout(TIMEOUT);
+    Node::open_with_blocking(config, Engine::new(Database::open)).unwrap()
+}
+
+fn session(node: &SqliteNode) -> Session {
+    Session::new(node.blocking().primary().unwrap())
+}
+
+fn write(session: &mut Session, sql: &str) -> rusqlite::Result<()> {
+    session.transact(|connection| connection.execute_batch(sql)).unwrap()
+}
+
+fn read<T>(node: &SqliteNode, look: impl FnOnce(&Database) -> T) -> T {
+    node.blocking().read(ReadLevel::Linearizable, look).unwrap()
+}
+
+/// Returns the number of rows in the table `t`, after checking the whole database.
+fn count(database: &Database) -> i64 {
+    let sql = "SELECT count(*) FROM t HAVING (SELECT * FROM pragma_integrity_check) = 'ok'";
+    database.read(|reader| reader.query_row(sql, [], |row| row.get(0))).unwrap().unwrap()
+}
+
+fn fingerprint(database: &Database) -> u64 {
+    eventually("the store has a fingerprint", || database.fingerprint().unwrap()).run().unwrap()
+}
+
+const INSERT: &str = "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (randomblob(100000))";
+
+#[test]
+fn clients_of_sqlite_share_neither_rowids_nor_pragmas() {
+    let dir = tempfile::tempdir().unwrap();
+    let peers = unused_addresses();
+    let node = open_node(dir.path(), &peers[0], &peers[..1]);
+    let mut first = session(&node);
+    let mut second = session(&node);
+
+    write(&mut first, INSERT).unwrap();
+    write(&mut second, INSERT).unwrap();
+    write(&mut second, "PRAGMA query_only = 1").unwrap();
+    write(&mut second, "PRAGMA soft_heap_limit = 1").unwrap_err();
+
+    assert_eq!(first.transact(Connection::last_insert_rowid).unwrap(), 1);
+    write(&mut first, INSERT).unwrap();
+    write(&mut second, INSERT).unwrap_err();
+}
+
+#[test]
+fn a_sqlite_mirror_replays_and_takes_over_while_a_snapshot_reads_its_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let peers = unused_addresses();
+    let [primary, mirror] = [0, 1].map(|index| open_node(dir.path(), &peers[index], &peers[..2]));
+    let change = |node: &SqliteNode, sql: &str, rows: i64| {
+        write(&mut session(node), sql).unwrap();
+        assert_eq!(read(&mirror, count), rows);
+        assert_eq!(read(&mirror, fingerprint), read(&primary, fingerprint));
+    };
+
+    change(&primary, INSERT, 1);
+    let first = read(&mirror, fingerprint);
+    let job = eventually("there is a job", || read(&mirror, Database::fingerprint).unwrap());
+    change(&primary, "DELETE FROM t; VACUUM", 0);
+    change(&primary, INSERT, 1);
+    assert_eq!(job.run().unwrap(), first);
+    assert_ne!(read(&mirror, fingerprint), first);
+
+    change(&primary, INSERT, 2);
+    let applied = read(&mirror, Database::applied);
+    let snapshot = eventually("nothing else pins the file", || {
+        Some(read(&mirror, Database::snapshot).unwrap()).filter(|snapshot| snapshot.at() >= applied)
+    });
+    change(&primary, INSERT, 3);
+    eventually("the mirror takes over", || primary.blocking().switch_over(&peers[1]));
+    change(&mirror, INSERT, 4);
+    mirror.blocking().take_snapshot().unwrap();
+
+    let copy = dir.path().join("copy");
+    snapshot.write_to(&copy).unwrap();
+    assert_eq!(count(&Database::open(&copy).unwrap()), 2);
+    mirror.blocking().take_snapshot().unwrap();
+    change(&mirror, INSERT, 5);
+}
+
+/// Returns a transaction that turns an empty database into one with a row in `t`.
+fn first_record() -> Record {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    Connection::open(&file).unwrap().execute_batch(INSERT).unwrap();
+
+    let mut body = 4096_u32.to_be_bytes().to_vec();
+    for (number, page) in (1_u32..).zip(std::fs::read(&file).unwrap().chunks(4096)) {
+        body.extend([&number.to_be_bytes()[..], &[0; 20], page].concat());
+    }
+    Record { lsn: Lsn(1), end: Lsn(2), flag: RecordFlag::Record, body: body.into() }
+}
+
+#[test]
+fn a_query_that_holds_up_the_replay_of_sqlite_is_cancelled() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = Database::open(dir.path()).unwrap();
+    let endless = "WITH c AS (VALUES (1) UNION ALL SELECT * FROM c) SELECT count(*) FROM c";
+
+    let answer = thread::scope(|scope| {
+        database.read(|reader| {
+            scope.spawn(|| database.apply(&[first_record()]).unwrap());
+            reader.query_row(endless, [], |_| Ok(()))
+        })
+    });
+    let code = answer.unwrap().unwrap_err().sqlite_error_code();
+    assert_eq!(code, Some(ErrorCode::OperationInterrupted));
+    assert_eq!(count(&database), 1);
+}
+
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", "size=96m", "tmpfs"]).arg(dir.path());
+        assert!(mount.status().unwrap().success());
+        Self(dir)
+    }
+
+    /// Leaves only this much free, until the file is dropped.
+    fn fill(&self, free_bytes: u64) -> std::fs::File {
+        let mut file = tempfile::tempfile_in(&self.0).unwrap();
+        while file.write_all(&[1; 1 << 16]).is_ok() {}
+        file.set_len(file.metadata().unwrap().len() - free_bytes).unwrap();
+        file
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        Command::new("umount").arg("--lazy").arg(self.0.path()).status().unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sqlite_primary_with_a_full_disk_refuses_writes_and_still_gives_snapshots() {
+    let disk = SmallDisk::mount();
+    let peers = unused_addresses();
+    let node = open_node(disk.0.path(), &peers[0], &peers[..1]);
+    let mut session = session(&node);
+    write(&mut session, INSERT).unwrap();
+
+    let ballast = disk.fill(0);
+    eventually("a checkpoint fails", || node.blocking().take_snapshot().is_err());
+    write(&mut session, INSERT).unwrap_err();
+    ballast.set_len(0).unwrap();
+
+    let ballast = disk.fill(8 << 20);
+    write(&mut session, INSERT).unwrap_err();
+    assert_eq!(read(&node, count), 1);
+
+    let rest = disk.fill(0);
+    node.blocking().read(ReadLevel::Local, Database::snapshot).unwrap().unwrap();
+    rest.set_len(0).unwrap();
+    ballast.set_len(0).unwrap();
+    write(&mut session, INSERT).unwrap();
+    assert_eq!(read(&node, count), 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sqlite_mirror_with_a_full_disk_shows_nobody_half_a_transaction() {
+    let disk = SmallDisk::mount();
+    let database = Database::open(disk.0.path()).unwrap();
+    let run = [first_record()];
+
+    let ballast = disk.fill(16 << 10);
+    assert!(matches!(database.apply(&run), Err(StoreError::DiskFull { .. })));
+    database.read(|_| ()).unwrap_err();
+    database.snapshot().unwrap_err();
+
+    ballast.set_len(0).unwrap();
+    database.apply(&run).unwrap();
+    assert_eq!(count(&database), 1);
+}
+
 #[test]
 #[ignore = "slow"]
 fn sqlite_loses_no_transaction_when_primaries_are_killed_paused_and_lose_their_disks() {
@@ -119,7 +311,7 @@ fn sqlite_loses_no_transaction_when_primaries_are_killed_paused_and_lose_their_d
     let schema = "CREATE TABLE airports (faa PRIMARY KEY, name, lat, lon, alt, tz, dst, tzone);
         CREATE TABLE tickets (id INTEGER PRIMARY KEY);
         CREATE TABLE total (n); INSERT INTO total VALUES (1000)";
-    rusqlite::Connection::open(existing.path().join("db")).unwrap().execute_batch(schema).unwrap();
+    Connection::open(existing.path().join("db")).unwrap().execute_batch(schema).unwrap();
 
     // The log of an imported database has no beginning, so every empty node fetches the files.
     let mut group = Group::start(move |group, index| {

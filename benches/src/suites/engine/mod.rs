@@ -9,6 +9,8 @@ mod database;
 #[path = "../../../../examples/sqlite/frames.rs"]
 mod frames;
 mod mirrors;
+#[path = "../../../../examples/sqlite/session.rs"]
+mod session;
 mod slow_syncs;
 mod sqlite;
 

@@ -1,12 +1,12 @@
 //! The store of the SQLite example on three nodes, next to SQLite alone. All have slow syncs.
 //!
 //! A client is a thread, and its transactions insert one row each. On both sides the clients take
-//! turns at one connection, which spares SQLite the sleeps of its busy handler.
+//! turns under a lock, which spares SQLite the sleeps of its busy handler.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use outrigger_node::{Engine, PrimaryGuard};
+use outrigger_node::Engine;
 use outrigger_replica::ReadLevel;
 use outrigger_testkit::{Error, ensure};
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use rusqlite::Connection;
 use super::Options;
 use super::database::Database;
 use super::mirrors::{Kind, Layout};
+use super::session::Session;
 use super::slow_syncs::delay_syncs;
 use crate::suites::comparison::compare;
 use crate::suites::concurrency::run_concurrently;
@@ -39,14 +40,20 @@ pub(super) fn measure(
     let nodes = layout.start_nodes(Engine::new(Database::open), interrupts)?;
     let node = nodes.primary.blocking();
     let guard = node.primary()?;
-    transact(&guard, CREATE)?;
+    transact(&mut Session::new(guard.clone()), CREATE)?;
 
     let inserted = AtomicI64::new(0);
     let replicated = |clients| {
-        rate(options, interrupts, clients, || {
-            inserted.fetch_add(1, Ordering::Relaxed);
-            transact(&guard, INSERT)
-        })
+        rate(
+            options,
+            interrupts,
+            clients,
+            || Session::new(guard.clone()),
+            |session| {
+                inserted.fetch_add(1, Ordering::Relaxed);
+                transact(session, INSERT)
+            },
+        )
     };
     let row = compare(options.rounds, || replicated(CLIENTS), || replicated(1))?;
     table
@@ -56,8 +63,15 @@ pub(super) fn measure(
     connection.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL")?;
     connection.execute_batch(CREATE)?;
     let connection = Mutex::new(connection);
-    let alone =
-        || rate(options, interrupts, CLIENTS, || Ok(connection.lock().execute_batch(INSERT)?));
+    let alone = || {
+        rate(
+            options,
+            interrupts,
+            CLIENTS,
+            || &connection,
+            |shared| Ok(shared.lock().execute_batch(INSERT)?),
+        )
+    };
     let row = compare(options.rounds, || replicated(CLIENTS), alone)?;
     table.add("SQLite, against SQLite alone", row.with_aim("commits/s", Aim::RatioAtLeast(3.0)))?;
 
@@ -67,19 +81,21 @@ pub(super) fn measure(
 }
 
 /// Returns the transactions per second of one round.
-fn rate(
+fn rate<C>(
     options: &Options,
     interrupts: &InterruptFlag,
     clients: usize,
-    transaction: impl Fn() -> Result<(), Error> + Sync,
+    connect: impl Fn() -> C + Sync,
+    transaction: impl Fn(&mut C) -> Result<(), Error> + Sync,
 ) -> Result<f64, Error> {
     let measured = run_concurrently(clients, || {
+        let mut client = connect();
         let began = Instant::now();
         let mut latencies = Vec::new();
         while began.elapsed().as_secs_f64() < options.seconds {
             interrupts.check()?;
             let started = Instant::now();
-            transaction()?;
+            transaction(&mut client)?;
 
             let latency = started.elapsed();
             ensure(latency >= SYNC_DELAY, "a commit has not waited for a slow sync")?;
@@ -90,15 +106,8 @@ fn rate(
     Ok(measured.stats().rate_per_s)
 }
 
-fn transact(guard: &PrimaryGuard<Engine<Database>>, sql: &str) -> Result<(), Error> {
-    let database = guard.store()?;
-    let mut writer = database.writer()?;
-    writer.connection.execute_batch(sql)?;
-    let commit = writer.log(guard)?.ok_or("a transaction has changed nothing")?;
-
-    drop(writer);
-    drop(database);
-    ensure(commit.wait().is_committed(), "a commit ended in doubt")
+fn transact(session: &mut Session, sql: &str) -> Result<(), Error> {
+    Ok(session.transact(|connection| connection.execute_batch(sql))??)
 }
 
 fn count_rows(database: &Database) -> Result<i64, Error> {
