@@ -19,6 +19,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kv", &["cluster", "node", "archive", "replica", "net", "wal"]),
     ("testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("server", &["testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
+    ("warehouse", &["outrigger", "server", "testkit", "cluster"]),
     ("sim", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     (
         "bench",

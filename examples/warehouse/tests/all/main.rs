@@ -1,0 +1,113 @@
+//! The warehouse as real processes.
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests")]
+
+mod faults;
+
+use std::path::Path;
+
+use outrigger_cluster::Locator;
+use outrigger_testkit::{Cluster, ClusterSpec, TIMEOUT, eventually_async};
+use outrigger_warehouse::{Demo, Warehouse, local_cluster};
+
+const AIRPORTS: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/server/data/airports.csv");
+
+fn spec(keys: &str) -> ClusterSpec {
+    local_cluster(env!("CARGO_BIN_EXE_warehouse").as_ref(), keys).unwrap()
+}
+
+async fn connect(cluster: &Cluster) -> Warehouse {
+    let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
+    Warehouse::connect(&locator).await.unwrap()
+}
+
+async fn heal(cluster: &mut Cluster) {
+    eventually_async("the agents and coordinators run", async || {
+        cluster.start_agents()?;
+        cluster.start_coordinators().await
+    })
+    .await;
+    cluster.recover(TIMEOUT).await.unwrap();
+}
+
+/// Compares the replicas, stops the cluster, and has a plain SQLite check the files of each replica.
+async fn check_replicas(cluster: &mut Cluster, table: &str, rows: usize) {
+    heal(cluster).await;
+    println!("{}", cluster.run(&["compare"]).await.unwrap());
+    cluster.run(&["stop", "-a"]).await.unwrap();
+
+    let mut stored = 0;
+    for replica in cluster.shards().into_iter().flat_map(|shard| cluster.replicas(shard)) {
+        let file = Path::new(&replica.location.data_dir).join("store/db");
+        let database = rusqlite::Connection::open(&file).unwrap();
+        let verdict = database.query_row("PRAGMA integrity_check", [], |row| row.get(0));
+        assert_eq!(verdict, Ok("ok".to_owned()), "{}", file.display());
+
+        let count = format!("SELECT count(*) FROM {table}");
+        stored += database.query_row(&count, [], |row| row.get::<_, u32>(0)).unwrap() as usize;
+    }
+    assert_eq!(stored, 2 * rows);
+}
+
+async fn fail_over_and_restore(mirroring: &str) {
+    let archive = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", archive.path().display());
+    let keys = format!("{}\nmirroring = {mirroring:?}", Demo::SETTINGS);
+    let mut cluster = Cluster::plan(spec(&format!("{keys}\narchive = {url:?}"))).unwrap();
+
+    let demo = Demo { file: Some(AIRPORTS.into()), key: "faa".into(), group_by: "tzone".into() };
+    demo.run(&mut cluster).await.unwrap();
+
+    let all = "SELECT count(*), * FROM input GROUP BY faa ORDER BY faa";
+    let before = connect(&cluster).await.query(all).await.unwrap();
+    assert_eq!(before.rows.len(), 1458);
+    let rows: u64 = before.rows.iter().map(|row| row[0].as_u64().unwrap()).sum();
+    let rows = rows.try_into().unwrap();
+
+    cluster.wait_archived(TIMEOUT).await.unwrap();
+    check_replicas(&mut cluster, "input", rows).await;
+    drop(cluster);
+
+    let mut restored = Cluster::plan(spec(&keys)).unwrap();
+    restored.create(&["backup", "restore", "--from", &url, "--to", "latest"]).await.unwrap();
+    assert_eq!(connect(&restored).await.query(all).await.unwrap(), before);
+    check_replicas(&mut restored, "input", rows).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_warehouse_with_group_mirrors_answers_like_one_sqlite_and_is_restored() {
+    fail_over_and_restore("group").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_warehouse_with_spread_mirrors_answers_like_one_sqlite_and_is_restored() {
+    fail_over_and_restore("spread").await;
+}
+
+#[tokio::test]
+async fn a_load_that_is_repeated_with_its_id_adds_only_the_missing_batches() {
+    let spec = ClusterSpec { hosts: 2, segments_per_host: 1, ..spec(Demo::SETTINGS) };
+    let mut cluster = Cluster::plan(spec).unwrap();
+    cluster.create(&["init"]).await.unwrap();
+
+    let execute = async |sql| cluster.run(&["execute", sql]).await.unwrap();
+    execute("CREATE TABLE airports (faa, name, lat, lon, alt INTEGER, tz, dst, tzone)").await;
+    execute(
+        "CREATE TRIGGER obstacle BEFORE INSERT ON airports WHEN new.faa = 'SFO'
+         BEGIN SELECT raise(FAIL, 'fog'); END",
+    )
+    .await;
+
+    let load = ["load", "airports", AIRPORTS, "--key", "faa", "--id", "first"];
+    assert!(cluster.run(&load).await.unwrap_err().to_string().contains("fog"));
+    execute("DROP TRIGGER obstacle").await;
+    cluster.run(&load).await.unwrap();
+    cluster.run(&["query", "DELETE FROM airports"]).await.unwrap_err();
+
+    let query = "SELECT count(*) AS n, max(alt) AS alt FROM airports";
+    let combine = "SELECT sum(n), max(alt) FROM results";
+    let printed = cluster.run(&["query", query, "--combine", combine]).await.unwrap();
+    assert_eq!(printed, "sum(n),max(alt)\n1458,9078");
+}
