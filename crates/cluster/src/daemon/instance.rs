@@ -296,8 +296,9 @@ fn open(
     })?);
 
     let replica = host.replica();
-    let announcer =
-        Announcer { coordinator: Arc::clone(&coordinator), advertise: config.advertise.clone() };
+    let connection = Arc::clone(&coordinator);
+    let send = Arc::new(move |address| connection.announce(address));
+    let announcer = Announcer { send, advertise: config.advertise.clone() };
     requests.set_replica(replica, announcer);
     heartbeat.set_replica(replica);
     crate::service::usage::measure_disk(dir);

@@ -5,7 +5,7 @@
 pub(crate) mod agent;
 pub(crate) mod cluster_instance;
 pub(crate) mod coordinator;
-pub(crate) mod coordinator_client;
+mod coordinator_client;
 mod datagram;
 pub(crate) mod exit_report;
 pub(crate) mod heartbeat_auth;

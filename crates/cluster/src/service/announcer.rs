@@ -7,14 +7,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::daemon::coordinator_client::CoordinatorClient;
-
 const MAX_CLIENT_ADDRESS_BYTES: usize = 255;
 
 /// Reports the client address of this instance to the coordinator.
 #[derive(Clone)]
 pub struct Announcer {
-    pub(crate) coordinator: Arc<CoordinatorClient>,
+    pub(crate) send: Arc<dyn Fn(String) + Send + Sync>,
     /// The addresses at which the cluster reaches the instance.
     pub(crate) advertise: Vec<String>,
 }
@@ -24,7 +22,7 @@ impl Announcer {
     pub fn announce(&self, address: impl ToString) -> io::Result<()> {
         let address = replace_wildcard(address.to_string(), &self.advertise);
         check_client_address(&address)?;
-        self.coordinator.announce(address);
+        (self.send)(address);
         Ok(())
     }
 }
