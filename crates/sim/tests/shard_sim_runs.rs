@@ -124,8 +124,8 @@ fn ordinary_events_leave_a_group_with_full_redundancy_and_every_commit() {
 
 #[test]
 #[ignore = "slow"]
-fn an_old_primary_does_not_outrun_its_distant_successor_in_a_switchover() {
-    for seed in [800_024, 800_087] {
+fn an_old_primary_gives_way_to_a_distant_successor_after_a_switchover_or_a_lost_tie() {
+    for seed in [800_024, 902_894] {
         let summary = Runner::new(Suite::Ordinary).run_seeds(seed..seed + 1, 1);
         assert!(summary.failures.is_empty(), "{:?}", summary.failures);
     }

@@ -349,7 +349,11 @@ impl QuorumClient {
             // replica who has replaced it.
             let may_start = self.goal.is_passive() && self.goal != Goal::ReadAfterRefusal;
             if is_own_start && !has_epoch_ended && may_start {
-                self.pursue(Goal::Start(new.epoch), proposer_actions);
+                if self.leaves_start_to_rival() {
+                    self.read(proposer_actions, out);
+                } else {
+                    self.pursue(Goal::Start(new.epoch), proposer_actions);
+                }
             }
             return;
         };
@@ -595,8 +599,10 @@ impl QuorumClient {
             out.push(Action::Event(Event::Undecided));
         }
 
-        let may_start =
-            goal != Goal::ReadAfterRefusal && !self.is_holding_off() && !self.has_switched_over();
+        let may_start = goal != Goal::ReadAfterRefusal
+            && !self.is_holding_off()
+            && !self.has_switched_over()
+            && !self.leaves_start_to_rival();
         if newest.primary == me && !is_restart && may_start {
             // The value lacks a majority, or got one after its round was given up. A new epoch has
             // it accepted again, and lets this proposer record the changes that follow.
@@ -613,6 +619,10 @@ impl QuorumClient {
     /// The replica proposes one itself if the successor takes too long.
     fn has_switched_over(&self) -> bool {
         self.proposer.position().is_some_and(|position| position.has_switched_over)
+    }
+
+    fn leaves_start_to_rival(&self) -> bool {
+        self.options.is_group && self.lost_duels > 0 && self.is_giving_way()
     }
 
     fn is_giving_way(&self) -> bool {
@@ -691,10 +701,12 @@ impl QuorumClient {
     /// S8: a preempted candidate takes a new epoch if it is still the primary.
     fn on_preempted(&mut self, own: Epoch, by: Epoch, out: &mut Vec<Action>) {
         out.push(Action::Event(Event::Preempted { by }));
+
+        // After a tie both candidates know both nonces, so they agree on who gives way.
+        let is_tie = own.number == by.number;
+        let has_won_tie = is_tie && own.nonce > by.nonce;
         match self.goal {
             Goal::Activate { op, attempts_left: 0 | 1, .. } => {
-                // After a tie both candidates know both nonces, so they agree on who gives way.
-                let has_won_tie = own.number == by.number && own.nonce > by.nonce;
                 if op == TAKEOVER_OP && !has_won_tie {
                     self.give_way();
                 }
@@ -704,6 +716,11 @@ impl QuorumClient {
             Goal::Activate { op, attempts_left, .. } => {
                 let nonce = self.next_random();
                 self.goal = Goal::Activate { op, nonce, attempts_left: attempts_left - 1 };
+            }
+            // The winner tries again at once, so on a long link the two would tie again and again.
+            Goal::Start(_) if is_tie && !has_won_tie && self.options.is_group => {
+                self.give_way();
+                return self.set_goal(Goal::Idle);
             }
             Goal::Start(_) => {}
             _ if self.has_switched_over() => return self.set_goal(Goal::Idle),
