@@ -96,6 +96,7 @@ impl ConfigRegister {
             primary: PRIMARY,
             replicas: replicas.collect(),
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         });

@@ -69,6 +69,7 @@ fn a_config() -> impl Strategy<Value = ShardConfig> {
             primary,
             replicas,
             min_in_sync: MinInSync::One,
+            recheck_epoch: loss.map_or(0, |loss| loss.epoch),
             accepted_loss: loss,
             commit: DurableMark::NONE,
         },

@@ -376,6 +376,19 @@ fn a_cancelled_expansion_stays_cancelled_in_a_new_generation() {
 }
 
 #[test]
+fn contents_wait_for_a_recheck_only_if_the_cluster_has_begun_an_expansion() {
+    let finished = CatalogState { has_expanded: true, ..rows() };
+    for (rows, waits) in [(rows(), false), (expanded_rows(), true), (finished, true)] {
+        let mut agents = Agents::answering(&["h2", "h3"]);
+        agents.rows = rows;
+
+        let founded = agents.found(&["h1"]).unwrap();
+        let config = founded.config(0);
+        assert_eq!(config.recheck_epoch, if waits { config.epoch.number } else { 0 });
+    }
+}
+
+#[test]
 fn a_content_that_never_had_a_primary_needs_no_replica_in_a_repeated_founding() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.rows = expanded_rows();

@@ -77,7 +77,7 @@ pub fn open_application(
     config: &InstanceConfig,
 ) -> Result<Application, StoreError> {
     let store = Arc::new(LsmStore::open(directory, store_options(config))?);
-    let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>, config.has_begun_empty);
+    let requests = Service::new(Arc::clone(&store) as Arc<dyn Rows>);
     let marks = Arc::new(LsmMarks(Arc::downgrade(&store)));
     Ok(Application { store, store_hooks: None, requests, follow_marks: Some(marks) })
 }

@@ -6,7 +6,7 @@
 //! - Reads see what is committed and applied on a serving primary, unless the request names another
 //!   read level.
 //! - Rows in buckets that the shard does not own are neither written nor shown.
-//! - A shard that has begun empty takes no write to a bucket until its log says who owns that.
+//! - A shard that may have lost the release of a bucket takes no write until it is confirmed.
 //! - A client that does not read its answers is told to retry. If it keeps sending, it is
 //!   disconnected, so no client makes this process hold more than about 3 MiB.
 //! - A request that waits for its answer ends with its connection. A write that is in the log
@@ -14,7 +14,7 @@
 //!
 //! Scans and counts are in [`super::range_reads`].
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -36,7 +36,9 @@ use super::protocol::{
     Answer, Change, CommitPosition, MAX_BODY_BYTES, ReplicaJoin, Request, Status, Truncation,
 };
 use super::range_reads::{RangeRead, RangeReads};
-use crate::store::{ClientId, Op, OwnershipVersion, Rows, Write, WriteStatus, is_following};
+use crate::store::{
+    ClientId, Op, OwnershipVersion, Rows, Write, WriteStatus, is_confirmed, is_following,
+};
 
 /// A client with more unread answer bytes than this is told to retry.
 const MAX_QUEUED_BYTES: u64 = 256 << 10;
@@ -57,8 +59,6 @@ pub(crate) struct Service {
     self_ref: Weak<Self>,
     replica: OnceLock<Replica>,
     rows: Arc<dyn Rows>,
-    /// Whether the shard has lost an earlier log, in which it may have given buckets away.
-    has_begun_empty: bool,
     /// Separate limits, so that no write waits for a slot that a read holds.
     read_admission: Admission,
     write_admission: Admission,
@@ -66,6 +66,8 @@ pub(crate) struct Service {
     promotion_queue: PromotionQueue<IncomingRequest>,
     /// Set once the rows are known to follow no archive. That spares each write a lock.
     is_independent: AtomicBool,
+    /// The last `recheck_epoch` that is known to be confirmed, for the same reason.
+    confirmed_epoch: AtomicU64,
 }
 
 struct IncomingRequest {
@@ -77,19 +79,19 @@ struct IncomingRequest {
 
 impl Service {
     /// Creates a service over these rows. It answers after [`Service::set_replica`].
-    pub(crate) fn new(rows: Arc<dyn Rows>, has_begun_empty: bool) -> Arc<Self> {
+    pub(crate) fn new(rows: Arc<dyn Rows>) -> Arc<Self> {
         Arc::new_cyclic(|service| Self {
             requests_total: metrics::counter!("outrigger_replica_requests_total"),
             commit_seconds: metrics::histogram!("outrigger_commit_seconds"),
             self_ref: service.clone(),
             replica: OnceLock::new(),
             rows,
-            has_begun_empty,
             read_admission: Admission::default(),
             write_admission: Admission::default(),
             range_reads: RangeReads::default(),
             promotion_queue: PromotionQueue::default(),
             is_independent: AtomicBool::new(false),
+            confirmed_epoch: AtomicU64::new(0),
         })
     }
 
@@ -140,6 +142,14 @@ impl Service {
                 let settle = Write { client, sequence, op: Op::Settle };
                 append(replica, &[settle], client, sequence).map(AppendedWrite::into_settlement)
             }
+            Request::Write { client, .. } | Request::WriteAtLevel { client, .. }
+                if self.awaits_confirmation(replica, status) =>
+            {
+                // A second site is confirmed only after its promotion, which no client should await.
+                self.check_writer(replica, ClientId(client))
+                    .map_err(|text| Answer::Refused { text })?;
+                Err(Answer::Busy)
+            }
             Request::Write { client, sequence, map_version, changes } => {
                 self.write(replica, ClientId(client), sequence, map_version, changes, None)
             }
@@ -147,6 +157,21 @@ impl Service {
                 self.write(replica, ClientId(client), sequence, map_version, changes, Some(level))
             }
         }
+    }
+
+    /// Returns whether the log may still lack the release of a bucket.
+    fn awaits_confirmation(&self, replica: &Replica, status: &ReplicaStatus) -> bool {
+        let epoch = status.config.as_ref().map_or(0, |config| config.recheck_epoch);
+        if epoch <= self.confirmed_epoch.load(Ordering::Acquire) {
+            return false;
+        }
+
+        let cluster = replica.identity().cluster;
+        if is_confirmed(cluster, &*self.rows, epoch) {
+            self.confirmed_epoch.store(epoch, Ordering::Release);
+            return false;
+        }
+        true
     }
 
     /// Refuses the clients of a second site, and those that would pose as its follower.
@@ -176,13 +201,9 @@ impl Service {
     ) -> Result<PendingAnswer, Answer> {
         self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
 
-        let keys = changes.iter().map(Change::key);
-        if self.has_begun_empty && !self.rows.bucket_ownership().knows_all(keys.clone()) {
-            return Err(Answer::Busy);
-        }
-
         // Held until the record is in the log: if the shard acquires the bucket again under a later
         // map, that record comes after this one.
+        let keys = changes.iter().map(Change::key);
         let Some((_guard, ownership)) = self.rows.bucket_ownership().may_write(keys, map_version)
         else {
             return Err(Answer::Moved { map_version: 0 });
@@ -686,7 +707,7 @@ mod tests {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             let rows = Arc::new(BlockingRows::default());
-            let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>, false);
+            let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>);
             let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
             let local =
                 LocalCluster::for_shard(ClusterId(7), ShardId(0), MIN_SEGMENT_BYTES).unwrap();
@@ -699,12 +720,16 @@ mod tests {
         }
 
         fn connect(&self) -> RpcConnection {
+            self.connect_as(outrigger_net::Role::Client)
+        }
+
+        fn connect_as(&self, role: outrigger_net::Role) -> RpcConnection {
             let target = RpcTarget {
                 addresses: vec![self.replica.local_addr().to_string()],
                 cluster: ClusterId(7),
                 shard: ShardId(0),
                 instance: self.replica.instance(),
-                role: outrigger_net::Role::Client,
+                role,
             };
             self.runtime.block_on(RpcConnection::connect(&target, None)).unwrap()
         }
@@ -731,6 +756,25 @@ mod tests {
     fn put(key: &Bytes) -> Request {
         let change = Change::Put { key: key.clone(), value: Bytes::from_static(b"x") };
         Request::Write { client: 1, sequence: 1, map_version: 0, changes: vec![change] }
+    }
+
+    #[test]
+    fn writes_wait_for_the_confirmation_of_the_last_loss() {
+        let instance = TestInstance::open();
+        let waits = |recheck_epoch| {
+            let mut status = ReplicaStatus::clone(&instance.replica.status());
+            Arc::make_mut(status.config.as_mut().unwrap()).recheck_epoch = recheck_epoch;
+
+            let write = put(&Bytes::from_static(b"key"));
+            matches!(instance.service.begin(&instance.replica, &status, write), Err(Answer::Busy))
+        };
+        assert_eq!([0, 2, 3].map(waits), [false, true, true]);
+
+        let connection = instance.connect_as(outrigger_net::Role::Operator);
+        let confirm = migration::MigrationRequest::Confirm { recheck_epoch: 2 };
+        let pending = connection.request(ServiceNumber::MoveRows, confirm.encode()).unwrap();
+        instance.runtime.block_on(pending.wait()).unwrap();
+        assert_eq!([0, 2, 3].map(waits), [false, false, true]);
     }
 
     #[test]

@@ -20,6 +20,8 @@ const REPLICAS: &str = "the number of replicas";
 const REPLICA_BYTES: usize = 36;
 /// The bit of a replica that says that a version of its commands follows. Most have none.
 const HAS_COMMAND_VERSION: u8 = 0x80;
+/// Set in the byte of `min_in_sync` if the epoch of a recheck follows.
+const HAS_RECHECK_EPOCH: u8 = 1 << 7;
 
 /// The reason why bytes cannot be decoded, or a value cannot be encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -265,11 +267,29 @@ impl<'a> FieldReader<'a> {
     /// Reads what [`FieldWriter::config`] has written. This checks the encoding, but not whether a
     /// register would accept the configuration.
     pub fn config(&mut self) -> Result<ShardConfig, CodecError> {
+        let version = self.version()?;
+        let epoch = self.epoch()?;
+        let primary = self.instance()?;
+
+        let bits = self.u8()?;
+        let min_in_sync = match bits & !HAS_RECHECK_EPOCH {
+            1 => MinInSync::One,
+            2 => MinInSync::Two,
+            _ => return Err(CodecError::Malformed { what: "`min_in_sync` is neither 1 nor 2" }),
+        };
+
+        let has_recheck = bits & HAS_RECHECK_EPOCH != 0;
+        let recheck_epoch = if has_recheck { self.u64()? } else { 0 };
+        if has_recheck && recheck_epoch == 0 {
+            return Err(CodecError::Malformed { what: "the epoch of a recheck is 0" });
+        }
+
         Ok(ShardConfig {
-            version: self.version()?,
-            epoch: self.epoch()?,
-            primary: self.instance()?,
-            min_in_sync: self.min_in_sync()?,
+            version,
+            epoch,
+            primary,
+            min_in_sync,
+            recheck_epoch,
             accepted_loss: self.option(|take| {
                 Ok(AcceptedDataLoss {
                     instance: take.instance()?,
@@ -314,14 +334,6 @@ impl<'a> FieldReader<'a> {
             durable,
             command_version,
         })
-    }
-
-    fn min_in_sync(&mut self) -> Result<MinInSync, CodecError> {
-        match self.u8()? {
-            1 => Ok(MinInSync::One),
-            2 => Ok(MinInSync::Two),
-            _ => Err(CodecError::Malformed { what: "`min_in_sync` is neither 1 nor 2" }),
-        }
     }
 
     /// Fails if bytes are left.
@@ -473,10 +485,17 @@ impl FieldWriter {
         self.epoch(config.epoch);
         self.u128(config.primary.0);
 
-        self.u8(match config.min_in_sync {
+        let min_in_sync = match config.min_in_sync {
             MinInSync::One => 1,
             MinInSync::Two => 2,
-        });
+        };
+        if config.recheck_epoch == 0 {
+            self.u8(min_in_sync);
+        } else {
+            self.u8(min_in_sync | HAS_RECHECK_EPOCH);
+            self.u64(config.recheck_epoch);
+        }
+
         self.option(config.accepted_loss, |put, loss| {
             put.u128(loss.instance.0);
             put.u64(loss.epoch);

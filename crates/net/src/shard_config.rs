@@ -134,6 +134,9 @@ pub struct ShardConfig {
     pub replicas: Vec<ReplicaInfo>,
     /// Whether a pair goes on without its mirror, or waits for it.
     pub min_in_sync: MinInSync,
+    /// The last epoch that may have begun without the records by which the shard gave rows to
+    /// another one; 0 if there is none. Replication only carries it, for the service that moves rows.
+    pub recheck_epoch: u64,
     /// The last data loss that an administrator accepted; kept until the next one.
     pub accepted_loss: Option<AcceptedDataLoss>,
     /// A commit that the configuration store knew of when this epoch was recorded, or

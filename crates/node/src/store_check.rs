@@ -271,6 +271,7 @@ mod tests {
             primary: InstanceId(primary),
             replicas: vec![replica(1), replica(2)],
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         };

@@ -35,6 +35,7 @@ fn config_event(number: u64, primary: InstanceId) -> Input {
         primary,
         replicas: vec![replica(ME), replica(PEER)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     };

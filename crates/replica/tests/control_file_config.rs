@@ -24,6 +24,7 @@ fn config() -> ShardConfig {
         primary: InstanceId(1),
         replicas: vec![replica(1), ReplicaInfo { is_member: false, excluded: true, ..replica(2) }],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: Some(AcceptedDataLoss { instance: InstanceId(1), epoch: 3, end: Lsn(4096) }),
         commit: DurableMark::NONE,
     }

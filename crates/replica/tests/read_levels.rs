@@ -95,6 +95,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
         primary: InstanceId(1),
         replicas: vec![replica(&a), replica(&b)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     });

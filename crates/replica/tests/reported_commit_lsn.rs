@@ -117,6 +117,7 @@ fn stepping_down_ignores_the_commit_lsn_of_an_earlier_primary() {
         primary: ME,
         replicas: vec![replica(ME), replica(PEER)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     };

@@ -69,6 +69,7 @@ fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
         primary: InstanceId(1),
         replicas: vec![replica(1, a.local_addr()), replica(2, b)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     });

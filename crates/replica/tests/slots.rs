@@ -79,6 +79,7 @@ fn primary_without_mirror(
         primary: InstanceId(1),
         replicas: vec![replica(1, primary.local_addr().port()), replica(2, port)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     });

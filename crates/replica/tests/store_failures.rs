@@ -217,6 +217,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
         primary: InstanceId(1),
         replicas: vec![replica(&a), replica(&b)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     });
@@ -277,6 +278,7 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
             command_version: 0,
         }],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     });

@@ -4,7 +4,7 @@
 //! and gave up nine tenths of the rows without asking.
 
 use outrigger_cluster::{Catalog, Dbid, InstanceConfig};
-use outrigger_replica::Rules;
+use outrigger_replica::{Replica, Rules};
 use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
@@ -134,12 +134,34 @@ fn a_content_whose_disks_are_lost_begins_empty_in_its_old_directories() {
     cluster.expect_refusal(found, "--begin-empty 0");
     let plan = cluster.ask(&format!("{found} --begin-empty 0")).ok();
     assert!(plan.contains("--content 0"), "no rows have moved: {plan}");
-    cluster.shell("grep -q has_begun_empty.=.true /data/sdw1/agent/instances/2.toml").ok();
     cluster.ask_until_ok("backup mark emptied");
 
     refill(&cluster, &plan);
     cluster.assert_all_rows();
     cluster.wait_in_sync();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_loss_that_is_accepted_after_an_expansion_is_rechecked_and_writes_go_on() {
+    let mut cluster = Hosts::cluster(4, 2, PATIENT);
+    cluster.write_cluster_file("cluster.toml", 4, PATIENT);
+    cluster.ask("expand cluster.toml -a").ok();
+    cluster.kill(4);
+    cluster.wait_dropped(4);
+    cluster.kill(2);
+    cluster.wait_for_state("-e", "serves no requests");
+
+    cluster.shell("rm -r /data/sdw1/primary/gpseg0").ok();
+    cluster.ask("recover -a --timeout 5");
+    cluster.ask_until_ok("promote --content 0 --accept-data-loss --old-primary-is-fenced -a");
+    cluster.write(24);
+    cluster.assert_all_rows();
+
+    let dir = cluster.path("data/sdw2/mirror/gpseg0");
+    let config =
+        eventually("the control file is read", || Replica::read_control(&dir).ok()?.config);
+    assert_eq!(config.recheck_epoch, config.accepted_loss.unwrap().epoch);
 }
 
 #[test]

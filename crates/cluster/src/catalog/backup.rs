@@ -43,6 +43,7 @@ impl CatalogBackup {
             settings: state.settings.clone(),
             run_state: state.run_state.clone(),
             partition_map: state.partition_map.clone(),
+            has_expanded: state.has_expanded,
             archive_settings: state.archive_settings.clone(),
             revision: state.revision,
             ..CatalogState::default()

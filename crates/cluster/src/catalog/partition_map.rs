@@ -68,6 +68,9 @@ impl CatalogState {
             self.has_inherited_expansion = false;
         }
 
+        // The first map of a restored cluster has the version that it had in the source.
+        self.has_expanded |= new.version > 1;
+
         let before = self.partition_map.replace(Arc::clone(new)).and_then(|map| map.moves);
         let text = match (before, new.moves) {
             (None, Some(MoveProgress { planned, .. })) => {

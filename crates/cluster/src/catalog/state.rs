@@ -169,6 +169,8 @@ pub struct CatalogState {
     pub dropped_history: u64,
     /// Distribution of rows over shards; `None` until the service sets one.
     pub partition_map: Option<Arc<PartitionMap>>,
+    /// Whether rows may ever have moved from one shard to another.
+    pub has_expanded: bool,
     /// Whether the unfinished expansion began in an earlier generation, so that rows may have moved
     /// which the partition map does not know of.
     pub has_inherited_expansion: bool,

@@ -34,9 +34,6 @@ pub struct InstanceConfig {
     pub coordinator_takeover: Option<Duration>,
     /// The number of shards that a restore has filled, which never start empty.
     pub restored_contents: u32,
-    /// Whether its shard has begun a new, empty log after the loss of all its replicas.
-    #[serde(default)]
-    pub has_begun_empty: bool,
     /// Whether the cluster file names a `program` for the shards.
     #[serde(default)]
     pub has_embedders_program: bool,

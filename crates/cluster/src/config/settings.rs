@@ -14,8 +14,6 @@ use crate::placement::{CATALOG, Mirroring};
 
 /// The number of shards that a restore has filled. They never start empty. Only `restore` sets it.
 pub const RESTORED_SHARDS: &str = "restored_contents";
-/// The mark in the specifications of a shard that has begun empty after the loss of its replicas.
-pub(crate) const BEGUN_EMPTY: &str = "begun_empty";
 /// The coordinator epoch up to which the source of a restore has moved rows.
 pub const RESTORED_EPOCH: &str = "restored_epoch";
 /// The settings that describe how the cluster was laid out. A catalog that was rebuilt may lack

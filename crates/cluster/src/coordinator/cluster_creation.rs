@@ -139,6 +139,7 @@ impl Coordinator {
                 primary: primary.instance,
                 replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
                 min_in_sync: min_in_sync::from_setting(min_copies),
+                recheck_epoch: 0,
                 accepted_loss: None,
                 commit: DurableMark::NONE,
             };

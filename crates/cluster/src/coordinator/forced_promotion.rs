@@ -154,7 +154,12 @@ impl Coordinator {
             describe_loss(of, end, config.epoch, stepped_down_at, reported.unwrap_or_default());
         let seen = config.version;
         let nonce = self.random.u128(..);
-        let new = register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
+        let mut new =
+            register.accept_loss(to, nonce, end).map_err(|conflict| conflict.to_string())?;
+        if self.catalog.read(|state| state.has_expanded) {
+            new.recheck_epoch = new.epoch.number;
+        }
+
         register
             .decide(seen, &new, Initiator::Operator, self.catalog.rules())
             .map_err(|conflict| conflict.to_string())?;

@@ -14,7 +14,7 @@ use super::served_catalog::ServedCatalog;
 use crate::agent::InstanceSpec;
 use crate::catalog::CatalogState;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
-use crate::config::settings::{BEGUN_EMPTY, RESTORED_SHARDS, is_process_setting};
+use crate::config::settings::{RESTORED_SHARDS, is_process_setting};
 
 /// The progress of a cluster shutdown, by what stops next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -146,10 +146,7 @@ impl Source<'_> {
         let settings = self.state.settings.iter().filter(|(name, _)| {
             is_process_setting(row.shard, name) && !(is_emptied && *name == RESTORED_SHARDS)
         });
-        let mut settings: Vec<_> = settings.map(|(name, value)| (name.clone(), *value)).collect();
-        if is_emptied {
-            settings.push((BEGUN_EMPTY.to_owned(), 1));
-        }
+        let settings = settings.map(|(name, value)| (name.clone(), *value)).collect();
 
         let (wanted, run) = self.desired_state(dbid, row)?;
         let is_unlisted = config.is_some_and(|config| config.replica(row.instance).is_none());

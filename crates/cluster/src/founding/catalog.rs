@@ -114,6 +114,9 @@ pub(super) fn founded_catalog(
         content.record(&mut state, seat.dbid);
     }
 
+    // Rows may have moved to a new shard, although this copy of the map does not know it yet.
+    state.has_expanded |= state.partition_map.is_some() && !state.unused_shards().is_empty();
+
     let survivors = founding.survivors();
     let cluster_settings: ClusterSettings = settings::of(&state);
     let min_in_sync =
@@ -163,10 +166,15 @@ pub(super) fn founded_catalog(
             replicas.push(replica_of(row, &replicas));
         }
 
-        let config = match choice {
+        let mut config = match choice {
             Some(choice) => choice.config(replicas, min_in_sync, random.u128(..)),
             None => ShardConfig { replicas, min_in_sync, ..first_config(primary, Vec::new()) },
         };
+        if state.has_expanded {
+            // Any survivor may be stale. A shard without a log is yet to begin its first epoch.
+            config.recheck_epoch = config.epoch.number.max(1);
+        }
+
         configs.push((shard, config.clone()));
         let register = Register::from_parts(Some(config), BTreeMap::new());
         state.shards.insert(shard, ShardEntry { log, segment_bytes, register });

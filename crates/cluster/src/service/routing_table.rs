@@ -32,8 +32,10 @@ pub struct MoveConditions {
     pub epoch: u64,
     /// Shards whose replicas are all in sync. No other shard may receive rows.
     pub ready_shards: BTreeSet<ShardId>,
-    /// Shards that have begun empty after the loss of all replicas, and forgot which rows they own.
-    pub emptied_shards: BTreeSet<ShardId>,
+    /// The shards whose configuration has a `recheck_epoch`, with that epoch.
+    pub recheck_epochs: BTreeMap<ShardId, u64>,
+    /// Whether rows may have moved in an earlier generation which the map does not know of.
+    pub has_inherited_expansion: bool,
     /// Whether all planned shards exist, and the archive knows of them. New moves begin only then.
     pub is_layout_complete: bool,
     /// Whether the expansion was cancelled, before any row had a new owner. The service then has to

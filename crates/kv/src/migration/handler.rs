@@ -18,7 +18,9 @@ use outrigger_wal::Lsn;
 use super::{Changes, MigrationReply, MigrationRequest};
 use crate::buckets::Bucket;
 use crate::protocol::{BucketSet, PAGE_BYTES, next_key};
-use crate::store::{BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Rows, Write};
+use crate::store::{
+    BucketOwnership, MoveToken, Op, Ownership, OwnershipChange, Rows, Write, confirmation,
+};
 
 /// The number of rows that one scan reads.
 const SCAN_BATCH_ROWS: usize = 256;
@@ -103,6 +105,13 @@ impl MigrationHandler {
             MigrationRequest::ReadOwnership => {
                 self.wait_applied().await?;
                 Ok(ownership_reply(self.ownership()))
+            }
+            MigrationRequest::Confirm { recheck_epoch } => {
+                let record = confirmation(self.replica.identity().cluster, recheck_epoch);
+                let record = record.encode().map_err(migration_error)?;
+                let appended = self.replica.append_batch(&[record]).map_err(migration_error)?;
+                self.wait_committed(vec![appended]).await?;
+                Ok(MigrationReply::Done)
             }
         }
     }

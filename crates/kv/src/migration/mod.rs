@@ -55,7 +55,7 @@ use outrigger_net::CodecError;
 use outrigger_wal::{Micros, ShardId};
 use serde::{Deserialize, Serialize};
 
-use self::ownership_check::OwnershipCheck;
+use self::ownership_check::{OwnershipCheck, Rechecks};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::encoding::{PROTOCOL, bounded_list, bucket_list, truncated};
 use crate::store::{MoveToken, Ownership, OwnershipChange};
@@ -128,6 +128,8 @@ pub(crate) enum MigrationRequest {
     },
     /// Return what the shard's log says about the ownership of buckets.
     ReadOwnership,
+    /// Record that the log has agreed with the map since this epoch began, so that writes may go on.
+    Confirm { recheck_epoch: u64 },
 }
 
 impl MigrationRequest {
@@ -260,8 +262,7 @@ pub(crate) struct BucketMigration {
     /// Whether the last attempt was a step of the check, and has failed. A move goes first then.
     has_check_failed: bool,
     is_cancelled: bool,
-    /// The shards that have begun empty. Their writes wait for the check.
-    emptied: BTreeSet<ShardId>,
+    rechecks: Rechecks,
     in_flight: bool,
     not_before: Micros,
     now: Micros,
@@ -280,12 +281,21 @@ impl BucketMigration {
             check: OwnershipCheck::default(),
             has_check_failed: false,
             is_cancelled: false,
-            emptied: BTreeSet::new(),
+            rechecks: Rechecks::default(),
             in_flight: false,
             not_before: Micros(0),
             now: Micros(0),
             last_error: None,
         }
+    }
+
+    /// Ends the attempt after a new loss, because writes wait for the check. No action may be in
+    /// flight.
+    fn set_rechecks(&mut self, rechecks: Rechecks) {
+        if rechecks.epochs != self.rechecks.epochs {
+            self.interrupt();
+        }
+        self.rechecks = rechecks;
     }
 
     /// Returns the next action for this map, unless one is in flight. `ready` tells whether all
@@ -315,13 +325,13 @@ impl BucketMigration {
         }
 
         if std::mem::take(&mut self.has_check_failed) {
-            // A copy may take hours, which the writes to an emptied shard must not wait for.
-            let may_copy = self.emptied.iter().all(|shard| self.check.has_agreed(*shard));
+            // A copy may take hours, which the writes to an unconfirmed shard must not wait for.
+            let may_copy = self.check.unconfirmed(&self.rechecks).next().is_none();
             self.task = self.next_group(map, |shard| may_copy && ready(shard));
         }
 
         if self.task.is_none() {
-            if let Some(action) = self.check.next_action(map, &self.emptied, epoch_of) {
+            if let Some(action) = self.check.next_action(map, &self.rechecks, epoch_of) {
                 self.in_flight = true;
                 return Some(action);
             }
@@ -503,6 +513,7 @@ impl BucketMigration {
             MigrationReply::Ownership { buckets } if self.task.is_none() => {
                 return self.check.answered(buckets);
             }
+            MigrationReply::Done if self.task.is_none() => return self.check.done(),
             _ => {}
         }
         let Some(task) = &mut self.task else { return };

@@ -12,7 +12,7 @@ use outrigger_net::rpc::{RpcError, Service};
 use outrigger_wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};
+use super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks};
 use crate::buckets::{BucketMove, Buckets, MapVersion, MoveStep};
 use crate::connection_pool::{ConnectionPool, Purpose};
 use crate::routes::{RouteReceiver, Routes};
@@ -65,7 +65,11 @@ impl Mover {
 
             self.steps.max_rate_bytes = conditions.max_rate_bytes;
             self.steps.is_cancelled = conditions.is_cancelled;
-            self.steps.emptied.clone_from(&conditions.emptied_shards);
+            self.steps.set_rechecks(Rechecks {
+                epochs: conditions.recheck_epochs.clone(),
+                is_map_inherited: conditions.has_inherited_expansion,
+            });
+
             let mut newer = self.routes.clone();
             let ended = newer.wait_for(|table| {
                 table.move_conditions.as_ref().is_none_or(|newest| {
@@ -143,27 +147,22 @@ impl Mover {
     ) -> Option<MigrationAction> {
         let counts = map.counts();
         let is_distributed = shards.iter().all(|shard| counts.contains_key(shard));
-        if map.moves().next().is_some() || is_distributed || conditions.is_cancelled {
-            let is_ready = |shard| conditions.ready_shards.contains(&shard);
-            let epoch_of = |shard| routes.shards.get(&shard).map_or(0, |route| route.epoch);
-            return self.steps.next_action(self.now(), map, is_ready, epoch_of);
-        }
-
-        if !conditions.is_layout_complete {
-            return None;
-        }
-
-        let moves = match map.plan_expansion(shards) {
-            Ok(moves) => moves,
-            Err(error) => {
-                outrigger_net::limited!(tracing::warn!(%error, "no moves of rows can be planned"));
-                return None;
+        let needs_plan = map.moves().next().is_none() && !is_distributed;
+        if needs_plan && conditions.is_layout_complete && !conditions.is_cancelled {
+            match map.plan_expansion(shards) {
+                Ok(moves) if moves.is_empty() => {}
+                Ok(moves) => return Some(MigrationAction::Record(MoveStep::Begin, moves)),
+                Err(error) => {
+                    outrigger_net::limited!(
+                        tracing::warn!(%error, "no moves of rows can be planned")
+                    );
+                }
             }
-        };
-        if moves.is_empty() {
-            return None;
         }
-        Some(MigrationAction::Record(MoveStep::Begin, moves))
+
+        let is_ready = |shard| conditions.ready_shards.contains(&shard);
+        let epoch_of = |shard| routes.shards.get(&shard).map_or(0, |route| route.epoch);
+        self.steps.next_action(self.now(), map, is_ready, epoch_of)
     }
 
     /// Distributes the rows evenly over the shards of a new cluster.

@@ -9,58 +9,81 @@
 //! The source of a cancelled handoff gets its buckets back in the same way. A past owner that has
 //! lost its release records it again, because it would accept direct writes.
 //!
-//! A shard that has begun empty takes no write to a bucket before it has acquired that here, and
-//! releases all others. It acquires a moving bucket only after the target was compared, because the
-//! target may own it already.
-//!
-//! Each shard is compared once in each of its epochs. No routed write depends on that for its
-//! safety, because a shard refuses whatever contradicts its log.
+//! Each shard is compared once in each of its epochs. Usually no write waits for that, because a
+//! shard refuses whatever contradicts its log. But one that may have lost commits takes no write
+//! until it is *confirmed* here: its log then refuses every bucket that another shard may own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_wal::ShardId;
 
-use super::{MigrationAction, MigrationRequest, needs_refill};
+use super::{MigrationAction, MigrationRequest, REFILL_VERSION, needs_refill};
 use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::encoding::MAX_LIST_ITEMS;
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
+/// What the shards and the map may have lost.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Rechecks {
+    /// The `recheck_epoch` of each shard that has one.
+    pub(super) epochs: BTreeMap<ShardId, u64>,
+    /// Whether the map may lack steps that were taken in an earlier generation.
+    pub(super) is_map_inherited: bool,
+}
+
 /// The progress of the comparisons under one coordinator.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnershipCheck {
-    /// The epoch in which each shard's log has agreed with the map.
+    /// The epoch in which each shard's log has agreed with the map, and was confirmed if need be.
     agreed: BTreeMap<ShardId, u64>,
+    /// The shards from whose logs the map has nothing more to adopt.
+    compared: BTreeSet<ShardId>,
     /// The shard that was asked last, with its epoch.
     asked: Option<(ShardId, u64)>,
     /// What its log says, until that is compared.
     answer: Option<Vec<(Bucket, Ownership)>>,
+    /// Whether the last action was its confirmation.
+    is_confirming: bool,
 }
 
 impl OwnershipCheck {
-    /// Returns the next question or correction, or `None` if all shards agree with the map.
+    /// Returns the next question, correction or confirmation, if there is one.
     pub(super) fn next_action(
         &mut self,
         map: &Buckets,
-        emptied: &BTreeSet<ShardId>,
+        rechecks: &Rechecks,
         epoch_of: impl Fn(ShardId) -> u64,
     ) -> Option<MigrationAction> {
-        if let Some((answer, (shard, epoch))) = self.answer.take().zip(self.asked) {
-            let is_emptied = emptied.contains(&shard);
-            let mut outgoing = map.moves().filter(|(moving, _)| moving.from == shard);
-            let is_map_certain =
-                !is_emptied || outgoing.all(|(moving, _)| self.has_agreed(moving.to));
+        self.is_confirming = false;
 
-            if let Some(action) = correction(map, shard, &answer, is_emptied, is_map_certain) {
-                return Some(action);
-            }
-            if is_map_certain {
-                self.agreed.insert(shard, epoch);
+        // An answer of an earlier epoch may tell of records that were lost since.
+        let asked = self.asked.filter(|(shard, epoch)| *epoch == epoch_of(*shard));
+        if let Some((answer, (shard, epoch))) = self.answer.take().zip(asked) {
+            let recheck = self.unconfirmed(rechecks).find(|(waiting, _)| *waiting == shard);
+            match correction(map, shard, &answer, recheck.is_some()) {
+                // The moves are planned first, or the expansion would end with the adopted ones.
+                Some(MigrationAction::Record(..)) if awaits_plan(map, shard) => return None,
+                Some(action) => return Some(action),
+                None => self.compared.insert(shard),
+            };
+
+            match recheck {
+                None => {
+                    self.agreed.insert(shard, epoch);
+                }
+                Some((_, recheck_epoch)) if self.knows_moves_from(shard, map, rechecks) => {
+                    self.is_confirming = true;
+
+                    let request = MigrationRequest::Confirm { recheck_epoch };
+                    return Some(MigrationAction::Send(shard, request));
+                }
+                Some(_) => {}
             }
         }
 
         let mut due = participants(map);
-        due.extend(emptied);
         due.retain(|shard| self.agreed.get(shard) != Some(&epoch_of(*shard)));
+        due.extend(self.unconfirmed(rechecks).map(|(shard, _)| shard));
 
         // The shards take turns, so one that is down does not hold up the others.
         let last = self.asked.map(|(shard, _)| shard);
@@ -69,14 +92,35 @@ impl OwnershipCheck {
         Some(MigrationAction::Send(shard, MigrationRequest::ReadOwnership))
     }
 
-    /// Returns whether the log of a shard has agreed with the map, in any of its epochs.
-    pub(super) fn has_agreed(&self, shard: ShardId) -> bool {
-        self.agreed.contains_key(&shard)
+    /// Returns the shards that this coordinator has yet to confirm, with their `recheck_epoch`.
+    pub(super) fn unconfirmed(&self, rechecks: &Rechecks) -> impl Iterator<Item = (ShardId, u64)> {
+        let epochs = rechecks.epochs.iter().map(|(shard, epoch)| (*shard, *epoch));
+        epochs.filter(|(shard, epoch)| self.agreed.get(shard) < Some(epoch))
+    }
+
+    /// Returns whether the map has every bucket that another shard has acquired from `source`.
+    fn knows_moves_from(&self, source: ShardId, map: &Buckets, rechecks: &Rechecks) -> bool {
+        let outgoing = map.moves().filter(|(moving, _)| moving.from == source);
+        let unplanned = rechecks.epochs.keys().copied().filter(|shard| awaits_plan(map, *shard));
+        let mut targets = outgoing.map(|(moving, _)| moving.to).chain(unplanned);
+        !rechecks.is_map_inherited || targets.all(|target| self.compared.contains(&target))
     }
 
     pub(super) fn answered(&mut self, buckets: Vec<(Bucket, Ownership)>) {
         self.answer = Some(buckets);
     }
+
+    /// Notes that the last request has succeeded.
+    pub(super) fn done(&mut self) {
+        if self.is_confirming {
+            self.agreed.extend(self.asked);
+        }
+    }
+}
+
+/// Returns whether a shard is new, and the map has no moves yet.
+fn awaits_plan(map: &Buckets, shard: ShardId) -> bool {
+    map.iter().all(|(_, assignment)| assignment.owner != shard && assignment.moving.is_none())
 }
 
 /// Returns the shards that have received or given up a bucket, or are to receive one.
@@ -88,17 +132,16 @@ fn participants(map: &Buckets) -> BTreeSet<ShardId> {
     owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
 }
 
-/// Returns a step that brings the map and the log of a shard closer, unless they agree. The shard
-/// acquires moving buckets only if `is_map_certain`.
+/// Returns a step that brings the map and the log of a shard closer, unless they agree.
 fn correction(
     map: &Buckets,
     shard: ShardId,
     log: &[(Bucket, Ownership)],
-    is_emptied: bool,
-    is_map_certain: bool,
+    is_unconfirmed: bool,
 ) -> Option<MigrationAction> {
+    let is_new = awaits_plan(map, shard);
     let mut adopted = Vec::new();
-    let mut unreleased = Vec::new();
+    let mut unreleased: BTreeMap<u64, Vec<Bucket>> = BTreeMap::new();
     let mut forgotten: BTreeMap<u64, Vec<Bucket>> = BTreeMap::new();
 
     let log: BTreeMap<_, _> = log.iter().map(|(bucket, owned)| (bucket.number(), *owned)).collect();
@@ -109,22 +152,35 @@ fn correction(
             Some(Ownership::OwnedSince(map_version) | Ownership::NotOwned { map_version, .. }) => {
                 map_version
             }
-            None if is_emptied => 0,
             None => MapVersion::FIRST.0,
         };
 
+        let is_writable = !matches!(ownership, Some(Ownership::NotOwned { .. }));
+        let mut release = |map_version| unreleased.entry(map_version).or_default().push(bucket);
+
         if assignment.owner == shard {
-            // An acquisition would hide from the move that the source has the last copy.
-            let awaits_refill =
-                matches!(assignment.moving, Some((_, MoveState::Moved))) && needs_refill(ownership);
-            let awaits_target = assignment.moving.is_some() && !is_map_certain;
-            if logged < since && !awaits_refill && !awaits_target {
-                forgotten.entry(since).or_default().push(bucket);
+            match assignment.moving {
+                // An acquisition would hide from the move that the source has the last copy.
+                Some((_, MoveState::Moved)) if needs_refill(ownership) => {
+                    if is_unconfirmed && is_writable {
+                        release(REFILL_VERSION);
+                    }
+                }
+                // The end of the handoff may be on its way to the catalog.
+                Some((_, MoveState::Handoff)) if is_unconfirmed && is_writable => {
+                    release(map.version().0);
+                }
+                _ if logged < since => forgotten.entry(since).or_default().push(bucket),
+                _ => {}
             }
-        } else if logged > since && matches!(ownership, Some(Ownership::OwnedSince(_))) {
+        } else if logged > since && is_writable {
             adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
-        } else if ownership.is_none() && (is_emptied || assignment.past_owners.contains(&shard)) {
-            unreleased.push(bucket);
+        } else if is_writable {
+            // A client may know of a move that both the map and the target have lost.
+            let is_target = is_new || assignment.moving.is_some_and(|(other, _)| other == shard);
+            if assignment.past_owners.contains(&shard) || (is_unconfirmed && is_target) {
+                release(map.version().0);
+            }
         }
     }
 
@@ -132,13 +188,13 @@ fn correction(
         return Some(MigrationAction::Record(MoveStep::Adopt, adopted));
     }
 
-    if !unreleased.is_empty() {
-        unreleased.truncate(MAX_LIST_ITEMS);
+    if let Some((map_version, mut buckets)) = unreleased.pop_first() {
+        buckets.truncate(MAX_LIST_ITEMS);
 
         // No attempt has this token, so it lets nobody delete rows.
         let token = MoveToken::default();
-        let change = OwnershipChange::Release { map_version: map.version().0, token };
-        let request = MigrationRequest::SetOwnership { buckets: unreleased, change };
+        let change = OwnershipChange::Release { map_version, token };
+        let request = MigrationRequest::SetOwnership { buckets, change };
         return Some(MigrationAction::Send(shard, request));
     }
 

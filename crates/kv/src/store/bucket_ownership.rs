@@ -347,12 +347,6 @@ impl BucketOwnership {
         self.table.read().version == version.0
     }
 
-    /// Returns whether the log says something about the buckets of all these keys.
-    pub(crate) fn knows_all<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> bool {
-        let table = self.table.read();
-        keys.all(|key| find(&table.buckets, key).is_some())
-    }
-
     /// Returns whether the shard owns the buckets of all these keys.
     pub(super) fn owns_all<'k>(&self, mut keys: impl Iterator<Item = &'k Bytes>) -> bool {
         let table = self.table.read();

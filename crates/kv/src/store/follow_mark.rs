@@ -3,6 +3,8 @@
 //! A mark is a settlement under a reserved client id. It can end any batch without changing its
 //! effect, so a batch and its position in the archive are committed together. The id depends on the
 //! cluster, so a restored cluster ignores the marks of its source.
+//!
+//! One more mark holds the last `recheck_epoch` for which the shard's buckets were confirmed.
 
 use bytes::Bytes;
 use outrigger_archive::{FollowMark, MarkCodec};
@@ -13,10 +15,17 @@ use super::{ClientId, Op, Rows, Write, WriteStatus};
 /// How a key-value store keeps the marks of a follower.
 pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record };
 
+/// The kind of mark that no [`FollowMark`] has.
+const CONFIRMATION: u128 = 3;
+
 pub(crate) const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
+    reserved_client(mark as u128, cluster)
+}
+
+const fn reserved_client(kind: u128, cluster: ClusterId) -> ClientId {
     // The lower half of the id has 62 bits of the cluster's id, and two for the kind of the mark.
     let cluster_bits = (cluster.0 << 2) & u64::MAX as u128;
-    ClientId(ClientId::RESERVED.start.0 | cluster_bits | mark as u128)
+    ClientId(ClientId::RESERVED.start.0 | cluster_bits | kind)
 }
 
 fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
@@ -30,6 +39,20 @@ pub(crate) fn is_following(cluster: ClusterId, rows: &dyn Rows) -> bool {
     let client = client(FollowMark::Stage, cluster);
     let has_reached = |stage| rows.write_status(client, stage) != WriteStatus::Unknown;
     has_reached(FollowMark::FOLLOWING) && !has_reached(FollowMark::PROMOTED)
+}
+
+/// Returns the record which confirms that the log is right about the shard's buckets.
+pub(crate) const fn confirmation(cluster: ClusterId, recheck_epoch: u64) -> Write {
+    Write {
+        client: reserved_client(CONFIRMATION, cluster),
+        sequence: recheck_epoch,
+        op: Op::Settle,
+    }
+}
+
+/// Returns whether these rows have the [`confirmation`] of this epoch or a later one.
+pub(crate) fn is_confirmed(cluster: ClusterId, rows: &dyn Rows, recheck_epoch: u64) -> bool {
+    rows.write_status(reserved_client(CONFIRMATION, cluster), recheck_epoch) != WriteStatus::Unknown
 }
 
 #[cfg(test)]

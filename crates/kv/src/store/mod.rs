@@ -31,7 +31,7 @@ pub(crate) use codec::MAX_KEY_BYTES;
 pub use codec::{ClientId, Op, Write, WriteError};
 pub(crate) use decide::{Change, decide};
 pub use follow_mark::FOLLOW_MARKS;
-pub(crate) use follow_mark::{client as mark_client, is_following};
+pub(crate) use follow_mark::{client as mark_client, confirmation, is_confirmed, is_following};
 pub use memory::MemoryStore;
 pub use outrigger_node::SessionLimits;
 

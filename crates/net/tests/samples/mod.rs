@@ -87,6 +87,7 @@ pub(crate) fn config() -> ShardConfig {
         primary: InstanceId(1),
         replicas: vec![replica(1), replica(2), replica(3)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: Some(AcceptedDataLoss {
             instance: InstanceId(1),
             epoch: 3,

@@ -179,6 +179,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         primary,
         replicas: nodes.iter().take(replicas).map(replica).collect(),
         min_in_sync: setting.unwrap_or(default),
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: if has_first_state { FIRST_STATE } else { DurableMark::NONE },
     };

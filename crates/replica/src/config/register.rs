@@ -313,6 +313,7 @@ impl Register {
                 && current.epoch == new.epoch
                 && current.primary == new.primary
                 && current.min_in_sync == new.min_in_sync
+                && current.recheck_epoch == new.recheck_epoch
                 && current.accepted_loss == new.accepted_loss
                 && current.replicas.len() == new.replicas.len()
                 && current.replicas.iter().zip(&new.replicas).all(|(current, new)| {
@@ -801,6 +802,7 @@ pub fn first_config(instance: InstanceId, addresses: Vec<String>) -> ShardConfig
             command_version: 0,
         }],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     }

@@ -164,6 +164,7 @@ mod tests {
             primary: ME,
             replicas: vec![me],
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         }

@@ -154,6 +154,7 @@ fn config() -> ShardConfig {
             replica(4, ReplicaKind::ReadReplica),
         ],
         min_in_sync: MinInSync::Two,
+        recheck_epoch: 0,
         accepted_loss: Some(AcceptedDataLoss { instance: InstanceId(9), epoch: 4, end: Lsn(10) }),
         commit: sample("commit"),
     }

@@ -463,6 +463,7 @@ impl Choice {
             primary: self.primary,
             replicas,
             min_in_sync,
+            recheck_epoch: 0,
             accepted_loss: history.is_lost.then_some(loss),
             commit: DurableMark::NONE,
         }

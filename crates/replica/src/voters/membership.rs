@@ -250,6 +250,7 @@ mod tests {
             primary: InstanceId(1),
             replicas: [(1, "a"), (2, "b")].map(replica).to_vec(),
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         };

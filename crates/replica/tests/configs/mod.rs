@@ -37,6 +37,7 @@ pub(crate) fn pair() -> ShardConfig {
         primary: A,
         replicas: vec![in_sync_replica(A, 100), in_sync_replica(B, 90)],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     }

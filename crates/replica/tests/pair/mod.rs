@@ -149,6 +149,7 @@ impl Pair {
             primary: instance(A),
             replicas: vec![replica(A), replica(B)],
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         };

@@ -54,6 +54,7 @@ impl Register {
                 command_version: 0,
             }],
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         });

@@ -172,6 +172,7 @@ fn first() -> ShardConfig {
         primary: NODES[0],
         replicas: NODES.map(replica).to_vec(),
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     }

@@ -118,6 +118,7 @@ impl World {
             primary: ME,
             replicas: vec![replica(ME), replica(PEER)],
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         };

@@ -318,6 +318,7 @@ impl<'a> ClusterCreation<'a> {
             primary: self.instance(coordinator),
             replicas,
             min_in_sync: MinInSync::One,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         })

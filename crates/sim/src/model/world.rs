@@ -191,6 +191,7 @@ impl World {
             primary: instance(0),
             replicas: replicas.collect(),
             min_in_sync,
+            recheck_epoch: 0,
             accepted_loss: None,
             commit: DurableMark::NONE,
         };

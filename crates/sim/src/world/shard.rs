@@ -80,6 +80,7 @@ pub(crate) fn first_config(
         primary: instance(0),
         replicas: replicas.collect(),
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     }

@@ -16,8 +16,7 @@ use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use crate::agent::InstanceSpec;
 use crate::catalog::tables::Dbid;
 use crate::config::settings::{
-    BEGUN_EMPTY, ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed_settings,
-    setting_number,
+    ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed_settings, setting_number,
 };
 use crate::config::{AgentConfig, InstanceConfig};
 use crate::placement::CATALOG;
@@ -79,7 +78,6 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
             CoordinatorFailover::Manual => None,
         },
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
-        has_begun_empty: setting_number(&spec.settings, BEGUN_EMPTY).is_some(),
         has_embedders_program: !spec.program.is_empty(),
         identity: Identity { cluster, shard, instance, log, segment_bytes },
         settings: listed_settings(&spec.settings),

@@ -40,6 +40,10 @@ pub(super) fn from_catalog(
                 && !archive.is_following();
 
         let is_cancelled = state.is_undoing_expansion();
+        let recheck_epochs = state
+            .shards
+            .iter()
+            .filter_map(|(shard, row)| Some((*shard, row.register.config()?.recheck_epoch)));
 
         RoutingTable {
             cluster,
@@ -54,7 +58,8 @@ pub(super) fn from_catalog(
                     .data_shards()
                     .filter(|shard| state.is_fully_in_sync(*shard) && !archive.awaits_cut())
                     .collect(),
-                emptied_shards: state.emptied_shards.keys().copied().collect(),
+                recheck_epochs: recheck_epochs.filter(|(_, epoch)| *epoch > 0).collect(),
+                has_inherited_expansion: state.has_inherited_expansion,
                 is_layout_complete: is_layout_complete && archive.permits_new_map(state),
                 is_cancelled,
                 max_rate_bytes: settings::of::<settings::ClusterSettings>(state).expand_rate_bytes,

@@ -237,20 +237,79 @@ fn a_target_that_begins_empty_gets_the_rows_left_on_the_source_and_keeps_newer_o
 }
 
 #[test]
-fn a_past_owner_that_has_lost_commits_releases_its_buckets_again() {
-    let mut world = World::new(1, 24);
-    world.begin_expansion();
-    world.run_to_completion(STEPS);
+fn a_past_owner_that_has_lost_its_release_takes_no_write() {
+    for earlier_moves in [0, 12] {
+        let mut world = World::new(1, 24);
+        world.begin_moves(earlier_moves);
+        world.run_to_completion(STEPS);
 
-    world.lose_commits(0);
-    assert!(world.accepts_stray_write());
+        let stale = [world.states(), world.states()];
+        world.begin_moves(12);
+        world.run_to_completion(STEPS);
 
-    for _ in 0..20 {
-        world.step_migration();
-        world.settle_shards();
+        // The second loss takes the corrections after the first one with it.
+        for mut states in stale {
+            world.accept_loss(0, states.remove(0));
+            for step in 0..40 {
+                assert!(!world.accepts_stray_write(), "step {step}");
+                world.step_migration();
+                world.settle_shards();
+            }
+            assert!(world.writers().all(|count| count == 1));
+        }
     }
-    assert!(!world.accepts_stray_write());
-    world.check();
+}
+
+#[test]
+fn writes_wait_for_the_plan_of_an_inherited_expansion_only_if_rows_have_moved() {
+    for have_moved in [false, true] {
+        let mut world = World::new(1, 24);
+        let stale = world.states().remove(0);
+        if have_moved {
+            world.begin_expansion();
+            world.run_to_completion(STEPS);
+        }
+
+        world.found_on_maps(1);
+        world.accept_loss(0, stale);
+        for _ in 0..20 {
+            world.step_migration();
+            world.settle_shards();
+        }
+        assert!(world.writers().all(|count| count == usize::from(!have_moved)));
+
+        world.begin_expansion();
+        world.run_to_completion(STEPS);
+        world.check();
+        assert!(world.writers().all(|count| count == 1));
+    }
+}
+
+#[test]
+fn no_row_has_two_writers_after_a_founding_on_stale_logs() {
+    for lost_steps in [0, 2, usize::MAX] {
+        for stale_shards in [&[0][..], &[0, 2]] {
+            let mut world = World::new(1, 24);
+            let states = world.states();
+            world.begin_expansion();
+            world.run_to_completion(STEPS);
+
+            world.found_generation(lost_steps);
+            for (shard, state) in states.into_iter().enumerate() {
+                if stale_shards.contains(&shard) {
+                    world.accept_loss(shard, state);
+                }
+            }
+
+            for step in 0..40 {
+                assert!(world.writers().all(|count| count <= 1), "step {step}");
+                world.step_migration();
+                world.settle_shards();
+            }
+            world.run_to_completion(STEPS);
+            assert!(world.writers().all(|count| count == 1));
+        }
+    }
 }
 
 #[test]

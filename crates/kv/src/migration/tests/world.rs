@@ -8,15 +8,17 @@ use bytes::Bytes;
 use outrigger_cluster::PartitionMap;
 use outrigger_replica::StateStore;
 use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{Lsn, Micros, ShardId};
+use outrigger_wal::{ClusterId, Lsn, Micros, ShardId};
 
 use super::super::handler::ownership_reply;
-use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest};
+use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks};
 use crate::buckets::{Bucket, BucketCount, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
 use crate::store::{
     ClientId, MemoryStore, MoveToken, Op, Ownership, OwnershipChange, Rows, Write, WriteStatus,
+    confirmation, is_confirmed,
 };
 
+const CLUSTER: ClusterId = ClusterId(7);
 /// Rows in one page; small, to get many pages.
 const PAGE: usize = 3;
 
@@ -57,7 +59,7 @@ struct PendingRequest {
 
 struct Shard {
     store: MemoryStore,
-    has_begun_empty: bool,
+    recheck_epoch: u64,
     epoch: u64,
     end: Lsn,
     /// Appended records that are not applied yet.
@@ -120,6 +122,7 @@ pub(crate) struct World {
     shards: Vec<Shard>,
     map: Buckets,
     maps: Vec<Buckets>,
+    is_map_inherited: bool,
     mover: BucketMigration,
     mover_id: u64,
     asks: u64,
@@ -151,7 +154,7 @@ fn successor(key: &[u8]) -> Bytes {
 impl Shard {
     fn accepts_write(&self, key: &Bytes, map_version: u64) -> bool {
         let ownership = self.store.bucket_ownership();
-        (!self.has_begun_empty || ownership.knows_all([key].into_iter()))
+        (self.recheck_epoch == 0 || is_confirmed(CLUSTER, &self.store, self.recheck_epoch))
             && ownership.may_write([key].into_iter(), map_version).is_some()
     }
 
@@ -178,7 +181,7 @@ impl World {
     pub(crate) fn new(seed: u64, rows: usize) -> Self {
         let shards = (0..3).map(|_| Shard {
             store: MemoryStore::default(),
-            has_begun_empty: false,
+            recheck_epoch: 0,
             epoch: 1,
             end: Lsn(100),
             log: VecDeque::new(),
@@ -188,6 +191,7 @@ impl World {
         let mut world = Self {
             rng: fastrand::Rng::with_seed(seed),
             shards: shards.collect(),
+            is_map_inherited: false,
             maps: vec![map.clone()],
             map,
             mover: BucketMigration::new(1, 0),
@@ -309,8 +313,9 @@ impl World {
     }
 
     pub(crate) fn next_action(&mut self) -> Option<MigrationAction> {
-        let emptied = (0..).zip(&self.shards).filter(|(_, shard)| shard.has_begun_empty);
-        self.mover.emptied = emptied.map(|(number, _)| ShardId(number)).collect();
+        let epochs = (0..).map(ShardId).zip(self.shards.iter().map(|shard| shard.recheck_epoch));
+        let epochs = epochs.filter(|(_, epoch)| *epoch > 0).collect();
+        self.mover.set_rechecks(Rechecks { epochs, is_map_inherited: self.is_map_inherited });
 
         let ready = self.ready;
         let epoch_of = |shard: ShardId| self.shards[usize::try_from(shard.0).unwrap()].epoch;
@@ -460,6 +465,11 @@ impl World {
             MigrationRequest::WriteRows { token, rows } => {
                 self.fill(asked, token, rows, MigrationReply::Done)
             }
+            MigrationRequest::Confirm { recheck_epoch } => {
+                let waiter =
+                    Waiter::Mover { asked, check: Check::None, reply: MigrationReply::Done };
+                self.shards[at].append(&[confirmation(CLUSTER, recheck_epoch)], |_| waiter);
+            }
             MigrationRequest::ReadOwnership => {
                 self.apply_some(at);
                 let reply = ownership_reply(self.shards[at].store.bucket_ownership());
@@ -575,8 +585,13 @@ impl World {
     }
 
     /// Founds a new generation whose map lacks up to `lost_steps`, but still has the moves planned.
-    /// Nothing of the old generation reaches a shard any more.
     pub(crate) fn found_generation(&mut self, lost_steps: usize) {
+        self.found_on_maps(self.maps.len().saturating_sub(lost_steps).max(2));
+    }
+
+    /// Founds a new generation that has heard of the first `kept` maps. Nothing of the old
+    /// generation reaches a shard any more.
+    pub(crate) fn found_on_maps(&mut self, kept: usize) {
         self.settle_shards();
         self.requests.clear();
         self.zombies.clear();
@@ -584,7 +599,12 @@ impl World {
         self.mover_id += 1;
         self.mover = BucketMigration::new(self.mover_id, 0);
 
-        let kept = self.maps.len().saturating_sub(lost_steps).max(2);
+        self.is_map_inherited = true;
+        for shard in &mut self.shards {
+            shard.epoch += 1;
+            shard.recheck_epoch = shard.epoch;
+        }
+
         let mut map = self.maps[kept - 1].to_partition_map(0);
         map.version = PartitionMap::first_version(self.mover_id) - 1;
         self.map = Buckets::from_partition_map(&map).unwrap();
@@ -602,6 +622,7 @@ impl World {
         stale.advance(shard.store.applied());
         shard.store = stale;
         shard.epoch += 1;
+        shard.recheck_epoch = shard.epoch;
     }
 
     /// Lets a shard begin empty. The rows that only it has are given up.
@@ -616,13 +637,15 @@ impl World {
 
         self.found_generation(lost_steps);
         self.accept_loss(at, MemoryStore::default());
-        self.shards[at].has_begun_empty = true;
     }
 
-    /// Founds a new generation in which a shard goes on from a replica without any commits.
+    /// Lets the disks of a shard forget every commit, so that nobody knows of a loss.
     pub(crate) fn lose_commits(&mut self, at: usize) {
         self.found_generation(0);
         self.accept_loss(at, MemoryStore::default());
+        for shard in &mut self.shards {
+            shard.recheck_epoch = 0;
+        }
     }
 
     /// Gives every other row a new value.

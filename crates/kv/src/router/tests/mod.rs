@@ -412,18 +412,3 @@ fn an_idle_client_whose_session_has_ended_continues_and_a_repeated_write_has_no_
     let settle = Request::Settle { client: 1, sequence: 1, map_version: 1, key: Some(key) };
     assert_eq!(cluster.request(&connection, &settle), Answer::SessionEnded);
 }
-
-#[test]
-fn a_shard_that_has_begun_empty_takes_no_write_until_it_knows_the_owner_of_the_row() {
-    let mut cluster = TestCluster::emptied();
-    let key = cluster.key_on(0, 0);
-    let changes = vec![put(&key, "1")];
-    let write = Request::Write { client: 77, sequence: 1, map_version: 0, changes };
-    let past_owner = cluster.connect_to_shard(0);
-    let owner = cluster.connect_to_shard(1);
-    assert_eq!(cluster.request(&past_owner, &write), Answer::Busy);
-
-    cluster.move_bucket(test_cluster::bucket(&key), 1);
-    assert_eq!(cluster.request(&past_owner, &write), Answer::Moved { map_version: 0 });
-    assert!(matches!(cluster.request(&owner, &write), Answer::Committed(_)));
-}

@@ -71,15 +71,6 @@ impl RequestHandler for Unresponsive {
 
 impl TestCluster {
     pub(super) fn new(shards: usize, replicas: usize, options: RouterOptions) -> Self {
-        Self::open(shards, replicas, options, false)
-    }
-
-    /// Returns two shards that have begun empty.
-    pub(super) fn emptied() -> Self {
-        Self::open(2, 1, RouterOptions::default(), true)
-    }
-
-    fn open(shards: usize, replicas: usize, options: RouterOptions, has_begun_empty: bool) -> Self {
         let home = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let numbers: Vec<_> = (0_i32..).take(shards).map(ShardId).collect();
@@ -89,7 +80,7 @@ impl TestCluster {
             let replicas = (0..replicas).map(|at| {
                 let dir = home.path().join(format!("{number}-{at}"));
                 let rows = Arc::new(MemoryStore::default());
-                let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>, has_begun_empty);
+                let service = Service::new(Arc::clone(&rows) as Arc<dyn Rows>);
                 let front = ClientService::Requests(Arc::new(Arc::clone(&service).services()));
                 let store = Arc::clone(&rows) as Arc<dyn StateStore>;
                 let replica = local.open_with(&dir, store, front).unwrap();

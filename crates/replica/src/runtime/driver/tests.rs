@@ -91,6 +91,7 @@ fn open_with_service(
         primary: InstanceId(2),
         replicas: vec![replica],
         min_in_sync: MinInSync::One,
+        recheck_epoch: 0,
         accepted_loss: None,
         commit: DurableMark::NONE,
     };
