@@ -1,6 +1,7 @@
 //! The handle of a replica that is never replaced, and whose primary is chosen outside this crate.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, Replica, Role, Status, SyncLevel};
@@ -26,6 +27,7 @@ impl<S: ReplicatedState> StateHandle<S> {
     pub fn of_replica(replica: Replica, store: Arc<S::Store>) -> Result<Self, Error> {
         let state = OpenState::new(replica, store);
         let owner = FixedReplica { state, timers: TaskThread::start("timers")? };
+        owner.timers.handle().spawn(note_catch_up(Arc::clone(&owner.state)));
         Ok(Self::new(Arc::new(owner), Arc::new(())))
     }
 }
@@ -70,8 +72,7 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
                 return Err(needs_primary());
             }
 
-            let caught_up =
-                mirror.until(|status| status.has_caught_up || status.serving_epoch.is_some());
+            let caught_up = mirror.until(has_caught_up);
             let late = |_| Error::new(ErrorKind::Timeout, "it lags, or hears no primary");
             timeout_at(deadline, caught_up).await.map_err(late)??;
             Ok(())
@@ -113,6 +114,17 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
     fn runtime(&self) -> &Handle {
         self.timers.handle()
     }
+}
+
+/// Does not wait for the first read, so that local reads work even if the primary is gone by then.
+async fn note_catch_up<S: ReplicatedState>(state: Arc<OpenState<S>>) {
+    if state.replica.until(has_caught_up).await.is_ok() {
+        state.caught_up.store(true, Ordering::Release);
+    }
+}
+
+const fn has_caught_up(status: &Status) -> bool {
+    status.has_caught_up || status.serving_epoch.is_some()
 }
 
 fn check_open(status: &Status) -> Result<(), Error> {

@@ -46,6 +46,8 @@ impl WriteOptions {
     /// [`command_version`](crate::NodeConfig::command_version) can apply the command. While any node
     /// that holds the data has a lower one, the primary refuses the write with
     /// [`OlderReplica`](crate::WriteError::OlderReplica).
+    ///
+    /// The instances of a cluster announce no version, so they refuse any version above zero.
     pub const fn require_version(self, version: u32) -> Self {
         Self { required_version: version, ..self }
     }
