@@ -160,12 +160,13 @@ fn correction(
 
         if assignment.owner == shard {
             match assignment.moving {
-                // An acquisition would hide from the move that the source has the last copy.
-                Some((_, MoveState::Moved)) if needs_refill(ownership) => {
-                    if is_unconfirmed && is_writable {
-                        release(REFILL_VERSION);
-                    }
+                Some((_, MoveState::Moved))
+                    if needs_refill(ownership) && is_unconfirmed && is_writable =>
+                {
+                    release(REFILL_VERSION);
                 }
+                // An acquisition would hide from the move that the source has the last copy.
+                Some((_, MoveState::Moved)) if needs_refill(ownership) => {}
                 // The end of the handoff may be on its way to the catalog.
                 Some((_, MoveState::Handoff)) if is_unconfirmed && is_writable => {
                     release(map.version().0);
