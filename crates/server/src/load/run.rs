@@ -109,6 +109,7 @@ pub(crate) async fn run(
     match client.bucket_owners().await {
         Ok(owners) => loader.owners = owners,
         Err(ClientError::Refused(text)) => return Err(Error::refused(text)),
+        Err(ClientError::Unavailable(text)) => return Err(Error::Unavailable { text }),
         Err(error) => loader.report.first_error = Some(error.to_string()),
     }
 
