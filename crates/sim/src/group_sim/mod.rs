@@ -313,10 +313,13 @@ impl Voters for Group {
         self.nodes[host].voter.as_mut()
     }
 
-    fn on_voted(world: &mut GroupSim, from: usize, host: usize, result: Result<(), ConfigError>) {
+    fn on_request(world: &mut GroupSim, from: usize, host: usize) {
         if from != host {
             world.note_request(host);
         }
+    }
+
+    fn on_voted(world: &mut GroupSim, host: usize, result: Result<(), ConfigError>) {
         world.on_vote_used(host, result);
     }
 }

@@ -32,13 +32,12 @@ pub(crate) trait Voters: ControlPlane {
     /// Adds what the process around the voter knows.
     fn complete_reply(&self, _host: usize, _reply: &mut VoterReply) {}
 
-    /// Runs when the voter of `host` has handled a request from the host `from`, or has failed to.
-    fn on_voted(
-        world: &mut World<Self>,
-        _from: usize,
-        host: usize,
-        result: Result<(), ConfigError>,
-    ) {
+    /// Runs when a request from the host `from` reaches the process on `host`, which notices it even
+    /// while its voter waits for the disk.
+    fn on_request(_world: &mut World<Self>, _from: usize, _host: usize) {}
+
+    /// Runs when the voter of `host` has handled a request, or has failed to.
+    fn on_voted(world: &mut World<Self>, host: usize, result: Result<(), ConfigError>) {
         world.record_verdict(result.map_err(|error| format!("the voter of h{host}: {error}")));
     }
 }
@@ -66,6 +65,7 @@ struct SentRequest {
     host: usize,
     timeout: Micros,
     request: VoterRequest,
+    has_arrived: bool,
 }
 
 /// Translates the request of a replica core for the quorum client in its process.
@@ -124,13 +124,14 @@ impl<C: Voters> World<C> {
                 host,
                 timeout: self.now.plus(timeout),
                 request: request.clone(),
+                has_arrived: false,
             };
             self.after(delay, move |world| world.vote(sent));
         }
     }
 
     fn vote(&mut self, sent: SentRequest) {
-        let SentRequest { from, host, timeout, ref request } = sent;
+        let SentRequest { from, host, timeout, ref request, has_arrived } = sent;
         let now = self.now;
         let from_host = self.nodes[from.node].host;
         let unreachable = Input::Unreachable(request.voter);
@@ -147,10 +148,13 @@ impl<C: Voters> World<C> {
             Availability::Busy => {
                 return self.after(Duration::from_millis(50), move |world| world.vote(sent));
             }
-            Availability::Ready if now < saving_until => {
-                return self.at(saving_until, move |world| world.vote(sent));
-            }
-            Availability::Ready => {}
+            Availability::Ready if has_arrived => {}
+            Availability::Ready => C::on_request(self, from_host, host),
+        }
+
+        if now < saving_until {
+            let queued = SentRequest { has_arrived: true, ..sent };
+            return self.at(saving_until, move |world| world.vote(queued));
         }
 
         let Some(voter) = self.control.voter(host) else { return };
@@ -165,7 +169,7 @@ impl<C: Voters> World<C> {
         voter.check_invariants();
 
         let finished = disk.saving_until.max(now);
-        C::on_voted(self, from_host, host, handled.as_ref().map(drop).map_err(Clone::clone));
+        C::on_voted(self, host, handled.as_ref().map(drop).map_err(Clone::clone));
         let Ok(mut reply) = handled else {
             return self.send_to_quorum(Duration::from_millis(1), from, unreachable);
         };
