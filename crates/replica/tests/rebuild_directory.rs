@@ -27,7 +27,7 @@ fn a_rebuild_killed_at_any_step_keeps_the_volumes_in_place() {
     kill_between_renames(&dir);
     for path in [dir.join("wal"), dir.join("store")] {
         assert!(path.is_symlink() && path.join("lost+found").exists());
-        assert_eq!(path.join("outrigger-volume").read_dir().unwrap().count(), 1, "only its id");
+        assert_eq!(path.join("outrigger-volume").read_dir().unwrap().count(), 2, "id and owner");
     }
 }
 

@@ -2,17 +2,22 @@
 //!
 //! The volume and the data directory hold the same random id. So a disk that is not mounted is not
 //! taken for an empty one, and the disk of another replica is not taken for this one's, although
-//! it has the same log.
+//! it has the same log. A copy of a data directory has the id too, so the volume also holds the path
+//! of its owner, and passes to another path only when the directory at that one is gone.
 //!
 //! Only an empty disk can replace a recorded one. A log without segments never opens beside a
 //! control file, so the replica counts again only after a rebuild, which marks it as lost (S6).
 
+use std::ffi::OsString;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use outrigger_wal::disk::{
-    DiskError, NEW_DISK_NAME, PROBE_NAME, make_dir, remove_all, replace, write_private,
+    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, VOLUME_DIR, make_dir, remove_all, replace,
+    write_private,
 };
 
 use super::{DataPart, STORE, failed, path_exists};
@@ -57,6 +62,17 @@ pub enum VolumeError {
          rebuilt"
     )]
     Foreign(PathBuf),
+    /// The data directory is a copy, whose link still leads to the volume of the original.
+    #[error(
+        "{volume} belongs to {owner}, of which this data directory is a copy; give the copy a \
+         volume of its own, or move the original away if the copy replaces it"
+    )]
+    Shared {
+        /// The link in the copy.
+        volume: PathBuf,
+        /// The original data directory.
+        owner: PathBuf,
+    },
     /// The store contains the log or the data directory, which a rebuild would replace with it.
     #[error("{0} contains the log or the data directory; give the store a directory of its own")]
     Overlapping(PathBuf),
@@ -82,6 +98,7 @@ impl DataPart<'_> {
         if self.is_claimed() {
             self.clear()?;
             remove_all(&self.volume_dir().join(PROBE_NAME))?;
+            remove_all(&self.owner_path())?;
 
             // ORDER: the proof goes last.
             remove_all(&self.id_path())?;
@@ -102,6 +119,25 @@ impl DataPart<'_> {
         Ok(())
     }
 
+    /// Fails unless all files of this part may be moved or deleted. A store may use any name, so it
+    /// would take along another replica that was placed on its volume.
+    pub(super) fn check_replaceable(self) -> Result<(), DiskError> {
+        self.check_attached()?;
+        if self.name != STORE || !self.is_volume() {
+            return Ok(());
+        }
+
+        for name in self.entries(&self.path())? {
+            let path = self.path().join(name);
+            let found = find_replica(&path).map_err(|error| failed(&path, "list", &error))?;
+            if let Some(other) = found {
+                let cause = "it belongs to another replica; move it out of this store's volume";
+                return Err(failed(&other, "check of the volume", &io::Error::other(cause)));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn is_claimed(self) -> bool {
         self.is_volume() && matches!(self.inspect(), Ok(Claim::Begun | Claim::Complete))
     }
@@ -118,26 +154,56 @@ impl DataPart<'_> {
         self.volume_dir().join("id")
     }
 
+    fn owner_path(self) -> PathBuf {
+        self.volume_dir().join("owner")
+    }
+
     fn claim(self) -> Result<(), VolumeError> {
         let claim = self.inspect()?;
         if claim == Claim::New {
             let id = getrandom::u64().map_err(|error| {
                 failed(&self.id_path(), "drawing an id", &io::Error::other(error.to_string()))
             })?;
+            let id = format!("{id:016x}\n").into_bytes();
 
             // ORDER: the data directory knows the id first, or a crash would leave a volume that
             // seems to be somebody else's.
-            write_id(&self.new_record_path(), &self.new_record_path(), id)?;
+            write_proof(&self.new_record_path(), &self.new_record_path(), &id)?;
             make_dir(&self.volume_dir())?;
-            write_id(&self.id_path().with_extension("new"), &self.id_path(), id)?;
+            write_proof(&self.id_path().with_extension("new"), &self.id_path(), &id)?;
         }
         if claim != Claim::Complete {
             replace(&self.new_record_path(), &self.record_path())?;
             tracing::info!(path = %self.path().display(), "recorded a volume of this replica");
         }
 
+        self.record_owner()?;
         remove_all(&self.path().join(NEW_DISK_NAME))?;
         Ok(self.settle()?)
+    }
+
+    fn record_owner(self) -> Result<(), DiskError> {
+        let unreadable = |error| failed(self.data_dir, "open", &error);
+        let data_dir = self.data_dir.canonicalize().map_err(unreadable)?;
+        let owner = data_dir.as_os_str().as_bytes();
+
+        let path = self.owner_path();
+        if read_proof(&path)?.as_deref() != Some(owner) {
+            write_proof(&path.with_extension("new"), &path, owner)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the recorded owner is another data directory, which still leads to this volume.
+    fn check_owner(self) -> Result<(), VolumeError> {
+        let Some(owner) = read_proof(&self.owner_path())? else { return Ok(()) };
+        let owner = PathBuf::from(OsString::from_vec(owner));
+
+        let is_used = is_same_dir(&owner.join(self.name), &self.path());
+        if is_used && !is_same_dir(&owner, self.data_dir) {
+            return Err(VolumeError::Shared { volume: self.path(), owner });
+        }
+        Ok(())
     }
 
     fn inspect(self) -> Result<Claim, VolumeError> {
@@ -155,11 +221,11 @@ impl DataPart<'_> {
             return Err(VolumeError::Overlapping(path));
         }
 
-        let recorded = read_id(&self.record_path())?;
-        let found = read_id(&self.id_path())?;
+        let recorded = read_proof(&self.record_path())?;
+        let found = read_proof(&self.id_path())?;
         match found {
-            Some(_) if found == recorded => Ok(Claim::Complete),
-            Some(_) if found == read_id(&self.new_record_path())? => Ok(Claim::Begun),
+            Some(_) if found == recorded => self.check_owner().map(|()| Claim::Complete),
+            Some(_) if found == read_proof(&self.new_record_path())? => Ok(Claim::Begun),
             Some(_) => Err(VolumeError::Foreign(path)),
             None if recorded.is_none() => Ok(Claim::New),
             None if !self.is_empty() => Err(VolumeError::Foreign(path)),
@@ -169,8 +235,31 @@ impl DataPart<'_> {
     }
 }
 
-/// Ids are only compared, so they have no format.
-fn read_id(path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
+/// Compares inodes, because a bind mount gives a directory a second canonical path.
+fn is_same_dir(first: &Path, second: &Path) -> bool {
+    let (Ok(first), Ok(second)) = (first.metadata(), second.metadata()) else { return false };
+    first.dev() == second.dev() && first.ino() == second.ino()
+}
+
+/// Returns a data directory or a volume at or below `path`. It follows no link, as a removal does not.
+fn find_replica(path: &Path) -> io::Result<Option<PathBuf>> {
+    if !path.symlink_metadata()?.is_dir() {
+        return Ok(None);
+    }
+    if path_exists(&path.join(VOLUME_DIR)) || path_exists(&path.join(FileId::Control(0).name())) {
+        return Ok(Some(path.to_owned()));
+    }
+
+    for entry in fs::read_dir(path)? {
+        if let Some(found) = find_replica(&entry?.path())? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// Reads an id or the path of an owner. Neither has a format that could be invalid.
+fn read_proof(path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
     match fs::read(path) {
         Ok(id) => Ok(Some(id)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -178,10 +267,9 @@ fn read_id(path: &Path) -> Result<Option<Vec<u8>>, DiskError> {
     }
 }
 
-/// Writes an id durably to `path` by way of `scratch`. The two may be the same if a torn id does no
-/// harm.
-fn write_id(scratch: &Path, path: &Path, id: u64) -> Result<(), DiskError> {
-    write_private(scratch, format!("{id:016x}\n"))
-        .map_err(|error| failed(scratch, "write", &error))?;
+/// Writes an id or a path durably to `path` by way of `scratch`. The two may be the same if a torn
+/// file does no harm.
+fn write_proof(scratch: &Path, path: &Path, proof: &[u8]) -> Result<(), DiskError> {
+    write_private(scratch, proof).map_err(|error| failed(scratch, "write", &error))?;
     replace(scratch, path)
 }

@@ -138,3 +138,72 @@ fn a_store_that_contains_the_log_is_refused() {
     attach(DataPart::log(dir.path()), "disk/log");
     assert!(matches!(claim_volumes(dir.path()), Err(VolumeError::Overlapping(_))));
 }
+
+#[test]
+fn a_copy_of_a_data_directory_gets_its_volumes_only_when_the_original_is_gone() {
+    let home = tempfile::tempdir().unwrap();
+    let [original, copy, disk] = ["original", "copy", "disk"].map(|name| home.path().join(name));
+    let create = |dir: &Path| {
+        fs::create_dir(dir).unwrap();
+        symlink(&disk, dir.join(LOG)).unwrap();
+    };
+    let copy_record = |from: &Path, to: &Path| {
+        fs::copy(DataPart::log(from).record_path(), DataPart::log(to).record_path()).unwrap();
+    };
+
+    fill(&disk);
+    create(&original);
+    claim_volumes(&original).unwrap();
+    create(&copy);
+    copy_record(&original, &copy);
+
+    claim_volumes(&copy).unwrap_err();
+    DataPart::log(&copy).clear().unwrap_err();
+    DataPart::log(&copy).release_volume().unwrap();
+    assert!(!DataPart::log(&original).is_vacant());
+
+    copy_record(&original, &copy);
+    fs::remove_dir_all(&original).unwrap();
+    claim_volumes(&copy).unwrap();
+
+    // The volume has a new owner, so now the first path is that of a copy.
+    create(&original);
+    copy_record(&copy, &original);
+    claim_volumes(&original).unwrap_err();
+}
+
+#[test]
+fn the_files_of_another_replica_below_a_store_are_never_removed() {
+    for name in ["outrigger-volume/id", "control-0"] {
+        let dir = linked();
+        let store = DataPart::store(dir.path());
+        let foreign = store.path().join("replicas/other").join(name);
+        fs::create_dir_all(foreign.parent().unwrap()).unwrap();
+        fs::write(&foreign, "data").unwrap();
+
+        store.move_out("set-aside").unwrap_err();
+        store.clear().unwrap_err();
+        store.release_volume().unwrap_err();
+        assert!(foreign.exists());
+    }
+}
+
+#[test]
+fn a_release_that_is_killed_after_any_step_is_finished_by_the_next_one() {
+    for done in 0..=6 {
+        let dir = linked();
+        let part = DataPart::log(dir.path());
+        fill(&part.path());
+
+        let segments = [0, 1].map(|number| FileId::Segment(number).name());
+        let rest = ["saved", "outrigger-volume/owner", "outrigger-volume/id", "outrigger-volume"];
+        for name in segments.iter().map(String::as_str).chain(rest).take(done) {
+            remove_all(&part.path().join(name)).unwrap();
+        }
+
+        part.release_volume().unwrap();
+        assert!(part.is_vacant() && part.path().is_symlink());
+        assert!(!part.id_path().exists() && !part.record_path().exists());
+        claim_volumes(dir.path()).unwrap();
+    }
+}
