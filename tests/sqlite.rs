@@ -211,9 +211,13 @@ fn first_record() -> Record {
     let file = tempfile::NamedTempFile::new().unwrap();
     Connection::open(&file).unwrap().execute_batch(INSERT).unwrap();
 
+    let pages = std::fs::read(&file).unwrap();
+    let count = u32::try_from(pages.len() / 4096).unwrap();
+
     let mut body = 4096_u32.to_be_bytes().to_vec();
-    for (number, page) in (1_u32..).zip(std::fs::read(&file).unwrap().chunks(4096)) {
-        body.extend([&number.to_be_bytes()[..], &[0; 20], page].concat());
+    for (number, page) in (1_u32..).zip(pages.chunks(4096)) {
+        let commit = if number == count { count } else { 0 };
+        body.extend([&number.to_be_bytes()[..], &commit.to_be_bytes(), &[0; 16], page].concat());
     }
     Record { lsn: Lsn(1), end: Lsn(2), flag: RecordFlag::Record, body: body.into() }
 }
@@ -285,6 +289,22 @@ fn a_sqlite_primary_with_a_full_disk_refuses_writes_and_still_gives_snapshots() 
     ballast.set_len(0).unwrap();
     write(&mut session, INSERT).unwrap();
     assert_eq!(read(&node, count), 2);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sqlite_mirror_that_runs_out_of_room_during_a_snapshot_goes_on_afterwards() {
+    let disk = SmallDisk::mount();
+    let database = Database::open(disk.0.path()).unwrap();
+    let run = [first_record()];
+
+    let snapshot = database.snapshot().unwrap();
+    let error = std::iter::repeat_with(|| database.apply(&run)).find_map(Result::err);
+    assert!(matches!(error, Some(StoreError::DiskFull { .. })));
+
+    drop(snapshot);
+    database.apply(&run).unwrap();
+    assert_eq!(count(&database), 1);
 }
 
 #[test]

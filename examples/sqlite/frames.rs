@@ -23,6 +23,9 @@ const WAL_VERSION: u32 = 3_007_000;
 const WAL_HEADER_BYTES: u64 = 32;
 const FRAME_HEADER_BYTES: u32 = 24;
 
+/// A WAL file leaves this much of the disk free, because the log grows by whole segments.
+const RESERVE_BYTES: u64 = 32 << 20;
+
 /// Reads the frames that SQLite commits. Nobody may write to the database during a call.
 pub(crate) struct PrimaryWal {
     wal: File,
@@ -131,6 +134,13 @@ impl MirrorWal {
     /// After an error, the same record can be appended again.
     pub(crate) fn append(&mut self, mut record: &[u8]) -> Result<(), Error> {
         let page_bytes = record.try_get_u32()?;
+
+        // A file that left `db` no room to grow could never be emptied again.
+        let wal_bytes = frame_offset(self.frames, page_bytes) + record.len() as u64;
+        if !has_room_for(&self.wal, wal_bytes + record.len() as u64)? {
+            return Err(io::Error::from(ErrorKind::StorageFull).into());
+        }
+
         let mut frames = self.frames;
         let mut checksum = self.checksum;
 
@@ -233,6 +243,12 @@ pub(crate) fn replay(mut record: &[u8], database: &File) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Returns whether the disk of a file can take this many more bytes, and still keep its reserve.
+pub(crate) fn has_room_for(file: &File, bytes: u64) -> io::Result<bool> {
+    let disk = rustix::fs::fstatvfs(file)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes + RESERVE_BYTES)
 }
 
 pub(crate) fn remove_wal(dir: &Path) -> io::Result<()> {

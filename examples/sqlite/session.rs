@@ -12,10 +12,7 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::database::{Database, Error, authorize, connect};
-use super::frames::{PrimaryWal, WAL};
-
-/// Transactions leave this much of the disk free, because the log grows by whole segments.
-const RESERVE_BYTES: u64 = 32 << 20;
+use super::frames::{PrimaryWal, WAL, has_room_for};
 
 /// One client of the primary, for one epoch. It has a connection to itself, and so its own
 /// `last_insert_rowid()`, pragmas and temporary tables.
@@ -189,9 +186,8 @@ struct Space {
 impl Space {
     /// All of the WAL file has yet to fit into `db`, and its new frames into the log.
     fn suffices(&self) -> io::Result<bool> {
-        let disk = rustix::fs::fstatvfs(&self.wal)?;
         let wal_bytes = self.wal.metadata()?.len();
         let new_bytes = wal_bytes.saturating_sub(self.logged_bytes.load(Ordering::Relaxed));
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize) >= wal_bytes + new_bytes + RESERVE_BYTES)
+        has_room_for(&self.wal, wal_bytes + new_bytes)
     }
 }
