@@ -815,3 +815,19 @@ fn a_corrupt_mirror_keeps_its_files_if_the_primary_fails_before_it_has_left_the_
     assert!(!has_ordered_a_rebuild(&fleet));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
 }
+
+#[test]
+fn a_corrupt_mirror_keeps_its_files_if_the_primary_turns_out_to_be_corrupt_too() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.shrinks = false;
+    let operation = recover_corrupt_mirror(&mut fleet);
+    let fault = fleet.fake(0, Mirror).store_fault;
+    fleet.settle();
+    assert!(!fleet.running(dbid_of(0, Mirror)));
+
+    fleet.fake(0, Primary).store_fault = fault;
+    assert!(!fleet.finish(operation).failures.is_empty());
+    fleet.settle();
+    assert!(!has_ordered_a_rebuild(&fleet));
+    assert!(fleet.running(dbid_of(0, Mirror)));
+}

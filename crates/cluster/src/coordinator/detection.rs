@@ -169,6 +169,17 @@ impl Detection {
         self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat?.store_fault
     }
 
+    /// Returns whether an instance reports a store that is corrupt or supplies no snapshot.
+    pub(super) fn is_unsound(&self, instance: InstanceId) -> bool {
+        self.store_fault(instance).is_some_and(|fault| fault.calls_for_switchover)
+    }
+
+    /// Returns whether it is known that no replica can be rebuilt from this instance.
+    pub(super) fn is_unusable_source(&self, instance: InstanceId) -> bool {
+        let is_dead = self.observation(instance).is_some_and(|it| it.health.is_dead());
+        is_dead || self.is_unsound(instance)
+    }
+
     pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {
         let Some(Observation { health, last_heartbeat, .. }) = self.observation(instance) else {
             return false;

@@ -144,8 +144,8 @@ impl Coordinator {
     }
 
     /// Returns the changes that end rebuilds. One that has finished must not be repeated at a later
-    /// start. A member's cannot finish if its source is dead, and the member may be the only replica
-    /// that can take over.
+    /// start. A member's cannot finish if its source is dead or unsound, and the member may be the
+    /// only replica that can take over.
     fn ended_rebuilds(&self, state: &CatalogState) -> Vec<Change> {
         let mut changes = Vec::new();
         for (&dbid, row) in &state.instances {
@@ -157,9 +157,8 @@ impl Coordinator {
             let has_process = self.agents.status(dbid, row).is_some_and(|status| {
                 status.run == row.run && matches!(status.process, ProcessState::Running { .. })
             });
-            let source = self.detection.observation(config.primary);
             let is_stuck = matches!(row.desired_state, DesiredState::Rebuild(_))
-                && source.is_some_and(|source| source.health.is_dead());
+                && self.detection.is_unusable_source(config.primary);
 
             if has_process && self.is_reachable(row.shard, row.instance) {
                 changes.push(Change::ConfirmOrder { dbid, run: row.run });

@@ -128,9 +128,7 @@ impl Coordinator {
 
     /// Returns whether a mirror's store is corrupt or supplies no snapshot, unlike its primary's.
     pub(super) fn is_unsound_mirror(&self, row: &Instance) -> bool {
-        let is_unsound = |instance| {
-            self.detection.store_fault(instance).is_some_and(|fault| fault.calls_for_switchover)
-        };
+        let is_unsound = |instance| self.detection.is_unsound(instance);
         let config = self.catalog.config(row.shard);
         is_unsound(row.instance) && config.is_some_and(|config| !is_unsound(config.primary))
     }
@@ -144,14 +142,13 @@ impl Coordinator {
         turn: &mut Turn<'_>,
     ) -> Result<(), &'static str> {
         let Some(config) = self.catalog.config(row.shard) else { return Ok(()) };
-        let source = self.detection.observation(config.primary);
 
         // Its log may be the only one with every commit by now.
-        if self.is_primary(row) || source.is_some_and(|source| source.health.is_dead()) {
+        if self.is_primary(row) || self.detection.is_unusable_source(config.primary) {
             if !row.desired_state.should_run() {
                 turn.changes.push(self.order(dbid, row, DesiredState::Up));
             }
-            return Err("its primary has failed, so its files are kept");
+            return Err("its primary has failed or is unsound too, so its files are kept");
         }
         if !self.detection.is_up(config.primary) || !self.is_reachable(row.shard, config.primary) {
             return Ok(());
