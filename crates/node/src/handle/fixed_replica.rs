@@ -57,7 +57,7 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
     fn until<'a>(&'a self, is_done: &'a (dyn Fn() -> bool + Sync)) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             // An error means that the replica has stopped, which ends the wait too.
-            self.state.replica.until(|_| is_done()).await.ok();
+            self.state.replica.until_role(|_| is_done()).await.ok();
         })
     }
 

@@ -560,7 +560,20 @@ impl Replica {
     /// # Cancel safety
     /// Dropping the future only ends the wait.
     pub async fn until(&self, done: impl Fn(&Status) -> bool) -> Result<Status, ReplicaError> {
-        let mut changes = self.shared.changes.subscribe();
+        self.watch_status(self.shared.changes.subscribe(), done).await
+    }
+
+    /// As [`Self::until`], but calls `done` again only when the role or the serving epoch has
+    /// changed, so that a long wait costs a busy replica nothing.
+    pub async fn until_role(&self, done: impl Fn(&Status) -> bool) -> Result<Status, ReplicaError> {
+        self.watch_status(self.shared.role_changes.subscribe(), done).await
+    }
+
+    async fn watch_status(
+        &self,
+        mut changes: tokio::sync::watch::Receiver<()>,
+        done: impl Fn(&Status) -> bool,
+    ) -> Result<Status, ReplicaError> {
         loop {
             let status = self.status();
             if done(&status) {

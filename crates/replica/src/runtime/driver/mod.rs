@@ -145,6 +145,8 @@ pub(super) struct Shared {
     changed: Condvar,
     /// The same signal for tasks.
     pub(super) changes: watch::Sender<()>,
+    /// Signals only a change of the role or the serving epoch, and a failure.
+    pub(super) role_changes: watch::Sender<()>,
     pub(super) fingerprints_due: watch::Sender<Lsn>,
     pub(super) callbacks: Callbacks,
     pub(super) links: Connections,
@@ -219,6 +221,7 @@ impl Shared {
             status: Mutex::new(status),
             changed: Condvar::new(),
             changes: watch::Sender::new(()),
+            role_changes: watch::Sender::new(()),
             fingerprints_due: watch::Sender::new(applied),
             callbacks: Callbacks::new(config_store),
             links,
@@ -406,7 +409,7 @@ impl Shared {
         }
 
         let update = std::mem::take(&mut state.status_update);
-        {
+        let has_new_role = {
             let mut status = self.status.lock();
             let fresh = status_of(&state.core);
             // The oldest wait for the disk lasts until the end of the log at its start is durable.
@@ -417,6 +420,9 @@ impl Shared {
                 _ => None,
             };
 
+            let has_new_role = fresh.role != status.role
+                || fresh.serving_epoch != status.serving_epoch
+                || update.failed.is_some();
             *status = Status {
                 unsynced_since: state.unsynced.map(|(since, _)| since),
                 last_join: update.last_join.or_else(|| status.last_join.take()),
@@ -428,9 +434,13 @@ impl Shared {
                 failure_cause: status.failure_cause,
                 ..fresh
             };
-        }
+            has_new_role
+        };
 
         self.notify_status();
+        if has_new_role {
+            self.role_changes.send(()).ok();
+        }
 
         // Only a committing epoch has progress. That includes one that is ending: all of its
         // records are committed, and the writers must learn that.
@@ -602,6 +612,7 @@ impl Shared {
         if self.with_state(|state| state.is_closed) {
             self.status.lock().failed.get_or_insert(text);
             self.notify_status();
+            self.role_changes.send(()).ok();
         }
     }
 
