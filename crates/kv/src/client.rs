@@ -312,7 +312,6 @@ impl Client {
             u32::try_from(self.shared.request_timeout.as_millis() * 9 / 10).unwrap_or(u32::MAX);
         match self.read(&Request::Read { key: key.into(), consistency, timeout_millis }).await? {
             Answer::Value(value) => Ok(value),
-            Answer::Refused { text } => Err(ClientError::Refused(text)),
             _ => Err(unexpected_answer()),
         }
     }
@@ -443,6 +442,7 @@ impl Client {
         let mut backoff = RETRY_BACKOFF;
         loop {
             match self.shared.request(body.clone(), deadline).await {
+                Ok(Answer::Refused { text }) => return Err(ClientError::Refused(text)),
                 Ok(Answer::Failed { text }) => return Err(ClientError::Unavailable(text)),
                 Ok(Answer::NotPrimary { .. } | Answer::Busy) => sleep(backoff.next_delay()).await,
                 Ok(Answer::Moved { .. }) => return Err(ClientError::Refused(moved_message())),

@@ -183,6 +183,7 @@ fn commands_that_need_the_key_value_store_refuse_and_change_nothing() {
         "kv put a 1",
         "kv get a",
         "kv count",
+        "kv serve --listen 127.0.0.1:0",
         "kv load rows.csv",
         "kv put a 1 --direct --content 0 --timeout 3",
         "backup export",

@@ -153,7 +153,7 @@ impl Router {
         }
         if self.routes.has_embedders_program() {
             let text = "an embedder's program serves this cluster, not the key-value store";
-            return client.answer(op, &Answer::Failed { text: text.to_owned() });
+            return client.answer(op, &Answer::Refused { text: text.to_owned() });
         }
         if request == Request::BucketOwners {
             let owners = self.routes.current().buckets.as_deref().map(BucketOwners::new);
