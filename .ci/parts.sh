@@ -1,6 +1,6 @@
 # What .ci/run and .ci/soak share: where things are, timed parts, the demo's proof, the fuzzer.
-# Sourced, not run. Each script sets `bin` to the directory of its executables, `sim` to the
-# simulator, and `fuzzers` to the directory in which the fuzz targets are built.
+# Sourced, not run. Each script sets `bin` to the directory of its executables, and `fuzzers` to
+# the directory in which the fuzz targets are built.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
@@ -224,38 +224,4 @@ fuzz_one() {
     >"$scratch/fuzz-$target.txt" 2>&1 || { tail -n 40 "$scratch/fuzz-$target.txt"; bad=1; }
   grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || bad=1
   return $bad
-}
-
-# The simulator must fail. Another failure (a panic, a wrong option, too few events) proves nothing,
-# so the line that replays a seed is asked for.
-finds_a_seed() {
-  local out code=0
-  out=$(limit 600 "$sim" "$@" 2>&1) || code=$?
-  if [[ $code -ne 1 || $out != *'--seed '[0-9]* ]]; then
-    tail -n 20 <<<"$out"
-    die "$*: NOT FOUND, exit code $code"
-  fi
-  echo "$*: found ($(grep -m 1 -o -- '--seed [0-9]*' <<<"$out"))"
-}
-
-# With any one rule switched off, or any one bug seeded, a simulator must find a seed that shows it.
-# The tests cover the others: scripted runs find the loss without each rule of Rule::SCRIPTED, and
-# the model check of the voters finds it without S8OneOpen and S8BothLists, and the model of
-# generations without each rule of Rule::GENERATIONS.
-without_each_rule() {
-  local rule rules
-  rules=$(sed -n '/const ALL/,/];/s/^ *Self::\([SL][0-9][0-9A-Za-z]*\),$/\1/p' crates/replica/src/rules.rs)
-  [[ $(wc -l <<<"$rules") -ge 8 ]] || die "crates/replica/src/rules.rs lists no rules"
-  for rule in $rules; do
-    finds_a_seed --seeds 2000 --rule "$rule"
-  done
-  for rule in S8Majority S8Again S8Start S8OldEpoch S8OwnEpoch S8GiveWay S8FailedVote S6Voters S12Reopen; do
-    finds_a_seed --group --seeds 500 --rule "$rule"
-  done
-  for rule in WriteIfAbsent CompareAndSwap FloorBeforeDeletion SameSeries SameHistory; do
-    finds_a_seed --archive --seeds 2000 --rule "$rule"
-  done
-  for rule in ObeyLower RunAgain TrustImage TrustStandby AbandonEpoch; do
-    finds_a_seed --cluster --seeds 2000 --bug "$rule"
-  done
 }

@@ -277,7 +277,7 @@ fn pages_name_only_what_is_there() {
     assert_none(&violations);
 }
 
-/// Returns the names of the tests that `.ci/run` runs, and of the parts of both CI scripts.
+/// Returns the names of the default and the slow tests, and of the parts of both CI scripts.
 fn tests_and_parts() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
 

@@ -1,4 +1,4 @@
-"""The ways in which PostgreSQL's primary is lost, with real servers. .ci/run runs these."""
+"""The ways in which PostgreSQL's primary is lost, with real servers. .ci/soak runs these."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""What `take-over` refuses, checks beforehand and undoes. .ci/soak runs these, and .ci/run some."""
+"""What `take-over` refuses, checks beforehand and undoes. .ci/soak runs these."""
 
 import signal
 from pathlib import Path

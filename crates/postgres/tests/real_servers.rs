@@ -1,4 +1,4 @@
-//! The cases of tests/postgresql/failovers.py and the guide, which `.ci/run` runs. They need
+//! The cases of tests/postgresql/failovers.py and the guide, as slow tests. They need
 //! Debian's `postgresql` and `python3-psycopg2`, and the binary `outrigger` of the same build:
 //! `cargo test --workspace --test real_servers -- --ignored`.
 
