@@ -591,10 +591,9 @@ impl Shared {
                 .replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes)
                 .map_err(ReplicaError::Disk)
         } else {
-            Err(ReplicaError::Down(
-                "the shutdown did not complete within 30 s; the next start recovers the log"
-                    .to_owned(),
-            ))
+            let text = "the shutdown did not complete within 30 s; the next start recovers the log";
+            self.publish_failure(text.to_owned());
+            Err(ReplicaError::Down(text.to_owned()))
         };
 
         state.disk.close();
@@ -610,10 +609,15 @@ impl Shared {
         self.push(Input::StoreFailed(text.clone()));
         // A core that is already closed ignores the event.
         if self.with_state(|state| state.is_closed) {
-            self.status.lock().failed.get_or_insert(text);
-            self.notify_status();
-            self.role_changes.send(()).ok();
+            self.publish_failure(text);
         }
+    }
+
+    /// Ends all waits for the status of a replica whose core takes no more steps.
+    fn publish_failure(&self, text: String) {
+        self.status.lock().failed.get_or_insert(text);
+        self.notify_status();
+        self.role_changes.send(()).ok();
     }
 
     /// Takes note that the store is durable up to `at`, so that log can be recycled.
