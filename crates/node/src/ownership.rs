@@ -153,6 +153,7 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
     let failed = |cause| Error::file("cannot be removed", dir, cause);
     if directory_owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
+        DataPart::store(dir).check_replaceable().map_err(io::Error::other).map_err(failed)?;
         crate::set_aside::preserve_kept(dir)?;
         remove_parts(dir).map_err(failed)?;
 
@@ -331,6 +332,11 @@ mod tests {
             write(&dir, "store/table");
         };
         create();
+        write(&dir, "store/neighbour/control-0");
+        remove_owned(&dir, OWN).unwrap_err();
+        assert!(!DataPart::log(&dir).is_vacant(), "a refusal comes before any change");
+        fs::remove_dir_all(dir.join("store/neighbour")).unwrap();
+
         write(&dir, "wal/outrigger-volume/rebuilding/wal/1");
         assert_eq!(remove_owned(&dir, OWN).unwrap(), Removal::Complete);
         for part in DataPart::both(&dir) {

@@ -122,6 +122,7 @@ impl<'a> DataPart<'a> {
             return Ok(());
         }
 
+        self.check_attached()?;
         self.check_replaceable()?;
         make_dir(&self.work_dir().join(name))?;
         self.steps_out(&self.path_in(name))?.iter().try_for_each(Step::run)
@@ -143,6 +144,7 @@ impl<'a> DataPart<'a> {
             return remove_all(&self.path());
         }
 
+        self.check_attached()?;
         self.check_replaceable()?;
         for name in self.entries(&self.path())? {
             remove_all(&self.path().join(name))?;

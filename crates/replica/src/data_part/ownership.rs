@@ -119,11 +119,10 @@ impl DataPart<'_> {
         Ok(())
     }
 
-    /// Fails unless all files of this part may be moved or deleted. A store may use any name, so it
-    /// would take along another replica that was placed on its volume.
-    pub(super) fn check_replaceable(self) -> Result<(), DiskError> {
-        self.check_attached()?;
-        if self.name != STORE || !self.is_volume() {
+    /// Fails if another replica was placed on the volume of this store. A store may use any name,
+    /// so moving or deleting its files would take that replica along.
+    pub fn check_replaceable(self) -> Result<(), DiskError> {
+        if self.name != STORE || !self.is_claimed() {
             return Ok(());
         }
 
@@ -199,8 +198,8 @@ impl DataPart<'_> {
         let Some(owner) = read_proof(&self.owner_path())? else { return Ok(()) };
         let owner = PathBuf::from(OsString::from_vec(owner));
 
-        let is_used = is_same_dir(&owner.join(self.name), &self.path());
-        if is_used && !is_same_dir(&owner, self.data_dir) {
+        let is_used = is_same_dir(&owner.join(self.name), &self.path())?;
+        if is_used && !is_same_dir(&owner, self.data_dir)? {
             return Err(VolumeError::Shared { volume: self.path(), owner });
         }
         Ok(())
@@ -236,21 +235,30 @@ impl DataPart<'_> {
 }
 
 /// Compares inodes, because a bind mount gives a directory a second canonical path.
-fn is_same_dir(first: &Path, second: &Path) -> bool {
-    let (Ok(first), Ok(second)) = (first.metadata(), second.metadata()) else { return false };
-    first.dev() == second.dev() && first.ino() == second.ino()
+fn is_same_dir(recorded: &Path, own: &Path) -> Result<bool, DiskError> {
+    let recorded = match recorded.metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        found => found.map_err(|error| failed(recorded, "check of the volume's owner", &error))?,
+    };
+    let own = own.metadata().map_err(|error| failed(own, "open", &error))?;
+    Ok(recorded.dev() == own.dev() && recorded.ino() == own.ino())
 }
 
 /// Returns a data directory or a volume at or below `path`. It follows no link, as a removal does not.
 fn find_replica(path: &Path) -> io::Result<Option<PathBuf>> {
-    if !path.symlink_metadata()?.is_dir() {
+    // The store may still be running, and remove its files meanwhile.
+    if !path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
         return Ok(None);
     }
     if path_exists(&path.join(VOLUME_DIR)) || path_exists(&path.join(FileId::Control(0).name())) {
         return Ok(Some(path.to_owned()));
     }
 
-    for entry in fs::read_dir(path)? {
+    let listing = match fs::read_dir(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        listing => listing?,
+    };
+    for entry in listing {
         if let Some(found) = find_replica(&entry?.path())? {
             return Ok(Some(found));
         }

@@ -131,6 +131,7 @@ impl StagingDir {
     ) -> Result<Self, VolumeError> {
         make_dir(dir)?;
         claim_volumes(dir)?;
+        DataPart::store(dir).check_replaceable()?;
 
         // The old log is not read, and may be missing.
         let mut instance_disk = open_disk(dir, dir, IfMissing::Fail)?;
