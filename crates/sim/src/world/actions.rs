@@ -156,10 +156,12 @@ impl<C: ControlPlane> World<C> {
 
         // A replica with lost commits still shows records that were accepted as lost.
         let is_checked = !self.nodes[node].shadow.holds_lost_commits;
-        match self.nodes[node].store.apply(to) {
-            Ok(_) if !is_checked => {}
-            Ok(effects) => self.check(node, |checker, _| checker.record_effects(node, &effects)),
+        let effects = match self.nodes[node].store.apply(to) {
+            Ok(effects) => effects,
             Err(error) => return self.record_violation(format!("node {node}: {error}")),
+        };
+        if is_checked {
+            self.check(node, |checker, _| checker.record_effects(node, &effects));
         }
 
         C::on_applied(self, node);
@@ -171,7 +173,7 @@ impl<C: ControlPlane> World<C> {
             let applied = self.nodes[node].store.applied();
             self.shard_of_mut(node).checker.record_visible(epoch, applied);
         }
-        self.answer_applied(node);
+        self.answer_applied(node, &effects);
     }
 
     fn close_store(&mut self, node: usize) {

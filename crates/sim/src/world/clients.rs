@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::node::Process;
 use super::rows::Write;
 use super::{ControlPlane, World};
-use crate::effects::{WriteId, WriteStatus};
+use crate::effects::{WriteEffect, WriteId, WriteStatus};
 use crate::rng::Rng;
 
 /// The number of rows that clients write.
@@ -60,6 +60,13 @@ impl Request {
 
     fn was_sent_before(&self) -> bool {
         self.attempt != Attempt::First
+    }
+
+    /// Returns whether all of its records took effect in a run with these `effects`.
+    fn is_among(&self, effects: &[WriteEffect]) -> bool {
+        self.records.iter().all(|record| {
+            effects.iter().any(|write| write.write_id == record.write_id && write.effect.is_some())
+        })
     }
 
     fn bodies(&self) -> Vec<Bytes> {
@@ -287,8 +294,8 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
-    /// Answers the writes that are committed and applied.
-    pub(super) fn answer_applied(&mut self, node: usize) {
+    /// Answers the writes that are committed and applied. `effects` are those of the last run.
+    pub(super) fn answer_applied(&mut self, node: usize, effects: &[WriteEffect]) {
         let applied = self.nodes[node].store.applied();
         let loss = self.shard_of(node).config.accepted_loss;
         while let Some(Process { committed, .. }) = &mut self.nodes[node].process
@@ -303,7 +310,14 @@ impl<C: ControlPlane> World<C> {
             }
 
             let status = self.check_write_status(node, &request);
-            let took_effect = status == WriteStatus::Applied;
+
+            // A real node keeps the reply when it applies the record. By the end of a long run, the
+            // client's later writes through another primary may have displaced it from the session.
+            let took_effect = match status {
+                WriteStatus::Applied => true,
+                WriteStatus::Forgotten => request.is_among(effects),
+                WriteStatus::Unknown | WriteStatus::Refused => false,
+            };
 
             // A write that was sent only once must have taken effect. For every other one the
             // status must be known by now.
