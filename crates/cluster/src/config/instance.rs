@@ -32,6 +32,9 @@ pub struct InstanceConfig {
     /// For a standby, the silence of the coordinator after which it takes over by itself.
     #[serde(default, with = "humantime_serde", skip_serializing_if = "Option::is_none")]
     pub coordinator_takeover: Option<Duration>,
+    /// For a coordinator, how long the cluster tolerates a silent instance.
+    #[serde(default, with = "humantime_serde")]
+    pub fts_probe_timeout: Duration,
     /// The number of shards that a restore has filled, which never start empty.
     pub restored_contents: u32,
     /// Whether the cluster file names a `program` for the shards.

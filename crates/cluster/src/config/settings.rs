@@ -49,7 +49,8 @@ outrigger_node::settings! {
         /// How many further refused probes it takes after the first before an instance counts as
         /// dead.
         fts_probe_retries: u32 = 1, in 0..=100;
-        /// How long an instance may be silent before it counts as dead.
+        /// How long an instance may be silent before it counts as dead. From its next start on, the
+        /// coordinator is as patient with the stream to its standby.
         fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
         /// How often a mirror may connect without catching up before it is excluded.
         fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
@@ -229,7 +230,8 @@ pub(crate) fn is_process_setting(shard: ShardId, name: &str) -> bool {
         LazyLock::new(|| [ReplicaSettings::table(), StoreSettings::table()].concat());
 
     if shard == CATALOG {
-        return ["coordinator_failover", "coordinator_takeover"].contains(&name);
+        return ["coordinator_failover", "coordinator_takeover", "fts_probe_timeout"]
+            .contains(&name);
     }
     name == RESTORED_SHARDS || OF_INSTANCES.iter().any(|setting| setting.name == name)
 }

@@ -60,7 +60,7 @@ pub(super) fn write(
 }
 
 fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig) -> InstanceConfig {
-    let ClusterSettings { coordinator_failover, coordinator_takeover, .. } =
+    let ClusterSettings { coordinator_failover, coordinator_takeover, fts_probe_timeout, .. } =
         listed_settings(&spec.settings);
     let restored = setting_number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
     let InstanceSpec { shard, instance, log, .. } = *spec;
@@ -77,6 +77,7 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
             CoordinatorFailover::Automatic => Some(coordinator_takeover),
             CoordinatorFailover::Manual => None,
         },
+        fts_probe_timeout,
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
         has_embedders_program: !spec.program.is_empty(),
         identity: Identity { cluster, shard, instance, log, segment_bytes },

@@ -335,6 +335,12 @@ fn open(
     let mut options = locked.options(listen, tls, config.agent.tcp);
     options.core.replica_stall_timeout = settings.disk_probe_timeout;
 
+    // A standby that is slow or far away could never join if its stream were closed sooner than
+    // other instances count as dead. It is still dropped before it would take over by itself.
+    let before_takeover = config.coordinator_takeover.unwrap_or(Duration::MAX) / 2;
+    let tolerated = config.fts_probe_timeout.min(before_takeover);
+    options.core.silence_timeout = options.core.silence_timeout.max(tolerated);
+
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
     // comes back by itself.
     options.core.startup_grace = Duration::ZERO;
