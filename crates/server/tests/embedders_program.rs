@@ -29,7 +29,8 @@ fn an_engine_keeps_its_commits_through_failovers_recoveries_and_restarts() {
     cluster.kill(2);
     assert!(client.0.blocking().next_primary(&first).unwrap().epoch > first.epoch);
     assert_eq!(client.add(0, 1), 6);
-    cluster.ask("recover -a").ok();
+    let found = cluster.ask("recover -a --json").json().pop().unwrap();
+    assert!(found["recovered"][0]["moved_bytes"].as_u64() > Some(0), "{found}");
     cluster.ask("recover -r -a").ok();
     assert_eq!(client.add(0, 1), 7);
 

@@ -247,7 +247,7 @@ pub struct AcceptedVersion {
 }
 
 /// How a replica caught up before it joined the in-sync set.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Join {
     /// The new member.
     pub replica: InstanceId,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ChunkHash, ChunkRange, ListedFile};
 use crate::generation::PrimaryHistory;
-use crate::runtime::{FingerprintRound, UnrepairedRange};
+use crate::runtime::{FingerprintRound, Join, UnrepairedRange};
 
 /// Maximum size of the blocks in a response outside a base backup, in bytes. A longer block is sent
 /// in parts.
@@ -297,6 +297,9 @@ pub struct ReplicaSummary {
     pub commit: Lsn,
     /// The applied LSN of the store.
     pub applied: Lsn,
+    /// On a primary, how the latest member caught up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_join: Option<Join>,
 }
 
 /// A block as one replica has it.

@@ -150,6 +150,7 @@ impl ReplicaSummary {
             durable: status.durable,
             commit: status.commit,
             applied: status.applied,
+            last_join: status.last_join,
         }
     }
 }

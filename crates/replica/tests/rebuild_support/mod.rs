@@ -230,6 +230,7 @@ impl LogSource for Primary {
             durable: self.log.durable(),
             commit: self.log.commit(),
             applied: self.store.applied(),
+            last_join: None,
         }
     }
 

@@ -25,6 +25,7 @@ impl LogSource for PeerLog<'_> {
             durable: core.map_or(Lsn::ZERO, |core| core.log().durable()),
             commit: core.map_or(Lsn::ZERO, |core| core.commit()),
             applied: core.map_or(Lsn::ZERO, |core| core.applied()),
+            last_join: None,
         }
     }
 

@@ -109,7 +109,7 @@ pub(super) fn check<S: StateStore, T: PartialEq + Debug + Send>(
         }
 
         expect_equal(what, &observe(&copy), &committed).map_err(|error| {
-            format!("{error}; by the WAL rule, nothing uncommitted may be there")
+            format!("the WAL rule allows only committed changes in a store's files, yet {error}")
         })?;
     }
     Ok(())

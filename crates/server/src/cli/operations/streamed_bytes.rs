@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::{CATALOG, Instance};
-use outrigger_kv::{Answer, ReplicaJoin, Request};
 use outrigger_net::Role;
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget, Service};
+use outrigger_net::rpc::{RpcClient, RpcTarget};
+use outrigger_replica::{Join, TransferRequest, TransferResponse};
 use tokio::time::{sleep, timeout};
 
 /// Time limit of the answer.
@@ -31,27 +31,22 @@ pub(super) async fn streamed_bytes(
         cluster: state.cluster,
         shard: replica.shard,
         instance: primary.instance,
-        role: Role::Client,
+        role: Role::Operator,
     };
     let joined = timeout(STATUS_TIMEOUT, last_join(client, &target)).await.ok()??;
-    (joined.instance == replica.instance.0).then_some(joined.wire_bytes)
+    (joined.replica == replica.instance).then_some(joined.wire_bytes)
 }
 
 /// Waits until the primary knows of a join. The coordinator knows first, because the primary acts
 /// on a configuration only once it is durable there.
-async fn last_join(client: &RpcClient, primary: &RpcTarget) -> Option<ReplicaJoin> {
+async fn last_join(client: &RpcClient, primary: &RpcTarget) -> Option<Join> {
+    let connection = client.connect(primary).await.ok()?;
     loop {
-        let Answer::Status(status) = ask(client, primary).await.ok()? else { return None };
-        if status.last_join.is_some() {
-            return status.last_join;
+        let answer = connection.call(&TransferRequest::Summary).await.ok()?;
+        let TransferResponse::Summary(summary) = answer else { return None };
+        if summary.last_join.is_some() {
+            return summary.last_join;
         }
         sleep(STATUS_TIMEOUT / 20).await;
     }
-}
-
-async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Answer, RpcError> {
-    let body = Request::Status { shard: None }.encode()?;
-    let connection = client.connect(target).await?;
-    let answer = connection.request(Service::Rows, body)?.wait().await?;
-    Ok(Answer::decode(answer)?)
 }
