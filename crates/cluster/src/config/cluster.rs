@@ -129,6 +129,13 @@ impl ClusterConfig {
         numbers
     }
 
+    /// Returns the settings that the first coordinator needs before there is a catalog.
+    pub fn coordinator_settings(&self) -> Vec<(String, u64)> {
+        let mut values = self.settings();
+        values.retain(|(name, _)| settings::is_process_setting(crate::CATALOG, name));
+        values
+    }
+
     fn check_settings(&self) -> Result<(), InvalidValue> {
         for (name, value) in &self.written_settings {
             let setting = Setting::find(settings::settings_table(), name)

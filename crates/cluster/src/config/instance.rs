@@ -33,8 +33,8 @@ pub struct InstanceConfig {
     #[serde(default, with = "humantime_serde", skip_serializing_if = "Option::is_none")]
     pub coordinator_takeover: Option<Duration>,
     /// For a coordinator, how long the cluster tolerates a silent instance.
-    #[serde(default, with = "humantime_serde")]
-    pub fts_probe_timeout: Duration,
+    #[serde(default, with = "humantime_serde", skip_serializing_if = "Option::is_none")]
+    pub fts_probe_timeout: Option<Duration>,
     /// The number of shards that a restore has filled, which never start empty.
     pub restored_contents: u32,
     /// Whether the cluster file names a `program` for the shards.

@@ -399,7 +399,7 @@ impl<'a> ClusterCreation<'a> {
             voters: self.voters(),
             source: Vec::new(),
             max_rate_bytes: 0,
-            settings: Vec::new(),
+            settings: self.config.coordinator_settings(),
             program: Vec::new(),
         };
 

@@ -77,7 +77,7 @@ fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig)
             CoordinatorFailover::Automatic => Some(coordinator_takeover),
             CoordinatorFailover::Manual => None,
         },
-        fts_probe_timeout,
+        fts_probe_timeout: (shard == CATALOG).then_some(fts_probe_timeout),
         restored_contents: u32::try_from(restored).unwrap_or(u32::MAX),
         has_embedders_program: !spec.program.is_empty(),
         identity: Identity { cluster, shard, instance, log, segment_bytes },

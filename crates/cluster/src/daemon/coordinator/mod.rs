@@ -338,7 +338,7 @@ fn open(
     // A standby that is slow or far away could never join if its stream were closed sooner than
     // other instances count as dead. It is still dropped before it would take over by itself.
     let before_takeover = config.coordinator_takeover.unwrap_or(Duration::MAX) / 2;
-    let tolerated = config.fts_probe_timeout.min(before_takeover);
+    let tolerated = config.fts_probe_timeout.unwrap_or_default().min(before_takeover);
     options.core.silence_timeout = options.core.silence_timeout.max(tolerated);
 
     // No grace period: failovers wait for the catalog's commits, and a standby that was dropped
