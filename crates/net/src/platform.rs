@@ -17,10 +17,6 @@ pub(crate) fn platform() -> &'static dyn Platform {
 }
 
 pub(crate) trait Platform {
-    /// Returns the largest send and receive buffer that a process may request, in bytes, or zero if
-    /// that is unknown.
-    fn max_buffers(&self) -> (u64, u64);
-
     fn set_unsent_bytes(&self, socket: &Socket, bytes: u32) -> io::Result<()>;
 
     fn set_user_timeout(&self, socket: &Socket, timeout: Duration) -> io::Result<()>;
@@ -31,10 +27,6 @@ pub(crate) trait Platform {
 struct Portable;
 
 impl Platform for Portable {
-    fn max_buffers(&self) -> (u64, u64) {
-        (0, 0)
-    }
-
     fn set_unsent_bytes(&self, _: &Socket, _: u32) -> io::Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -51,7 +43,6 @@ impl Platform for Portable {
 #[cfg(target_os = "linux")]
 mod linux {
     use std::io;
-    use std::sync::OnceLock;
     use std::time::Duration;
 
     use socket2::{Domain, Protocol, Socket, Type};
@@ -59,15 +50,6 @@ mod linux {
     pub(super) struct Linux;
 
     impl super::Platform for Linux {
-        fn max_buffers(&self) -> (u64, u64) {
-            static ALLOWED: OnceLock<(u64, u64)> = OnceLock::new();
-            let read = |name: &str| {
-                let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}"));
-                text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
-            };
-            *ALLOWED.get_or_init(|| (read("wmem_max"), read("rmem_max")))
-        }
-
         fn set_unsent_bytes(&self, socket: &Socket, bytes: u32) -> io::Result<()> {
             socket.set_tcp_notsent_lowat(bytes)
         }

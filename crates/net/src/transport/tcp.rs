@@ -26,17 +26,11 @@ const PROBES: u32 = 3;
 /// Options of TCP sockets, in addition to `TCP_NODELAY`, which is always set. Zero leaves a value
 /// to the kernel.
 ///
-/// The defaults are for 10 Gbit/s within one data centre. `docs/operating/settings.md` explains
-/// them, and has values for other links. On other systems than Linux, only `keepalive` applies.
+/// The kernel sizes the buffers of a socket, up to `net.ipv4.tcp_wmem` and `net.ipv4.tcp_rmem`. Raise
+/// those for a distant replica. On other systems than Linux, only `keepalive` applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TcpOptions {
-    /// Size of the kernel's send buffer in bytes. If it exceeds `net.core.wmem_max`, or with
-    /// `multipath`, the kernel chooses the size itself. Default 2 MiB.
-    pub send_buffer_bytes: u32,
-    /// Size of the kernel's receive buffer in bytes, with `net.core.rmem_max` as its limit. Default
-    /// 2 MiB.
-    pub receive_buffer_bytes: u32,
     /// Largest number of bytes in the send buffer that were not sent yet; urgent frames wait only
     /// for these. Default 512 KiB.
     pub unsent_bytes: u32,
@@ -56,8 +50,6 @@ pub struct TcpOptions {
 impl Default for TcpOptions {
     fn default() -> Self {
         Self {
-            send_buffer_bytes: 2 << 20,
-            receive_buffer_bytes: 2 << 20,
             unsent_bytes: 512 << 10,
             user_timeout: Duration::from_secs(30),
             keepalive: Duration::from_secs(10),
@@ -105,19 +97,7 @@ impl TcpOptions {
             }
         };
 
-        let size = |bytes: u32| usize::try_from(bytes).unwrap_or(usize::MAX);
-
-        // With fixed buffer sizes, an MPTCP connection stalls for seconds: the kernel must size the
-        // buffers of its subflows.
-        let (send, receive) = if self.multipath { (0, 0) } else { platform().max_buffers() };
         note("no-delay", socket.set_tcp_nodelay(true));
-        if (1..=send).contains(&u64::from(self.send_buffer_bytes)) {
-            note("send buffer", socket.set_send_buffer_size(size(self.send_buffer_bytes)));
-        }
-        if (1..=receive).contains(&u64::from(self.receive_buffer_bytes)) {
-            note("receive buffer", socket.set_recv_buffer_size(size(self.receive_buffer_bytes)));
-        }
-
         if self.unsent_bytes > 0 {
             note("not-sent-low-water", platform().set_unsent_bytes(&socket, self.unsent_bytes));
         }
@@ -202,7 +182,6 @@ mod tests {
     async fn a_socket_has_what_is_configured() {
         let options = TcpOptions { unsent_bytes: 70_000, ..TcpOptions::default() };
         let (stream, _other) = pair(&options, &options).await;
-        let before = SockRef::from(&stream).send_buffer_size().unwrap();
         options.apply_to(&stream);
 
         let socket = SockRef::from(&stream);
@@ -210,20 +189,19 @@ mod tests {
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_notsent_lowat().unwrap(), 70_000);
         assert_eq!(socket.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
-
-        // The buffer must never shrink.
-        let now = socket.send_buffer_size().unwrap();
-        assert!(now == before || now >= 2 << 20, "{before} and then {now}");
     }
 
+    /// Setting a size would switch the kernel's tuning off, and so limit a distant mirror.
     #[tokio::test]
-    async fn buffers_of_a_connection_over_several_networks_are_left_to_the_kernel() {
-        let options =
-            TcpOptions { multipath: true, send_buffer_bytes: 70_000, ..TcpOptions::default() };
+    async fn the_sizes_of_buffers_are_left_to_the_kernel() {
+        let options = TcpOptions::default();
         let (stream, _other) = pair(&options, &options).await;
-        let before = SockRef::from(&stream).send_buffer_size().unwrap();
+        let socket = SockRef::from(&stream);
+        let sizes = || [socket.send_buffer_size().unwrap(), socket.recv_buffer_size().unwrap()];
+
+        let before = sizes();
         options.apply_to(&stream);
-        assert_eq!(SockRef::from(&stream).send_buffer_size().unwrap(), before);
+        assert_eq!(sizes(), before);
     }
 
     #[tokio::test]
