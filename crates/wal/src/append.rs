@@ -408,6 +408,10 @@ impl Appender {
         inner.pending.clear();
     }
 
+    pub(crate) fn free_unused_buffers(&self) {
+        self.inner.lock().buffers.shrink();
+    }
+
     pub(crate) fn set_durable(&self, durable: Lsn) {
         self.durable.store(durable.0, Ordering::Relaxed);
     }

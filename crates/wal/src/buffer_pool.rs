@@ -20,12 +20,16 @@ use crate::platform::platform;
 const FIRST_BUFFER_BYTES: usize = 1 << 20;
 /// Size of the later buffers.
 const BUFFER_BYTES: usize = 4 << 20;
+/// The later buffers start at a multiple of this, so that they lie in whole huge pages.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// What is not needed for that alignment is never touched, and so takes no memory.
+const ALLOCATION_BYTES: usize = BUFFER_BYTES + HUGE_PAGE_BYTES;
 /// A larger block gets a dedicated buffer, which is freed together with the block.
 const MAX_SHARED_BLOCK_BYTES: usize = BUFFER_BYTES / 4;
 const _: () = assert!(MAX_SHARED_BLOCK_BYTES <= FIRST_BUFFER_BYTES);
 /// Number of used-up buffers that are remembered until their blocks were dropped. They have to hold
 /// more than a busy log keeps in memory, or else each is forgotten before it can be reused.
-const MAX_RETIRED_BUFFERS: usize = 14;
+const MAX_RETIRED_BUFFERS: usize = 16;
 
 /// Pool of page-aligned buffers, each shared by several blocks. Used-up buffers are kept oldest
 /// first, because their blocks are dropped in about that order.
@@ -75,7 +79,18 @@ impl BufferPool {
             self.has_shared = true;
             return align_to_page(BytesMut::with_capacity(FIRST_BUFFER_BYTES + PAGE));
         }
-        align_to_page(self.reuse().unwrap_or_else(|| platform().allocate(BUFFER_BYTES + PAGE)))
+        self.reuse().unwrap_or_else(|| {
+            let mut buffer = align(BytesMut::with_capacity(ALLOCATION_BYTES), HUGE_PAGE_BYTES);
+            platform().use_huge_pages(&mut buffer);
+            buffer
+        })
+    }
+
+    /// Frees the buffers that a burst has left unused, except for the next one.
+    pub(crate) fn shrink(&mut self) {
+        while self.retired.get(1).is_some_and(Bytes::is_unique) {
+            self.retired.pop_front();
+        }
     }
 
     /// Takes back the rest of the buffer before the latest one.
@@ -105,18 +120,35 @@ impl BufferPool {
         let at = self.retired.iter().position(Bytes::is_unique)?;
         let mut buffer = self.retired.remove(at)?.try_into_mut().ok()?;
         buffer.clear();
+        if buffer.try_reclaim(ALLOCATION_BYTES) {
+            return Some(align(buffer, HUGE_PAGE_BYTES));
+        }
+
         // The small first buffer is reused only if it is the only one.
-        let min_bytes = if self.retired.is_empty() { FIRST_BUFFER_BYTES } else { BUFFER_BYTES };
-        buffer.try_reclaim(min_bytes + PAGE).then_some(buffer)
+        let is_reused = self.retired.is_empty() && buffer.try_reclaim(FIRST_BUFFER_BYTES + PAGE);
+        is_reused.then(|| align_to_page(buffer))
     }
 }
 
-/// Returns the buffer from its first page boundary on.
-fn align_to_page(mut buffer: BytesMut) -> BytesMut {
-    let skip = buffer.as_ptr().align_offset(PAGE).min(PAGE);
+/// Returns a copy in whole pages, padded with zeros.
+pub(crate) fn copy_to_pages(bytes: &[u8]) -> Bytes {
+    let len = bytes.len().next_multiple_of(PAGE);
+    let mut pages = align_to_page(BytesMut::with_capacity(len + PAGE));
+    pages.extend_from_slice(bytes);
+    pages.resize(len, 0);
+    pages.freeze()
+}
+
+fn align_to_page(buffer: BytesMut) -> BytesMut {
+    align(buffer, PAGE)
+}
+
+/// Returns the buffer from the first multiple of `boundary` on.
+fn align(mut buffer: BytesMut, boundary: usize) -> BytesMut {
+    let skip = buffer.as_ptr().align_offset(boundary).min(boundary);
     // The capacity decides where blocks end, so it must not depend on the address. Otherwise one
     // seed of the simulator would have several runs.
-    let capacity = buffer.capacity().saturating_sub(PAGE);
+    let capacity = buffer.capacity().saturating_sub(boundary);
     let mut aligned = buffer.split_off(skip);
     drop(aligned.split_off(capacity));
     aligned
@@ -211,6 +243,10 @@ mod tests {
         }
 
         assert_eq!(places[1], places[2]);
+        assert!(places[2].iter().all(|place| place.is_multiple_of(HUGE_PAGE_BYTES)));
+
+        pool.shrink();
+        assert_eq!(pool.retired.len(), 1);
     }
 
     #[test]

@@ -166,7 +166,9 @@ impl Files {
                     at += part.len() as u64;
                 }
             }
-            DiskOp::Zero { file, at, len } => self.find(file)?.make_writable().zero(at, len),
+            DiskOp::Zero { file, at, len } | DiskOp::Allocate { file, at, len } => {
+                self.find(file)?.make_writable().zero(at, len)
+            }
             DiskOp::Create(file) => {
                 self.files.insert(file, FileBytes::Modified(SparseBytes::default()));
             }

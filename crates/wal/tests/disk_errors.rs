@@ -35,6 +35,7 @@ impl Fault {
                     io,
                     DiskOp::Write { .. }
                         | DiskOp::Zero { .. }
+                        | DiskOp::Allocate { .. }
                         | DiskOp::Create(_)
                         | DiskOp::Sync(_)
                 )

@@ -107,7 +107,7 @@ impl FaultRates {
 pub enum OpKind {
     /// `Read` and `ReadDevice`: they return nothing.
     Read,
-    /// `Write` and `Zero`: any prefix of the bytes may have been written.
+    /// `Write`, `Zero` and `Allocate`: any prefix of the bytes may have been written.
     Write,
     /// `Sync` and `SyncDir`: a part became durable, and everything counts as clean afterwards.
     Sync,
@@ -121,7 +121,9 @@ impl OpKind {
     pub const fn of(io: &DiskOp) -> Option<Self> {
         match io {
             DiskOp::Read { .. } | DiskOp::ReadDevice { .. } => Some(Self::Read),
-            DiskOp::Write { .. } | DiskOp::Zero { .. } => Some(Self::Write),
+            DiskOp::Write { .. } | DiskOp::Zero { .. } | DiskOp::Allocate { .. } => {
+                Some(Self::Write)
+            }
             DiskOp::Sync(_) | DiskOp::SyncDir(_) => Some(Self::Sync),
             DiskOp::Create(_) | DiskOp::Rename(..) | DiskOp::Remove(_) => Some(Self::Name),
             DiskOp::Len(_) | DiskOp::List(_) => None,

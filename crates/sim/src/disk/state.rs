@@ -212,7 +212,9 @@ impl DiskState {
             DiskOp::Write { dsync: true, .. } | DiskOp::Sync(_) | DiskOp::SyncDir(_) => {
                 &latency.sync_micros
             }
-            DiskOp::Write { .. } | DiskOp::Zero { .. } => &latency.write_micros,
+            DiskOp::Write { .. } | DiskOp::Zero { .. } | DiskOp::Allocate { .. } => {
+                &latency.write_micros
+            }
             DiskOp::Read { .. } | DiskOp::ReadDevice { .. } | DiskOp::Len(_) | DiskOp::List(_) => {
                 &latency.read_micros
             }
@@ -264,6 +266,7 @@ impl DiskState {
                 self.check_space(file, "zero", at, len)?;
                 self.find_mut(file)?.zero(at, len, stamp);
             }
+            DiskOp::Allocate { file, at, len } => self.allocate(file, at, len, stamp)?,
             DiskOp::Sync(file) => {
                 let (inode, snapshot) = snapshot.ok_or_else(|| not_found(file))?;
                 if let Some(file) = self.files.get_mut(&inode) {
@@ -316,7 +319,7 @@ impl DiskState {
                 self.rng = rng;
                 Err(io_error(file.name(), "write"))
             }
-            DiskOp::Zero { file, at, len } => {
+            DiskOp::Zero { file, at, len } | DiskOp::Allocate { file, at, len } => {
                 let part = self.rng.below(len.saturating_add(1));
                 self.check_space(file, "zero", at, part)?;
                 self.find_mut(file)?.zero(at, part, stamp);
@@ -357,7 +360,7 @@ impl DiskState {
                     target.write(at, &begun, stamp);
                 }
             }
-            DiskOp::Zero { file, at, len } => {
+            DiskOp::Zero { file, at, len } | DiskOp::Allocate { file, at, len } => {
                 let part = self.rng.below(len.saturating_add(1));
                 if self.check_space(file, "zero", at, part).is_ok()
                     && let Ok(target) = self.find_mut(file)
@@ -374,6 +377,24 @@ impl DiskState {
             }
             _ => {}
         }
+    }
+
+    /// Like `fallocate` on ext4, this keeps what it got when the disk fills up. A later write whose
+    /// extent is not converted before a power cut reads as zeros again, like any lost page.
+    fn allocate(&mut self, file: FileId, at: u64, len: u64, stamp: u64) -> Result<(), DiskError> {
+        let result = self.check_space(file, "allocate", at, len);
+        let len = match (&result, self.options.capacity_bytes) {
+            (Ok(()), _) => len,
+            (Err(DiskError::NoSpace { .. }), Some(capacity)) => {
+                capacity.saturating_sub(self.used_bytes()) / PAGE_BYTES * PAGE_BYTES
+            }
+            (Err(_), _) => return result,
+        };
+
+        let target = self.find_mut(file)?;
+        assert_eq!(at, target.cache().len(), "an allocation would leave old bytes, or a hole");
+        target.zero(at, len, stamp);
+        result
     }
 
     fn create(&mut self, name: FileId, stamp: u64) -> Result<(), DiskError> {

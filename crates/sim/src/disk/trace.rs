@@ -34,7 +34,7 @@ impl Trace {
                     self.add_bytes(part);
                 }
             }
-            DiskOp::Zero { file, at, len } => {
+            DiskOp::Zero { file, at, len } | DiskOp::Allocate { file, at, len } => {
                 self.add_file(3, *file);
                 self.add(*at);
                 self.add(*len);

@@ -299,9 +299,11 @@ const fn disk_activity(io: &DiskOp) -> Option<DiskActivity> {
         | DiskOp::Sync(FileId::Control(_) | FileId::ControlNew)
         | DiskOp::Create(FileId::Control(_) | FileId::ControlNew)
         | DiskOp::Rename(FileId::ControlNew, _) => Some(DiskActivity::ControlFile),
-        DiskOp::Create(_) | DiskOp::Rename(_, _) | DiskOp::Remove(_) | DiskOp::Zero { .. } => {
-            Some(DiskActivity::SegmentFiles)
-        }
+        DiskOp::Create(_)
+        | DiskOp::Rename(_, _)
+        | DiskOp::Remove(_)
+        | DiskOp::Zero { .. }
+        | DiskOp::Allocate { .. } => Some(DiskActivity::SegmentFiles),
         _ => None,
     }
 }

@@ -195,6 +195,18 @@ pub enum DiskOp {
         /// Number of bytes.
         len: u64,
     },
+    /// Extends a file with space that reads as zeros, without writing them where the file system
+    /// allows that (`fallocate`). The space is not durable before a `Sync`, and a failure may leave
+    /// a part of it. The first durable write to each page takes longer than after a `Zero`, because
+    /// it also changes the file's metadata.
+    Allocate {
+        /// The file.
+        file: FileId,
+        /// The current length of the file.
+        at: u64,
+        /// Number of bytes, more than zero.
+        len: u64,
+    },
     /// Makes all earlier writes to the file durable, its size included (`fdatasync`).
     Sync(FileId),
     /// Reads bytes; returns fewer than `len` at the end of the file.
@@ -237,7 +249,7 @@ pub enum DiskOp {
 /// Result of a completed operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiskOutput {
-    /// Success of `Write`, `Zero`, `Sync`, `Create`, `Rename`, `Remove` or `SyncDir`.
+    /// Success of `Write`, `Zero`, `Allocate`, `Sync`, `Create`, `Rename`, `Remove` or `SyncDir`.
     Done,
     /// The bytes of a `Read` or `ReadDevice`.
     Bytes(Bytes),

@@ -79,11 +79,12 @@ impl BlockBuilder {
         Self { bytes: buffer, record_count: 0, unpadded_len: None, payload_crc: None }
     }
 
-    /// Whether `framed` more bytes and the padding after them fit into the buffer.
+    /// Whether `framed` more bytes and the padding after them fit into the buffer. A page stays free
+    /// for the next header, which would otherwise move to new memory and leave the pool's buffer behind.
     pub(crate) fn has_space_for(&self, framed: u64) -> bool {
         let need = (self.bytes.len() as u64).saturating_add(framed);
         need.checked_next_multiple_of(PAGE_BYTES)
-            .is_some_and(|need| need <= self.bytes.capacity() as u64)
+            .is_some_and(|need| need < self.bytes.capacity() as u64)
     }
 
     /// Pads the block with zeros to the end of its last page, and returns the rest of its buffer.

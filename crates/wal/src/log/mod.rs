@@ -678,6 +678,7 @@ impl Log {
         let is_quiet = now.since(since) >= self.options.idle_time && self.is_settled();
         if is_quiet && !self.appender.has_pending() {
             self.appender.append_control(ControlBlock::Watermark);
+            self.appender.free_unused_buffers();
         }
     }
 

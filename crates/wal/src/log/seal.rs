@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{Log, WriteInFlight, next_op_id};
 use crate::append::PendingBlock;
+use crate::buffer_pool::copy_to_pages;
 use crate::disk::{DiskOp, FileId, OpId};
 use crate::format::{Block, EpochEntry, Kind, MAX_EPOCH_ENTRIES, Seal, SegmentHead};
 use crate::lsn::{Lsn, Micros, PAGE, PAGE_BYTES, RunningHash};
@@ -28,6 +29,9 @@ impl WriteBatch {
     fn push(&mut self, block: &Block) {
         if let Some(pages) = block.pages() {
             self.parts.push(pages.clone());
+        } else if block.kind() != Kind::Data {
+            // One unaligned part would make the disk copy the whole write.
+            self.parts.push(copy_to_pages(block.stored()));
         } else {
             self.parts.push(block.stored().clone());
             if block.padding_bytes() > 0 {

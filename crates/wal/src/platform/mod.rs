@@ -90,8 +90,12 @@ pub(crate) trait Platform {
     /// and not a signal later.
     fn populate(&self, file: &File, map: &Mmap, from: usize, bytes: usize) -> io::Result<()>;
 
-    /// Allocates a large buffer from which the disk will write.
-    fn allocate(&self, bytes: usize) -> BytesMut;
+    /// Reserves space in a file, and extends the file. Where there is no such call, this fails with
+    /// `NOSYS` or `OPNOTSUPP`.
+    fn allocate(&self, file: &File, at: u64, len: u64) -> Result<(), Errno>;
+
+    /// Asks for huge pages behind a buffer that starts at such a page.
+    fn use_huge_pages(&self, buffer: &mut BytesMut);
 
     /// Sleeps while `word` holds `seen`. It may return early.
     fn sleep_while(&self, word: &AtomicU32, seen: u32);

@@ -60,9 +60,11 @@ impl Platform for Portable {
         file.read_exact_at(&mut vec![0; bytes], from as u64)
     }
 
-    fn allocate(&self, bytes: usize) -> BytesMut {
-        BytesMut::with_capacity(bytes)
+    fn allocate(&self, _: &File, _: u64, _: u64) -> Result<(), Errno> {
+        Err(Errno::NOSYS)
     }
+
+    fn use_huge_pages(&self, _: &mut BytesMut) {}
 
     fn sleep_while(&self, word: &AtomicU32, seen: u32) {
         let sleepers = Sleepers::of(word);

@@ -125,7 +125,8 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     let (refusal, refusals) = mpsc::channel();
     let full = Arc::clone(&is_full);
     let fails = move |io: &DiskOp| {
-        let grows = matches!(io, DiskOp::Zero { file: FileId::Prepared(_), .. });
+        let grows =
+            matches!(io, DiskOp::Zero { file: FileId::Prepared(_), .. } | DiskOp::Allocate { .. });
         if !grows || !full.load(Ordering::Relaxed) {
             return None;
         }

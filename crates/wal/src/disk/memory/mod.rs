@@ -66,7 +66,7 @@ fn execute(files: &mut BTreeMap<FileId, SparseBytes>, io: DiskOp) -> Result<Disk
                 at += part.len() as u64;
             }
         }
-        DiskOp::Zero { file, at, len } => {
+        DiskOp::Zero { file, at, len } | DiskOp::Allocate { file, at, len } => {
             let bytes = find(files, file)?;
             check_end(file, "zero", at, Some(len))?;
             bytes.zero(at, len);

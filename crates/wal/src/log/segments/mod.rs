@@ -299,7 +299,8 @@ impl Segments {
 
         let segment = self.segment_to_create();
         if self.preallocation.is_none() && segment.is_some() {
-            self.preallocation = Some(Preallocation::new(self.new_spare(), self.segment_bytes));
+            self.preallocation =
+                Some(Preallocation::new(self.new_spare(), self.segment_bytes, end));
         }
 
         if let Some(preallocation) = &mut self.preallocation {

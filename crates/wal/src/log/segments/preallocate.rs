@@ -1,9 +1,12 @@
 //! Preallocation: writes a file of zeros for a segment, if no old file can be reused.
 //!
+//! A commit into written zeros changes no metadata of the file, so its fsync is shorter. That matters
+//! to small commits, whereas a bulk load would only lose half of the disk's bandwidth. So once the log
+//! grows faster than the zeros, or waits for the file, the rest of the file is only allocated.
+//!
 //! The zeros are written in chunks, one at a time:
 //! - The pace is at most twice the pace at which the log grows.
-//! - If the log would reach the file too early or already waits for it, the pace is that of the
-//!   disk.
+//! - If the log would reach the file too early, the pace is that of the disk.
 //! - While the log is idle, a chunk is still written now and then, so that the file gets finished.
 //!
 //! If the disk is full, the file is deleted and another one is tried, because a file whose sync
@@ -46,6 +49,8 @@ pub(super) struct Preallocation {
     running: Option<OpId>,
     /// Includes the chunk that is being written.
     filled_bytes: u64,
+    /// End of the log when the file was begun.
+    begun_at: Lsn,
     /// End of the log when the last chunk was started.
     last_write_end: Lsn,
     /// End of the log at the last call.
@@ -66,14 +71,15 @@ pub(super) enum PreallocationProgress {
 }
 
 impl Preallocation {
-    pub(super) const fn new(number: u32, segment_bytes: u64) -> Self {
+    pub(super) const fn new(number: u32, segment_bytes: u64, end: Lsn) -> Self {
         Self {
             number,
             segment_bytes,
             step: Step::Create,
             running: None,
             filled_bytes: 0,
-            last_write_end: Lsn::ZERO,
+            begun_at: end,
+            last_write_end: end,
             last_end: Lsn::ZERO,
             quiet_at: Micros(0),
         }
@@ -118,6 +124,11 @@ impl Preallocation {
             (Step::Sync, _) => DiskOp::Sync(file),
             (Step::Remove, _) => DiskOp::Remove(file),
             (Step::Create, Some(_)) => DiskOp::Create(file),
+            (Step::Zero, Some(headroom)) if headroom == 0 || self.is_outrun(end) => {
+                let len = self.left_bytes();
+                let at = std::mem::replace(&mut self.filled_bytes, self.segment_bytes);
+                DiskOp::Allocate { file, at, len }
+            }
             (Step::Zero, Some(headroom)) => {
                 let Some(due) = self.due_bytes(now, end, headroom) else { return };
                 let at = self.filled_bytes;
@@ -135,6 +146,12 @@ impl Preallocation {
         let op = next_op();
         self.running = Some(op);
         out.push((op, disk_op));
+    }
+
+    /// The zeros start at twice the pace of the log, so a large record now and then does not overtake
+    /// them.
+    fn is_outrun(&self, end: Lsn) -> bool {
+        end.since(self.begun_at) > self.filled_bytes.saturating_add(MAX_CHUNK_BYTES)
     }
 
     const fn left_bytes(&self) -> u64 {

@@ -81,6 +81,7 @@ fn describe(io: &DiskOp) -> String {
     match io {
         DiskOp::Create(file) => format!("create {file}"),
         DiskOp::Zero { file, .. } => format!("zero {file}"),
+        DiskOp::Allocate { file, .. } => format!("allocate {file}"),
         DiskOp::Sync(file) => format!("sync {file}"),
         DiskOp::Rename(from, to) => format!("{from} -> {to}"),
         DiskOp::SyncDir(Dir::Log) => "sync directory".to_owned(),
@@ -223,6 +224,51 @@ fn preallocation_runs_at_full_speed_when_the_log_needs_the_file() {
         harness.settle(end);
         assert!(harness.segments.is_ready(1), "{end}");
     }
+}
+
+#[test]
+fn a_log_that_outruns_the_zeros_writes_none() {
+    let mut harness = Harness::new(0..1, 2);
+    for end in (0..4 * SIZE).step_by(1 << 20) {
+        assert!(harness.segments.is_ready(end / SIZE), "the log waits at {end}");
+        harness.prepare(end);
+        harness.complete(Ok(DiskOutput::Done));
+    }
+
+    assert_eq!(harness.zeros(), 0);
+    let steps =
+        ["create", "allocate", "sync"].map(|step| format!("{step} {}", FileId::Prepared(0)));
+    assert_eq!(harness.completed_ops[..3], steps);
+}
+
+#[test]
+fn small_commits_keep_their_zeros_despite_a_large_record() {
+    let mut harness = Harness::new(0..1, 2);
+    for end in (0..2 * MIB).chain(3 * MIB..SIZE).step_by(4096) {
+        harness.settle(end);
+    }
+
+    assert!(harness.segments.is_ready(1));
+    assert!(!harness.completed_ops.iter().any(|op| op.starts_with("allocate")));
+}
+
+#[test]
+fn an_allocation_on_a_full_disk_is_given_back_and_retried() {
+    let mut harness = Harness::new(0..1, 2);
+    for result in [Ok(DiskOutput::Done), Err(full())] {
+        harness.prepare(SIZE);
+        harness.complete(result);
+    }
+    harness.settle(SIZE);
+
+    let steps =
+        ["create", "allocate", "remove"].map(|step| format!("{step} {}", FileId::Prepared(0)));
+    assert_eq!(harness.completed_ops, steps);
+    assert_eq!(harness.segments.fault(), Some(&full()));
+
+    harness.now = harness.segments.deadline().expect("a retry is scheduled");
+    harness.settle(SIZE);
+    assert!(harness.segments.is_ready(1));
 }
 
 #[test]

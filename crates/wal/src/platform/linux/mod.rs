@@ -97,8 +97,12 @@ impl Platform for Linux {
         map.advise_range(memmap2::Advice::PopulateRead, from, bytes)
     }
 
-    fn allocate(&self, bytes: usize) -> BytesMut {
-        huge_pages::allocate(bytes)
+    fn allocate(&self, file: &File, at: u64, len: u64) -> Result<(), Errno> {
+        fallocate(file, FallocateFlags::empty(), at, len)
+    }
+
+    fn use_huge_pages(&self, buffer: &mut BytesMut) {
+        huge_pages::advise(buffer);
     }
 
     fn sleep_while(&self, word: &AtomicU32, seen: u32) {

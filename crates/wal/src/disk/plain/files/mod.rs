@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
+use rustix::io::{Errno, retry_on_intr};
 
 use super::PlainOptions;
 use super::directory::{OpenDirectory, make_dir};
@@ -24,6 +25,7 @@ use crate::disk::plain::aligned::AlignedBuffers;
 use crate::disk::probe::PROBE_NAME;
 use crate::disk::volume::{SAVED_NAME, is_volume_entry};
 use crate::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId};
+use crate::platform::platform;
 
 mod durable;
 mod handles;
@@ -111,6 +113,12 @@ impl Files {
                 self.with_file(*file, "zero", |handle| {
                     handle.unsynced.store(true, Ordering::Relaxed);
                     zero(self.direct_for_zeros(*file, handle, *at, *len), *at, *len)
+                })?;
+            }
+            DiskOp::Allocate { file, at, len } => {
+                self.with_file(*file, "allocate", |handle| {
+                    handle.unsynced.store(true, Ordering::Relaxed);
+                    allocate(self.direct_for_zeros(*file, handle, *at, *len), *at, *len)
                 })?;
             }
             DiskOp::Sync(file) => self.with_file(*file, "sync", |handle| {
@@ -354,6 +362,16 @@ fn end_of_write(at: u64, len: u64) -> io::Result<u64> {
     at.checked_add(len)
         .filter(|end| i64::try_from(*end).is_ok())
         .ok_or_else(|| io::Error::from(ErrorKind::FileTooLarge))
+}
+
+fn allocate(file: &File, at: u64, len: u64) -> io::Result<()> {
+    end_of_write(at, len)?;
+    match retry_on_intr(|| platform().allocate(file, at, len)) {
+        // A sparse file would not do, because a full disk would then show in the middle of a record.
+        // Some file systems and seccomp filters refuse the call with `INVAL` or `PERM`.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => zero(file, at, len),
+        result => Ok(result?),
+    }
 }
 
 fn zero(file: &File, at: u64, len: u64) -> io::Result<()> {
