@@ -18,7 +18,7 @@ def prepare():
 def measure(program, directory, rounds):
     cases = []
     for case in report(program, "--engines=outrigger-3,openraft", "--writers=1,16,128,1024",
-                       "--seconds=1", "--rounds", rounds, "--dir", directory):
+                       "--seconds=3", "--rounds", rounds, "--dir", directory):
         turns = dict(zip(ENGINES, column(case["engines"], "turns")))
         cases.append({"writers": case["writers"]} | turns)
     return {"beside": pinned_version(PACKAGE, "openraft"), "cases": cases}

@@ -24,7 +24,7 @@ def report(*command):
     """Runs a benchmark and returns its cases, without the digits that are only noise."""
     os.sync()
     text = output(*command, "--json")
-    return json.loads(text, parse_float=lambda number: round(float(number), 1))["cases"]
+    return json.loads(text, parse_float=lambda number: round(float(number), 2))["cases"]
 
 
 def build(package):

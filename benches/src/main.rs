@@ -1,12 +1,6 @@
-//! The binary `outrigger-bench`.
+//! The binary `outrigger-bench`. It uses the system's allocator, as most embedders do.
 
 use std::process::ExitCode;
-
-use mimalloc::MiMalloc;
-
-/// The server's allocator, so that the figures are those of the server.
-#[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     outrigger_bench::main()

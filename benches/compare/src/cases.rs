@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::engine::{AnyError, Engine, Purpose};
 
 /// The duration of a turn with several threads.
-const TURN: Duration = Duration::from_millis(500);
+const TURN: Duration = Duration::from_secs(2);
 /// The bytes that a bulk turn writes and a scan reads.
 const BULK_BYTES: u64 = 512 << 20;
 /// The record size for files that are only written to be overwritten.

@@ -14,7 +14,7 @@ use super::raw::{RunLimit, WriteMethod, WritePattern};
 use super::row::Row;
 
 /// Time of one of our rounds. All baseline methods together get twice as much.
-pub(super) const ROUND_TIME: Duration = Duration::from_millis(300);
+pub(super) const ROUND_TIME: Duration = Duration::from_secs(1);
 
 /// Environment of a measurement, which can also run the baselines.
 pub(super) trait BaselineRunner {

@@ -15,6 +15,7 @@ pub(crate) mod chaos;
 mod cluster;
 mod comparison;
 mod concurrency;
+mod counts;
 mod cpu_time;
 #[cfg(feature = "cluster")]
 mod distance;

@@ -4,6 +4,7 @@ use outrigger_testkit::Error;
 use serde::Serialize;
 
 use super::comparison::median;
+use super::counts::{Counter, Counts};
 use super::load_average;
 use crate::output::{Verdict, print_json, print_line};
 
@@ -38,6 +39,7 @@ pub(super) struct Row {
     pub(super) ratios: Vec<f64>,
     /// Our value and the baseline's in each round, if the case keeps them.
     pub(super) rounds: Vec<(f64, f64)>,
+    pub(super) counts: Counts,
     pub(super) aim: Aim,
     pub(super) note: Option<String>,
 }
@@ -54,6 +56,8 @@ struct JsonRow {
     ratios: Vec<f64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rounds: Vec<(f64, f64)>,
+    #[serde(flatten)]
+    counts: Counts,
     aim: String,
     reached: Option<bool>,
     raw_method: Option<String>,
@@ -81,6 +85,10 @@ impl Row {
         let rounds: Vec<_> = ours.iter().copied().zip(baseline.iter().copied()).collect();
         let ratios = rounds.iter().map(|(ours, baseline)| ours / baseline).collect();
         Self { ours: median(ours), raw: Some(median(baseline)), ratios, rounds, ..Self::default() }
+    }
+
+    pub(super) fn with_counts(self, counter: Counter) -> Self {
+        Self { counts: counter.counts(), ..self }
     }
 
     pub(super) fn with_aim(self, unit: &'static str, aim: Aim) -> Self {
@@ -116,6 +124,7 @@ impl Row {
             ratio,
             ratios: self.ratios,
             rounds: self.rounds,
+            counts: self.counts,
             aim,
             reached,
             raw_method: self.raw_method,
@@ -148,7 +157,8 @@ impl JsonRow {
             self.aim,
         ))?;
 
-        for more in self.raw_method.iter().chain(&self.note) {
+        let counts = Some(self.counts.to_string()).filter(|text| !text.is_empty());
+        for more in self.raw_method.iter().chain(&counts).chain(&self.note) {
             print_line(format_args!("    {more}"))?;
         }
         Ok(())

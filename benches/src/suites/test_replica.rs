@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, Tls};
 use outrigger_replica::{
-    ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, Snapshot, StateStore, StoreError,
+    ConfigSink, ConfigStore, CoreOptions, Identity, Replica, ReplicaOptions, Snapshot, StateStore,
+    StoreError,
 };
 use outrigger_testkit::{Error, error_at};
 use outrigger_wal::format::Record;
@@ -15,8 +16,6 @@ use parking_lot::Mutex;
 
 /// The default size of a segment.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Log that a replica retains although nobody needs it.
-pub(super) const RETAINED_BYTES: u64 = 256 << 20;
 
 /// Replica on this side.
 pub(super) const PRIMARY: InstanceId = InstanceId(1);
@@ -30,6 +29,11 @@ pub(super) struct LinkOptions {
     pub(super) compress: Compress,
     /// Use several networks at once (MPTCP).
     pub(super) multipath: bool,
+}
+
+/// Returns how much log a replica retains by default, although nobody needs it.
+pub(super) fn retained_bytes() -> u64 {
+    CoreOptions::default().retain_bytes
 }
 
 /// Creates and opens a replica in `home`.
@@ -63,9 +67,7 @@ pub(super) fn create(
     };
     Replica::init(home, identity).map_err(failed)?;
 
-    let mut options = ReplicaOptions::new(home, listen);
-    options.core.retain_bytes = RETAINED_BYTES;
-    Ok(options)
+    Ok(ReplicaOptions::new(home, listen))
 }
 
 /// Configuration store in memory. The mirror's is empty, and the mirror follows the primary that

@@ -3,9 +3,11 @@
 use std::time::Instant;
 
 use outrigger_testkit::Error;
+use outrigger_wal::Wal;
 
-use super::fixture::{BULK_BYTES, Fixture, RAW_BYTES};
+use super::fixture::{BULK_BYTES, Fixture, RAW_BYTES, fill, syncs, wal_options};
 use crate::suites::comparison::{Baseline, Better, compare_with_baseline, median};
+use crate::suites::counts::Counter;
 use crate::suites::cpu_time::{NO_CLOCK_RATE, clock_hertz, cpu_time};
 use crate::suites::latency::as_f64;
 use crate::suites::raw::{MAX_WRITE_BYTES, WriteMethod, WritePattern};
@@ -19,6 +21,38 @@ const MAX_CYCLES_PER_RECORD: f64 = 120.0;
 
 /// Measures megabytes of records per second.
 pub(super) fn rate(fixture: &Fixture) -> Result<Row, Error> {
+    let row =
+        compare_rate(fixture, |counter| round(&fixture.wal, counter, || fixture.fill(BULK_BYTES)))?;
+    Ok(row.with_aim("MB/s", Aim::RatioAtLeast(0.85)))
+}
+
+/// The same for a log that has no segments to recycle. The baseline overwrites its file.
+pub(super) fn rate_of_new_log(fixture: &Fixture) -> Result<Row, Error> {
+    let dir = fixture.case_dir("new");
+    let row = compare_rate(fixture, |counter| {
+        let wal = Wal::open(&dir, &wal_options())?;
+        let rate = round(&wal, counter, || Ok(fill(&wal, BULK_BYTES)?))?;
+        wal.close()?;
+        fixture.remove_dir(&dir)?;
+        Ok(rate)
+    })?;
+    Ok(row.with_aim("MB/s", Aim::RatioAtLeast(0.6)))
+}
+
+fn round(
+    wal: &Wal,
+    counter: &mut Counter,
+    fill: impl FnOnce() -> Result<(), Error>,
+) -> Result<f64, Error> {
+    let began = Instant::now();
+    counter.run(|| syncs(wal), || Ok((BULK_BYTES / RECORD_BYTES, fill()?)))?;
+    Ok(as_f64(BULK_BYTES) / 1e6 / began.elapsed().as_secs_f64())
+}
+
+fn compare_rate(
+    fixture: &Fixture,
+    run_ours: impl Fn(&mut Counter) -> Result<f64, Error>,
+) -> Result<Row, Error> {
     let pattern = |in_flight| WritePattern { write_bytes: MAX_WRITE_BYTES, in_flight };
     let raw = Baseline {
         methods: &WriteMethod::ALL,
@@ -31,12 +65,9 @@ pub(super) fn rate(fixture: &Fixture) -> Result<Row, Error> {
         },
     };
 
-    let row = compare_with_baseline(fixture, Better::Higher, &raw, || {
-        let began = Instant::now();
-        fixture.fill(BULK_BYTES)?;
-        Ok(as_f64(BULK_BYTES) / 1e6 / began.elapsed().as_secs_f64())
-    })?;
-    Ok(row.with_aim("MB/s", Aim::RatioAtLeast(0.75)))
+    let mut counter = Counter::new(RECORD_BYTES.try_into()?);
+    let row = compare_with_baseline(fixture, Better::Higher, &raw, || run_ours(&mut counter))?;
+    Ok(row.with_counts(counter))
 }
 
 /// Measures CPU cycles per record.

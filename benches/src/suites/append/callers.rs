@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use outrigger_testkit::Error;
 use outrigger_wal::{Lsn, Wal};
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, syncs};
 use crate::suites::comparison::{Baseline, Better, ROUND_TIME, compare_with_baseline};
 use crate::suites::concurrency::run_concurrently;
+use crate::suites::counts::Counter;
 use crate::suites::latency::as_f64;
 use crate::suites::raw::WriteMethod;
 use crate::suites::row::{Aim, Row};
@@ -27,6 +28,10 @@ pub(super) fn append_then_wait(fixture: &Fixture) -> Result<Row, Error> {
 /// Measures a caller that does both in one call, which may write the record itself.
 pub(super) fn append_durable(fixture: &Fixture) -> Result<Row, Error> {
     Ok(median_latency(fixture, in_one_call)?.with_aim("us", Aim::RatioAtMost(1.1)))
+}
+
+pub(super) fn threads_8(fixture: &Fixture) -> Result<Row, Error> {
+    threads(fixture, 8, 128)
 }
 
 pub(super) fn threads_64(fixture: &Fixture) -> Result<Row, Error> {
@@ -73,12 +78,16 @@ fn threads(fixture: &Fixture, threads: u32, record_bytes: usize) -> Result<Row, 
         },
     };
 
-    let row = compare_with_baseline(fixture, Better::Higher, &raw, || {
+    let load = || {
         let measured =
             run_concurrently(threads, || run_caller(fixture, in_one_call, record_bytes))?;
-        Ok(measured.stats().rate_per_s)
+        Ok((measured.count(), measured.stats().rate_per_s))
+    };
+    let mut counter = Counter::new(record_bytes);
+    let row = compare_with_baseline(fixture, Better::Higher, &raw, || {
+        counter.run(|| syncs(&fixture.wal), load)
     })?;
-    Ok(row.with_aim("appends/s", Aim::Informational))
+    Ok(row.with_counts(counter).with_aim("appends/s", Aim::Informational))
 }
 
 /// Appends from one thread for one round.

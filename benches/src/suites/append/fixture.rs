@@ -155,6 +155,10 @@ impl BaselineRunner for Fixture {
     }
 }
 
+pub(super) fn syncs(wal: &Wal) -> u64 {
+    wal.writes().unwrap_or(0)
+}
+
 /// Returns the options of every log in the suite: the defaults.
 pub(super) fn wal_options() -> WalOptions {
     WalOptions { create: true, ..WalOptions::default() }

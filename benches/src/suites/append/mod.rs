@@ -2,8 +2,8 @@
 //! the same run.
 //!
 //! Our rounds alternate with those of the baseline in one process. The baseline is the best raw
-//! method, with as many bytes in flight as our log has. Segments were written before, and at most 2
-//! GiB of them are kept.
+//! method, with as many bytes in flight as our log has. The log recycles its segments unless a case
+//! says that it is new, and at most 2 GiB of them are kept.
 
 mod bulk;
 mod callers;
@@ -45,9 +45,10 @@ struct Case {
     measure: fn(&Fixture) -> Result<Row, Error>,
 }
 
-const CASES: [Case; 15] = [
+const CASES: [Case; 17] = [
     Case { name: "1 caller, 128 B, p50", measure: callers::append_then_wait },
     Case { name: "1 caller, append_durable, 128 B, p50", measure: callers::append_durable },
+    Case { name: "8 threads, 128 B", measure: callers::threads_8 },
     Case { name: "64 threads, 128 B", measure: callers::threads_64 },
     Case { name: "256 threads, 128 B", measure: callers::threads_256 },
     Case { name: "64 threads, 16 KiB", measure: callers::threads_64_large },
@@ -55,6 +56,7 @@ const CASES: [Case; 15] = [
     Case { name: "256 in flight, 1 KiB", measure: in_flight::large },
     Case { name: "half load, 128 B, p99", measure: half_load::p99 },
     Case { name: "bulk, 1 KiB", measure: bulk::rate },
+    Case { name: "bulk, 1 KiB, new log", measure: bulk::rate_of_new_log },
     Case { name: "bulk, 1 KiB, processor time", measure: bulk::cpu_cycles },
     Case { name: "scan, 1 KiB, in the page cache", measure: scan::cached },
     Case { name: "scan, 1 KiB, cold", measure: scan::uncached },

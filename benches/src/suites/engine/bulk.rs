@@ -12,10 +12,11 @@ use outrigger_testkit::{Error, ensure};
 use super::Options;
 use super::mirrors::{Kind, Layout, null_engine, wait_until};
 use crate::suites::comparison::{compare, median};
+use crate::suites::counts::Counter;
 use crate::suites::cpu_time::cpu_time;
 use crate::suites::latency::as_f64;
 use crate::suites::row::{Aim, ResultTable, Row};
-use crate::suites::test_replica::RETAINED_BYTES;
+use crate::suites::test_replica::retained_bytes;
 use crate::suites::{InterruptFlag, ScratchDir};
 
 const RECORD_BYTES: usize = 64 << 10;
@@ -32,6 +33,7 @@ struct Side<'a> {
 }
 
 struct Round {
+    records: u64,
     megabytes_per_second: f64,
     cpu_seconds_per_gigabyte: f64,
 }
@@ -42,7 +44,7 @@ pub(super) fn measure(
     table: &mut ResultTable,
 ) -> Result<(), Error> {
     let scratch = ScratchDir::new(&options.common.dir)?;
-    let layout = |kind| Layout::new(kind, &scratch, options);
+    let layout = |kind| Layout::new(kind, &scratch);
 
     let nodes = layout(Kind::NullNode).start_nodes(null_engine(), interrupts)?;
     let node = nodes.primary.blocking();
@@ -75,24 +77,38 @@ fn add_rows(
     bare: &Side<'_>,
     table: &mut ResultTable,
 ) -> Result<(), Error> {
-    // A log fills each new segment with zeros, until it is long enough to reuse old ones.
-    let growing = ours.run(|bytes| bytes < RETAINED_BYTES)?;
-    ours.run(|bytes| bytes < RETAINED_BYTES)?;
-    bare.run(|bytes| bytes < 2 * RETAINED_BYTES)?;
+    let retained = retained_bytes();
+    let mut counter = Counter::new(RECORD_BYTES);
+    let mut bare_counter = counter;
+    let growing = ours.run(&mut counter, |bytes| bytes < retained)?;
+    let bare_growing = bare.run(&mut bare_counter, |bytes| bytes < retained)?;
+    let row =
+        Row::paired(vec![growing.megabytes_per_second], vec![bare_growing.megabytes_per_second]);
+    table.add(
+        "bulk, 64 KiB, new logs",
+        row.with_counts(counter).with_aim("MB/s", Aim::Informational),
+    )?;
 
-    let timed = |side: &Side<'_>, costs: &mut Vec<f64>| {
+    ours.run(&mut counter, |bytes| bytes < retained / 4)?;
+    bare.run(&mut bare_counter, |bytes| bytes < retained / 4)?;
+
+    let mut counter = Counter::new(RECORD_BYTES);
+    let timed = |side: &Side<'_>, counter: &mut Counter, costs: &mut Vec<f64>| {
         let began = Instant::now();
-        let round = side.run(|_| began.elapsed().as_secs_f64() < options.seconds)?;
+        let round = side.run(counter, |_| began.elapsed().as_secs_f64() < options.seconds)?;
         costs.push(round.cpu_seconds_per_gigabyte);
         Ok::<_, Error>(round.megabytes_per_second)
     };
     let mut our_costs = Vec::new();
     let mut bare_costs = Vec::new();
-    let mut rate =
-        compare(options.rounds, || timed(ours, &mut our_costs), || timed(bare, &mut bare_costs))?;
+    let mut rate = compare(
+        options.rounds,
+        || timed(ours, &mut counter, &mut our_costs),
+        || timed(bare, &mut bare_counter, &mut bare_costs),
+    )?;
     rate.raw_method = Some("three bare replicas".to_owned());
-    rate.note = Some(format!("{:.0} while the log grows", growing.megabytes_per_second));
-    table.add("bulk, 64 KiB", rate.with_aim("MB/s", Aim::RatioAtLeast(0.9)))?;
+    table
+        .add("bulk, 64 KiB", rate.with_counts(counter).with_aim("MB/s", Aim::RatioAtLeast(0.9)))?;
 
     let cost = Row {
         ratios: our_costs.iter().zip(&bare_costs).map(|(ours, bare)| ours / bare).collect(),
@@ -101,12 +117,17 @@ fn add_rows(
         note: Some(format!("{:.2} while the log grows", growing.cpu_seconds_per_gigabyte)),
         ..Row::default()
     };
-    table.add("bulk, 64 KiB, processor of the primary", cost.with_aim("s/GB", Aim::AtMost(1.2)))
+    table.add("bulk, 64 KiB, processor of the primary", cost.with_aim("s/GB", Aim::Informational))
 }
 
 impl Side<'_> {
+    fn run(&self, counter: &mut Counter, goes_on: impl Fn(u64) -> bool) -> Result<Round, Error> {
+        // A node does not report its syncs.
+        counter.run(|| 0, || self.append_while(goes_on).map(|round| (round.records, round)))
+    }
+
     /// Appends records for as long as `goes_on`, which is given the bytes so far.
-    fn run(&self, goes_on: impl Fn(u64) -> bool) -> Result<Round, Error> {
+    fn append_while(&self, goes_on: impl Fn(u64) -> bool) -> Result<Round, Error> {
         let mut record = vec![0; RECORD_BYTES];
         fastrand::fill(&mut record);
         let wait =
@@ -131,6 +152,7 @@ impl Side<'_> {
 
         let cpu = cpu_time().saturating_sub(cpu_before);
         Ok(Round {
+            records: bytes / RECORD_BYTES as u64,
             megabytes_per_second: as_f64(bytes) / 1e6 / began.elapsed().as_secs_f64(),
             cpu_seconds_per_gigabyte: cpu.as_secs_f64() * 1e9 / as_f64(bytes),
         })

@@ -11,10 +11,9 @@ use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, Process, TIMEOUT};
 use outrigger_wal::InstanceId;
 
-use super::Options;
 use super::database::Database;
 use crate::output::{Verdict, announce, log_to_stderr};
-use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, NullStore, RETAINED_BYTES};
+use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, NullStore};
 use crate::suites::{InterruptFlag, ScratchDir, addresses};
 
 const COPIES: usize = 3;
@@ -35,8 +34,6 @@ pub(super) struct Layout {
     dir: PathBuf,
     #[arg(value_delimiter = ',')]
     peers: Vec<String>,
-    #[arg(long)]
-    segment_mib: u32,
 }
 
 #[derive(Debug, Args)]
@@ -57,12 +54,11 @@ pub(super) struct Mirrored<P> {
 }
 
 impl Layout {
-    pub(super) fn new(kind: Kind, scratch: &ScratchDir, options: &Options) -> Self {
+    pub(super) fn new(kind: Kind, scratch: &ScratchDir) -> Self {
         Self {
             kind,
             dir: scratch.path().join(format!("{kind:?}")),
             peers: addresses(7461 + 10 * kind as u16),
-            segment_mib: options.segment_mib,
         }
     }
 
@@ -110,7 +106,6 @@ impl Layout {
             let mut command = Command::new(std::env::current_exe()?);
             command.args(["engine-mirror", kind.get_name()]).arg(&self.dir);
             command.arg(self.peers.join(",")).arg(format!("--index={index}"));
-            command.arg(format!("--segment-mib={}", self.segment_mib));
             Process::start(command, &self.dir.join(format!("{index}.log")))
         };
         (1..COPIES).map(start).collect()
@@ -124,8 +119,6 @@ impl Layout {
         let dir = self.dir.join(index.to_string());
         let mut config = NodeConfig::new(dir, &self.peers[index], &self.peers);
         config.init = index == 0;
-        config.settings.retain_bytes = RETAINED_BYTES;
-        config.segment_bytes = u64::from(self.segment_mib) << 20;
         Ok(Node::open_with_blocking(config, engine)?)
     }
 

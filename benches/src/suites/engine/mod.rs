@@ -37,9 +37,6 @@ pub(crate) struct Options {
     /// Duration of a round in seconds
     #[arg(long, value_name = "S", default_value_t = 2.0, value_parser = parse_seconds)]
     seconds: f64,
-    /// Size of the nodes' segments; the default is that of the bare replicas
-    #[arg(long, value_name = "MIB", default_value_t = 64)]
-    segment_mib: u32,
     #[command(flatten)]
     common: Common,
 }

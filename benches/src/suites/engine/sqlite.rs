@@ -36,7 +36,7 @@ pub(super) fn measure(
     delay_syncs(SYNC_DELAY).map_err(|cause| format!("cannot delay syncs with seccomp: {cause}"))?;
     let scratch = ScratchDir::new(&options.common.dir)?;
 
-    let layout = Layout::new(Kind::SqliteNode, &scratch, options);
+    let layout = Layout::new(Kind::SqliteNode, &scratch);
     let nodes = layout.start_nodes(Engine::new(Database::open), interrupts)?;
     let node = nodes.primary.blocking();
     let guard = node.primary()?;

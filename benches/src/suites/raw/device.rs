@@ -16,7 +16,7 @@ use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, pwritev2};
 use serde::{Deserialize, Serialize};
 
-use super::PAGE_BYTES;
+use super::huge_pages::HugePages;
 use super::ring::Ring;
 use crate::suites::latency::Measurement;
 
@@ -97,7 +97,7 @@ pub(crate) struct Device {
 impl Device {
     /// Creates the files, each of this size.
     pub(crate) fn new(dir: &Path, file_bytes: u64) -> Result<Self, Error> {
-        let data = test_data();
+        let data = test_data()?;
         let make = |name: &str, flags: OFlags| {
             let path = dir.join(name);
             let filled = fill(&path, file_bytes, data);
@@ -125,9 +125,18 @@ impl Device {
         let file = if method.is_direct() { self.direct.as_ref() } else { Some(&self.cached) };
         let Some(file) = file else { return Ok(false) };
         let data = self.data.get(..write_bytes).unwrap_or(self.data);
+        self.write_at(file, number, data).map(|()| true)
+    }
+
+    /// Makes the `number`th durable write of a log, with direct I/O if the file system has that.
+    pub(super) fn write_buffer(&self, number: u64, data: &[u8]) -> io::Result<()> {
+        self.write_at(self.direct.as_ref().unwrap_or(&self.cached), number, data)
+    }
+
+    fn write_at(&self, file: &File, number: u64, data: &[u8]) -> io::Result<()> {
         let at = number % (self.file_bytes / MAX_WRITE_BYTES as u64) * MAX_WRITE_BYTES as u64;
         let written = pwritev2(file, &[IoSlice::new(data)], at, ReadWriteFlags::DSYNC)?;
-        if written == data.len() { Ok(true) } else { Err(io::ErrorKind::WriteZero.into()) }
+        if written == data.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 
     /// Reads a file from the device, in chunks of [`MAX_WRITE_BYTES`]. Returns its size.
@@ -268,11 +277,10 @@ fn fill(path: &Path, file_bytes: u64, data: &[u8]) -> io::Result<()> {
 
 /// Returns page-aligned data that compresses badly. It is never freed, so that a write may outlive
 /// its caller.
-fn test_data() -> &'static [u8] {
-    let memory = vec![0_u8; MAX_WRITE_BYTES + PAGE_BYTES].leak();
-    let aligned = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
-    fastrand::Rng::with_seed(1).fill(memory);
-    memory.get(aligned..).and_then(|rest| rest.get(..MAX_WRITE_BYTES)).unwrap_or_default()
+fn test_data() -> io::Result<&'static [u8]> {
+    let data = Box::leak(Box::new(HugePages::new(MAX_WRITE_BYTES)?)).bytes();
+    fastrand::Rng::with_seed(1).fill(data);
+    Ok(data)
 }
 
 fn failed(cause: io::Error) -> Error {

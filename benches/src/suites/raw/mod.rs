@@ -3,8 +3,8 @@
 //! The best method differs by device and file system, and a log is compared with the best one.
 
 mod device;
+mod huge_pages;
+mod pipeline;
 mod ring;
 
 pub(super) use device::{Device, MAX_WRITE_BYTES, RunLimit, WriteMethod, WritePattern};
-
-const PAGE_BYTES: usize = 4096;

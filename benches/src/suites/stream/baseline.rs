@@ -88,42 +88,6 @@ fn wait_acknowledged(stream: &mut PeerConnection) -> io::Result<bool> {
     }
 }
 
-/// Both disks at once, each writing as much as the other. Two logs cannot be faster.
-pub(super) struct BothDisks<'a>(pub(super) &'a ReplicaPair);
-
-impl BaselineRunner for BothDisks<'_> {
-    fn rounds(&self) -> u32 {
-        self.0.rounds
-    }
-
-    fn before_round(&self) -> Result<(), Error> {
-        self.0.interrupts.check()
-    }
-
-    fn run_baseline(
-        &self,
-        method: WriteMethod,
-        pattern: WritePattern,
-        limit: RunLimit,
-    ) -> Result<Option<Measurement>, Error> {
-        let RunLimit::Bytes(bytes) = limit else { return Ok(None) };
-        let mut stream = self.0.start_task(&Task::Write { method, pattern, bytes })?;
-        let began = Instant::now();
-        let Some(mut measured) = self.0.device.run(method, pattern, limit)? else {
-            return Ok(None);
-        };
-
-        let own_time = began.elapsed();
-        if !wait_acknowledged(&mut stream).map_err(|cause| stream.error(&cause))? {
-            return Ok(None);
-        }
-
-        // The slower side determines the time.
-        measured.add_elapsed(began.elapsed().saturating_sub(own_time));
-        Ok(Some(measured))
-    }
-}
-
 /// Uncached data of this side's disk, sent to the other side and written there.
 pub(super) struct DiskToDisk<'a>(pub(super) &'a ReplicaPair);
 
@@ -174,6 +138,21 @@ impl BaselineRunner for DiskToDisk<'_> {
 }
 
 impl ReplicaPair {
+    /// Measures the same copies, checksums, sends and syncs as the stream's, on the same processors
+    /// and without anything else. Returns megabytes per second.
+    pub(super) fn same_work_rate(&self, bytes: u64, record_bytes: usize) -> Result<f64, Error> {
+        let mut stream = self.start_task(&Task::WriteBlocks { bytes })?;
+        let record = vec![b'r'; record_bytes];
+
+        let began = Instant::now();
+        let written = self.device.write_blocks(bytes, |block| {
+            block.chunks_exact_mut(record_bytes).for_each(|place| place.copy_from_slice(&record));
+            stream.write_all(block)
+        });
+        written.and_then(|()| stream.read_exact(&mut [0])).map_err(|cause| stream.error(&cause))?;
+        Ok(as_f64(bytes) / 1e6 / began.elapsed().as_secs_f64())
+    }
+
     /// Measures the connection alone, in megabytes per second.
     pub(super) fn network_rate(&self, bytes: u64) -> Result<f64, Error> {
         let mut stream = self.start_task(&Task::Receive)?;

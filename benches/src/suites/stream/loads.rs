@@ -8,20 +8,23 @@ use outrigger_replica::{PendingCommit, Replica, ReplicaError};
 use outrigger_testkit::Error;
 
 use super::Options;
-use super::baseline::{BothDisks, LARGE_WRITES, megabytes_per_second};
+use super::baseline::megabytes_per_second;
 use super::replica_pair::{PairUsage, ReplicaPair, is_mirrored};
 use crate::suites::POLL_INTERVAL;
-use crate::suites::comparison::{Baseline, Better, ROUND_TIME, compare_with_baseline, median};
+use crate::suites::comparison::{
+    Baseline, Better, ROUND_TIME, compare, compare_with_baseline, median,
+};
+use crate::suites::counts::Counter;
 use crate::suites::cpu_time::{NO_CLOCK_RATE, clock_hertz};
 use crate::suites::latency::{Measurement, as_f64};
 use crate::suites::raw::{WriteMethod, WritePattern};
 use crate::suites::row::{Aim, Row};
+use crate::suites::test_replica::retained_bytes;
 
 /// Raw methods of writing on both sides at once.
 const FLUSH_METHODS: [WriteMethod; 2] = [WriteMethod::CachedDsync, WriteMethod::DirectDsync];
-/// Bytes of a bulk round, and of each raw run on each side.
-pub(super) const BULK_BYTES: u64 = 256 << 20;
-const RAW_BYTES: u64 = 128 << 20;
+/// Bytes of a bulk round.
+pub(super) const BULK_BYTES: u64 = 1 << 30;
 const BULK_RECORD_BYTES: usize = 16 << 10;
 const SMALL_RECORD_BYTES: usize = 1 << 10;
 /// Bytes in flight in a bulk round: half of what the log accepts before it is durable.
@@ -261,56 +264,65 @@ fn rate(pair: &ReplicaPair, load: CommitLoad, round_time: Duration) -> Result<Ro
     let in_flight_count = as_f64(load.in_flight as u64);
     let figure = |measured: &Measurement, _| in_flight_count * 1e6 / measured.stats().p50_us;
     let raw = flush_baseline(load, &figure);
-    compare_with_baseline(pair, Better::Higher, &raw, || {
-        let measured = closed_loop(pair, load, LoadLimit::Time(round_time))?;
+    let mut counter = Counter::new(load.record_bytes);
+    let row = compare_with_baseline(pair, Better::Higher, &raw, || {
+        let measured = counted_loop(pair, load, LoadLimit::Time(round_time), &mut counter)?;
         Ok(measured.stats().rate_per_s)
-    })
+    })?;
+    Ok(row.with_counts(counter))
 }
 
-/// Measures bulk throughput. The baseline is the slower of two: the connection alone, or both disks
-/// together. A row for each of them follows.
+fn counted_loop(
+    pair: &ReplicaPair,
+    load: CommitLoad,
+    limit: LoadLimit,
+    counter: &mut Counter,
+) -> Result<Measurement, Error> {
+    let syncs = || pair.primary.status().writes;
+    counter.run(syncs, || closed_loop(pair, load, limit).map(|it| (it.count(), it)))
+}
+
+/// Measures bulk throughput. The baseline does the same work, and a row for the bare link follows.
 pub(super) fn bulk(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
-    bulk_rate(pair, BULK_RECORD_BYTES)
+    bulk_rate(pair, BULK_RECORD_BYTES, BULK_BYTES)
+}
+
+/// The same while the logs grow to the size that they retain. The baseline overwrites its files.
+pub(super) fn bulk_new(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
+    let round_bytes = (retained_bytes() / u64::from(pair.rounds)).next_multiple_of(1 << 20);
+    let row = bulk_rate(pair, BULK_RECORD_BYTES, round_bytes)?.swap_remove(0);
+    Ok(vec![row.with_aim("MB/s", Aim::RatioAtLeast(0.6))])
 }
 
 /// The same with small records.
 pub(super) fn bulk_small(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
-    let mut rows = bulk_rate(pair, SMALL_RECORD_BYTES)?;
+    let mut rows = bulk_rate(pair, SMALL_RECORD_BYTES, BULK_BYTES)?;
     rows.truncate(1);
     Ok(rows)
 }
 
-fn bulk_rate(pair: &ReplicaPair, record_bytes: usize) -> Result<Vec<Row>, Error> {
-    let raw = Baseline {
-        methods: &WriteMethod::ALL,
-        patterns: vec![LARGE_WRITES],
-        bytes: Some(RAW_BYTES),
-        metric: &|measured, pattern| megabytes_per_second(measured, pattern.write_bytes),
-    };
-
+fn bulk_rate(pair: &ReplicaPair, record_bytes: usize, bytes: u64) -> Result<Vec<Row>, Error> {
     let mut costs = Costs::new();
-    let mut rates = Vec::new();
+    let mut counter = Counter::new(record_bytes);
     let mut link_rates = Vec::new();
-    let disks = compare_with_baseline(&BothDisks(pair), Better::Higher, &raw, || {
-        link_rates.push(pair.network_rate(BULK_BYTES)?);
+    let run_ours = || {
+        link_rates.push(pair.network_rate(bytes)?);
 
         let before = pair.usage()?;
-        let limit = LoadLimit::Records(BULK_BYTES / record_bytes as u64);
-        let measured = closed_loop(pair, CommitLoad::bulk(record_bytes), limit)?;
-        costs.add(before, pair.usage()?, BULK_BYTES);
+        let limit = LoadLimit::Records(bytes / record_bytes as u64);
+        let measured = counted_loop(pair, CommitLoad::bulk(record_bytes), limit, &mut counter)?;
+        costs.add(before, pair.usage()?, bytes);
+        Ok(megabytes_per_second(&measured, record_bytes))
+    };
+    let mut row = compare(pair.rounds, run_ours, || pair.same_work_rate(bytes, record_bytes))?;
+    row.raw_method = Some("the same copies, checksums and syncs".to_owned());
 
-        let rate = megabytes_per_second(&measured, record_bytes);
-        rates.push(rate);
-        Ok(rate)
-    })?;
+    let mut link = Row::paired(row.rounds.iter().map(|(ours, _)| *ours).collect(), link_rates);
+    link.raw_method = Some("the connection alone".to_owned());
 
-    let raw_method = Some("the connection alone".to_owned());
-    let link = Row { raw_method, ..Row::paired(rates, link_rates) };
-    let slower = if link.raw < disks.raw { &link } else { &disks };
     let mut rows = vec![
-        slower.clone().with_aim("MB/s", Aim::RatioAtLeast(0.7)),
+        row.with_counts(counter).with_aim("MB/s", Aim::RatioAtLeast(0.85)),
         link.with_aim("MB/s", Aim::Informational),
-        disks.with_aim("MB/s", Aim::Informational),
     ];
     rows.extend(costs.rows(record_bytes));
     Ok(rows)

@@ -2,8 +2,9 @@
 //! and network in the same run.
 //!
 //! Both replicas are real ones, each in a process of its own, on one host or two. Our rounds
-//! alternate with those of the baselines. Segments were written before, and each side keeps less
-//! than 2 GiB of them. Results are printed even if a later case fails.
+//! alternate with those of the baselines. The first case has new logs, and the others recycle
+//! their segments. Each side keeps less than 2 GiB of them.
+//! Results are printed even if a later case fails.
 
 #[cfg(feature = "cluster")]
 mod backup;
@@ -132,7 +133,11 @@ macro_rules! with_cluster {
     };
 }
 
-const CASES: [Case; 13] = [
+/// This case comes first, because the others need warm logs.
+const NEW_LOGS: &str = "bulk, 16 KiB, new logs";
+
+const CASES: [Case; 14] = [
+    Case { names: &[NEW_LOGS], measure: loads::bulk_new },
     Case {
         names: &[
             "commit, 1 caller, 128 B, p50",
@@ -151,7 +156,6 @@ const CASES: [Case; 13] = [
         names: &[
             "bulk, 16 KiB",
             "bulk, 16 KiB, beside the link",
-            "bulk, 16 KiB, beside the disks",
             "bulk, 16 KiB, processor of the primary",
             "bulk, 16 KiB, processor of the mirror",
             "memory of the larger side",
@@ -252,6 +256,7 @@ fn measure(
         names.iter().zip(rows).try_for_each(|(name, row)| table.add(name, row))
     };
     if !options.suite {
+        pair.warm_up()?;
         return CUSTOM_CASES
             .iter()
             .try_for_each(|case| add(case.names, (case.measure)(pair, options)?));
@@ -260,6 +265,9 @@ fn measure(
     for case in cases {
         if options.common.json {
             print_error(format_args!("{}", case.names.join("; ")));
+        }
+        if case.names != [NEW_LOGS] {
+            pair.warm_up()?;
         }
         add(case.names, (case.measure)(pair)?)?;
     }

@@ -24,7 +24,7 @@ use crate::output::{self, Verdict};
 use crate::signals::{Interrupted, Stop, catch_stop};
 use crate::suites::ScratchDir;
 use crate::suites::cpu_time::cpu_time;
-use crate::suites::raw::{Device, MAX_WRITE_BYTES, RunLimit, WriteMethod, WritePattern};
+use crate::suites::raw::{Device, MAX_WRITE_BYTES, WriteMethod};
 use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, MIRROR};
 
 /// Size of the raw files on either side.
@@ -35,8 +35,6 @@ const READ_BYTES: usize = 64 << 10;
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for closing a mirror.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit of raw writes in flight.
-const MAX_IN_FLIGHT: usize = 16;
 
 struct Peer {
     dir: PathBuf,
@@ -99,7 +97,7 @@ fn failed(cause: io::Error) -> Error {
 }
 
 impl Peer {
-    fn serve(&self, stream: &TcpStream) -> Result<(), Error> {
+    fn serve(&self, mut stream: &TcpStream) -> Result<(), Error> {
         set_socket_options(stream).map_err(failed)?;
         match receive(stream).map_err(failed)? {
             Task::Mirror { credentials, multipath } => {
@@ -111,8 +109,9 @@ impl Peer {
                 return ended;
             }
             Task::WriteEach { method, write_bytes } => self.write_each(stream, method, write_bytes),
-            Task::Write { method, pattern, bytes } => {
-                return self.write(stream, method, pattern, bytes);
+            Task::WriteBlocks { bytes } => {
+                let written = self.device.write_blocks(bytes, |block| stream.read_exact(block));
+                written.and_then(|()| acknowledge(stream))
             }
             Task::Receive => drain(stream, || true).and_then(|_| acknowledge(stream)),
             Task::ReceiveAndWrite { method } => self.receive_and_write(stream, method),
@@ -177,22 +176,6 @@ impl Peer {
         }
 
         Ok(())
-    }
-
-    fn write(
-        &self,
-        stream: &TcpStream,
-        method: WriteMethod,
-        pattern: WritePattern,
-        bytes: u64,
-    ) -> Result<(), Error> {
-        let write_bytes = pattern.write_bytes.clamp(1, MAX_WRITE_BYTES);
-        let pattern =
-            WritePattern { write_bytes, in_flight: pattern.in_flight.clamp(1, MAX_IN_FLIGHT) };
-        match self.device.run(method, pattern, RunLimit::Bytes(bytes.min(RAW_BYTES)))? {
-            Some(_) => acknowledge(stream).map_err(failed),
-            None => Ok(()),
-        }
     }
 
     /// One thread receives and another writes. Neither waits for the other until the chunks between

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::test_credentials::MirrorCredentials;
-use crate::suites::raw::{WriteMethod, WritePattern};
+use crate::suites::raw::WriteMethod;
 
 const MAX_LINE_BYTES: usize = 16 << 10;
 
@@ -31,8 +31,8 @@ pub(super) enum Task {
         /// Size of a message.
         write_bytes: usize,
     },
-    /// Write this many bytes, and send a byte when all of them are durable.
-    Write { method: WriteMethod, pattern: WritePattern, bytes: u64 },
+    /// Receive, checksum and write this many bytes, and send a byte when all of them are durable.
+    WriteBlocks { bytes: u64 },
     /// Receive until the stream ends, then send a byte.
     Receive,
     /// The same, but write as much meanwhile. The byte means that all of it is durable.

@@ -1,7 +1,7 @@
 //! Both replicas as the measuring side sees them: its own primary, its half of the baselines, and
 //! the other side.
 //!
-//! Before anything is measured, the mirror is in sync and all segments were written once. Processes
+//! Before anything is measured, the mirror is in sync. Processes
 //! that were started here end when this is dropped.
 
 use std::net::SocketAddr;
@@ -23,9 +23,8 @@ use crate::suites::{InterruptFlag, POLL_INTERVAL, ScratchDir};
 
 /// Time limit for the replicas to be in sync.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Bytes that are written before anything is measured. This is so much more than the log keeps that
-/// segments are recycled, and none is created during the first measurements.
-const WARM_BYTES: u64 = 1 << 30;
+/// A warm log has grown by this much more than it retains, so that it recycles its segments.
+const WARM_BYTES: u64 = 384 << 20;
 
 /// The primary here, and the mirror on the other side.
 pub(super) struct ReplicaPair {
@@ -106,19 +105,22 @@ impl ReplicaPair {
             scratch,
         };
         pair.start_replication(SocketAddr::new(address.ip(), port))?;
-        loads::commit_bytes(&pair, WARM_BYTES)?;
         Ok(pair)
+    }
+
+    /// Writes until the logs recycle their segments, unless they already do.
+    pub(super) fn warm_up(&self) -> Result<(), Error> {
+        let warm_at = test_replica::retained_bytes() + WARM_BYTES;
+        loads::commit_bytes(self, warm_at.saturating_sub(self.primary.status().end.0))
     }
 
     /// Creates another primary here and another mirror there, connected with TLS.
     pub(super) fn under_tls(&self) -> Result<Self, Error> {
-        Self::new(
-            self.home(),
-            Some(&self.address.to_string()),
-            self.rounds,
-            true,
-            LinkOptions::default(),
-        )
+        let address = self.address.to_string();
+        let pair =
+            Self::new(self.home(), Some(&address), self.rounds, true, LinkOptions::default())?;
+        pair.warm_up()?;
+        Ok(pair)
     }
 
     fn start_replication(&self, mirror: SocketAddr) -> Result<(), Error> {
