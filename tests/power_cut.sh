@@ -4,11 +4,16 @@
 #   bash tests/power_cut.sh [--cycles N] [--seed S] [--fs ext4|xfs] [--early]        (as root; default 50 1, both)
 # Prints one line per file system. Exit code 0: nothing was lost; 1: data was lost; 2: the test could not run.
 # With --early the program acknowledges before anything is durable, and the test must detect losses.
-# Do not run it beside programs that create mount namespaces, such as `ip netns exec`. The shut-down file system stays
-# mounted there, and the next start fails with an I/O error.
+# One writer appends in bulk, so that the log allocates segments instead of zeroing them; the line counts those power cuts.
 # Needs loop devices, mkfs.ext4, mkfs.xfs and xfs_io. Each test loses the journal and the caches of the file system, but no
 # data that reached the device, because the device is a file.
 set -euo pipefail
+
+# A mount namespace that another program creates would copy the mounts, and keep a shut-down file system alive.
+if [[ -z ${POWER_CUT_ISOLATED:-} ]]; then
+  unshare --mount true || exit 2
+  POWER_CUT_ISOLATED=1 exec unshare --mount --propagation private bash "${BASH_SOURCE[0]}" "$@"
+fi
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 cycles=50 seed=1 early='' systems=(ext4 xfs)
@@ -18,7 +23,7 @@ while [[ $# -gt 0 ]]; do
     --seed) seed=$2 && shift 2 ;;
     --fs) systems=("$2") && shift 2 ;;
     --early) early=early && shift ;;
-    *) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit 2 ;;
+    *) sed -n '2,8s/^# \{0,1\}//p' "$0" && exit 2 ;;
   esac
 done
 
@@ -38,7 +43,7 @@ mkdir "$home/mounted"
 code=0
 for system in "${systems[@]}"; do
   image=$home/$system.img
-  truncate -s 512M "$image"
+  truncate -s 2G "$image"
   "mkfs.$system" -q "$image" || exit 2
   printf '%s: ' "$system"
   ended=0

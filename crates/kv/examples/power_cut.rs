@@ -29,10 +29,12 @@ type Failure = Box<dyn Error + Send + Sync>;
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// The number of writers to the log, and of writers to the store.
 const WRITERS: u8 = 4;
+/// The writer with many large records, which outrun the zeros of new segments.
+const BULK_WRITER: u8 = 0;
 /// The number of rows that each writer overwrites in turn.
 const SLOTS: u64 = 256;
 /// The number of records that are appended without waiting: some megabytes.
-const BACKLOG: u64 = 3_000;
+const BACKLOG: u64 = 200;
 /// The time limit of any operation after the file system was shut down.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
@@ -78,6 +80,8 @@ struct PowerCuts<'a> {
     acked: Numbers,
     acknowledged: u64,
     lost: u64,
+    /// Power cuts that left allocated space in a segment, which had never been written.
+    in_allocated: u64,
 }
 
 impl<'a> PowerCuts<'a> {
@@ -90,6 +94,7 @@ impl<'a> PowerCuts<'a> {
             acked: Numbers::new(),
             acknowledged: 0,
             lost: 0,
+            in_allocated: 0,
         }
     }
 
@@ -97,6 +102,7 @@ impl<'a> PowerCuts<'a> {
         let mut opening = 0;
         for cycle in 0..=cycles {
             command("mount", &["-o", "loop", self.image, self.directory])?;
+            self.in_allocated += u64::from(self.has_allocated_segment());
 
             // The last child only reads. Some power cuts happen while the log is being opened.
             let moment = if cycle == cycles {
@@ -119,10 +125,34 @@ impl<'a> PowerCuts<'a> {
         }
 
         println!(
-            "{cycles} power cuts ({opening} of them soon after a start), {} acknowledged, {} lost",
-            self.acknowledged, self.lost
+            "{cycles} power cuts ({opening} of them soon after a start, {} in an allocated segment), \
+             {} acknowledged, {} lost",
+            self.in_allocated, self.acknowledged, self.lost
         );
+        if cycles >= 20 && self.in_allocated == 0 {
+            return Err("the bulk load never outran the zeros".into());
+        }
         Ok(self.lost == 0)
+    }
+
+    /// Returns whether the log had begun to write into unwritten extents at the last power cut.
+    fn has_allocated_segment(&self) -> bool {
+        let files = Path::new(self.directory).join("data/log").read_dir().into_iter().flatten();
+        let mut segments: Vec<_> = files.flatten().map(|file| file.path()).collect();
+        segments.retain(|path| path.extension().is_some_and(|it| it == "seg"));
+        segments.sort();
+
+        // Unwritten extents count as holes until they are read, so the extents come first.
+        for path in segments.iter().rev() {
+            let seek = Command::new("xfs_io").args(["-r", "-c", "seek -h 0"]).arg(path).output();
+            let first_hole = seek.ok().and_then(|seek| {
+                String::from_utf8(seek.stdout).ok()?.split_whitespace().last()?.parse::<u64>().ok()
+            });
+            if std::fs::read(path).is_ok_and(|bytes| bytes.iter().take(8).any(|byte| *byte != 0)) {
+                return first_hole.is_some_and(|at| at < SEGMENT_BYTES);
+            }
+        }
+        false
     }
 
     /// Runs one child until the file system is shut down.
@@ -225,10 +255,15 @@ fn command(name: &str, arguments: &[&str]) -> Result<(), Failure> {
 /// large.
 fn body(writer: u8, number: u64) -> Vec<u8> {
     let seed = fastrand::Rng::with_seed(number ^ (u64::from(writer) << 56)).u64(..);
-    let len = if seed.is_multiple_of(97) { 70_000 } else { 8 + seed % 900 };
-    let fill = seed.to_le_bytes();
-    let rest = (0..len).zip(fill.iter().cycle()).map(|(_, byte)| *byte);
-    number.to_le_bytes().into_iter().chain(rest).collect()
+    let large_one_in = if writer == BULK_WRITER { 3 } else { 97 };
+    let len = if seed.is_multiple_of(large_one_in) {
+        70_000
+    } else {
+        8 + usize::from(seed.to_le_bytes()[7]) * 3
+    };
+
+    let fill = seed.to_le_bytes().repeat(len / 8 + 1);
+    [&number.to_le_bytes(), &fill[..len]].concat()
 }
 
 fn number_of(body: &[u8]) -> Option<u64> {
@@ -254,9 +289,9 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
                 let record = [&[writer], body(writer, number).as_slice()].concat();
                 let Ok(at) = wal.append(&record) else { return };
 
-                // The first writer appends many records without waiting, and then waits once.
-                let is_among_first = number - last < 10 * BACKLOG;
-                if writer == 0 && is_among_first && !number.is_multiple_of(BACKLOG) {
+                // This writer appends many records without waiting, and then waits once.
+                let is_among_first = number - last < 25 * BACKLOG;
+                if writer == BULK_WRITER && is_among_first && !number.is_multiple_of(BACKLOG) {
                     continue;
                 }
                 if !early && wal.wait_durable(at.end).blocking().is_err() {
