@@ -17,6 +17,15 @@ use outrigger_wal::{InstanceId, Lsn, Micros, RunningHash};
 use crate::handshake::{Verdict, compare_histories, find_divergence};
 use crate::message::{History, Message, RebuildRisk, SessionId};
 
+/// Size of a `Data` message, in stored bytes. A replica hears nothing else until one is complete.
+const FRAME_BYTES: u64 = 256 << 10;
+/// The same on a fast stream, where fewer messages save processor time. With the padding of its blocks,
+/// it still fits into one write, and into a pooled buffer of the replica.
+const LARGE_FRAME_BYTES: u64 = 1000 << 10;
+/// A stream is fast if its last sample of this many bytes was acknowledged within this time.
+const SAMPLE_BYTES: u64 = 16 << 20;
+const FAST_SAMPLE_TIME: Duration = Duration::from_millis(500);
+
 /// State of the stream to one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SenderStage {
@@ -100,6 +109,9 @@ pub struct Sender {
     is_reading: bool,
     shipped_bytes: u64,
     stream_start: Lsn,
+    sample_bytes: u64,
+    sample_since: Micros,
+    frame_bytes: u64,
 }
 
 /// A block that was sent, and is not known to be durable on the replica.
@@ -133,6 +145,9 @@ impl Sender {
             is_reading: false,
             shipped_bytes: 0,
             stream_start: Lsn::ZERO,
+            sample_bytes: 0,
+            sample_since: now,
+            frame_bytes: FRAME_BYTES,
         }
     }
 
@@ -273,6 +288,22 @@ impl Sender {
         Some((self.next, self.window_bytes - self.unacked_bytes))
     }
 
+    /// Returns how many stored bytes belong into one `Data` message, unless a single block has more.
+    #[must_use]
+    pub const fn frame_bytes(&self) -> u64 {
+        self.frame_bytes
+    }
+
+    fn sample_rate(&mut self, acked_bytes: u64) {
+        self.sample_bytes = self.sample_bytes.saturating_add(acked_bytes);
+        let is_slow = self.last_received_at.since(self.sample_since) > FAST_SAMPLE_TIME;
+        if is_slow || self.sample_bytes >= SAMPLE_BYTES {
+            self.frame_bytes = if is_slow { FRAME_BYTES } else { LARGE_FRAME_BYTES };
+            self.sample_bytes = 0;
+            self.sample_since = self.last_received_at;
+        }
+    }
+
     /// Sets whether a log read for this stream is running; no other read is requested meanwhile.
     pub const fn set_reading(&mut self, reading: bool) {
         self.is_reading = reading;
@@ -385,6 +416,7 @@ impl Sender {
             }
         }
 
+        let unacked_before = self.unacked_bytes;
         let mut matched = durable == self.durable;
         while let Some(block) = self.unacked.front()
             && block.end <= durable
@@ -398,6 +430,7 @@ impl Sender {
             return Err(AckError::HashMismatch { durable });
         }
 
+        self.sample_rate(unacked_before - self.unacked_bytes);
         self.durable = self.durable.max(durable);
         self.received = self.received.max(received);
         self.applied = self.applied.max(applied);
@@ -419,5 +452,28 @@ impl Sender {
             (block.end, block.hash_after.0).hash(into);
         }
         self.unacked.len().hash(into);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_are_large_only_while_the_stream_is_fast() {
+        let mut now = Micros(0);
+        let mut sender = Sender::new(InstanceId(1), SessionId(1), u64::MAX, now);
+        let mut frame_bytes = |millis_per_mib| {
+            for _ in 0..40 {
+                now = now.plus(Duration::from_millis(millis_per_mib));
+                sender.on_received(now);
+                sender.sample_rate(1 << 20);
+            }
+            sender.frame_bytes()
+        };
+
+        assert_eq!(frame_bytes(100), FRAME_BYTES);
+        assert_eq!(frame_bytes(5), LARGE_FRAME_BYTES);
+        assert_eq!(frame_bytes(100), FRAME_BYTES);
     }
 }

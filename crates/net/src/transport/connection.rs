@@ -23,8 +23,8 @@ const GREETING_READ_BYTES: usize = 4 * 1024;
 /// Size of a read after it. At most this much of a large body is copied; the rest is read directly
 /// to its destination.
 const READ_BYTES: usize = 16 * 1024;
-/// Largest vectored write in bytes: an amount that stays in the processor's cache.
-const WRITE_BYTES: usize = 256 * 1024;
+/// Largest vectored write in bytes. A frame of blocks fits into it together with its head.
+const WRITE_BYTES: usize = 2 << 20;
 const WRITE_SLICES: usize = 64;
 
 /// Both halves of a connection.

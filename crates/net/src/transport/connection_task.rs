@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::admission::PeerClass;
 use super::connection::{Connection, Reader, Writer, timed_out};
-use super::outbox::{Outbox, ProgressNotifier, Shared};
+use super::outbox::{Batch, Outbox, ProgressNotifier, Shared};
 use super::{ConnectionId, OnEvent, PeerEvent, ReceivePermit, TransportConfig};
 use crate::error::Error;
 use crate::frame::Frame;
@@ -256,8 +256,9 @@ impl<W: ConnectionObserver> Task<'_, W> {
 
     async fn write<Io: AsyncWrite + Unpin>(&self, writer: &mut Writer<Io>) -> Result<(), Error> {
         let keepalive = self.settings.keepalive_interval;
+        let mut batch = Batch::default();
         loop {
-            let (mut batch, closing) = self.shared.take(BATCH_BYTES);
+            let closing = self.shared.take(BATCH_BYTES, &mut batch);
             if batch.pieces.is_empty() {
                 if closing {
                     return writer.shutdown().await;

@@ -326,11 +326,11 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes at least one frame, and more up to `bytes` bytes. Also returns whether to close the
-    /// connection when there are none.
-    pub(super) fn take(&self, bytes: u64) -> (Batch, bool) {
+    /// Fills an empty `batch` with at least one frame, and more up to `bytes` bytes. Returns whether
+    /// to close the connection when there are none.
+    pub(super) fn take(&self, bytes: u64, batch: &mut Batch) -> bool {
         let mut state = self.lock();
-        let mut batch = Batch::default();
+        batch.bytes = 0;
         while let Some(next) = state.frames.front() {
             if batch.bytes > 0 && batch.bytes.saturating_add(next.bytes) > bytes {
                 break;
@@ -345,7 +345,7 @@ impl Shared {
         }
 
         state.writing = batch.bytes > 0;
-        (batch, state.phase == Phase::Closing)
+        state.phase == Phase::Closing
     }
 
     /// Returns the keepalive to write now, unless frames are queued.

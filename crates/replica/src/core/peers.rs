@@ -32,7 +32,6 @@ use outrigger_net::{
 };
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-pub(super) use log_streams::SHIP_BYTES;
 pub(super) use membership::{LEFT, OwnProgress};
 pub use status::{StreamState, StreamStatus};
 

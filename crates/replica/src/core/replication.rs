@@ -5,7 +5,6 @@ use outrigger_wal::Fetch;
 use super::ReplicaCore;
 use super::event::Action;
 use super::log_reads::ReadPurpose;
-use super::peers::SHIP_BYTES;
 
 /// Bytes read from a file at once. Each read costs a thread switch and a step. A larger read would
 /// be checked in one step, and commits would wait for that.
@@ -21,7 +20,7 @@ impl ReplicaCore {
             while let Some(peers) = self.phase.peers_mut()
                 && let Some((from, room)) = peers.next_to_ship(link, end)
             {
-                match self.log.fetch(from, room.min(SHIP_BYTES)) {
+                match self.log.fetch(from, room.min(peers.frame_bytes(link))) {
                     Ok(Fetch::Blocks(blocks)) => peers.ship(link, &blocks, &mut output),
                     // The same blocks are being read for another replica. They will be sent to this
                     // one too.

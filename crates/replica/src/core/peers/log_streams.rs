@@ -10,9 +10,6 @@ use super::{ConnectedPeer, Peer, Peers};
 use crate::core::event::LinkId;
 use crate::core::output::Output;
 
-/// Approximate size of one message, in bytes.
-pub(in crate::core) const SHIP_BYTES: u64 = 256 << 10;
-
 impl Peers {
     /// Returns the connections over which log up to `end` can be sent now.
     pub(in crate::core) fn links_to_ship(&self, end: Lsn) -> Vec<LinkId> {
@@ -26,6 +23,10 @@ impl Peers {
     /// Returns the next LSN to send on this connection, and how many bytes fit into its window.
     pub(in crate::core) fn next_to_ship(&mut self, link: LinkId, end: Lsn) -> Option<(Lsn, u64)> {
         self.connection_on(link)?.sender.next_read(end)
+    }
+
+    pub(in crate::core) fn frame_bytes(&mut self, link: LinkId) -> u64 {
+        self.connection_on(link).map_or(0, |connection| connection.sender.frame_bytes())
     }
 
     /// Records that the next blocks for this connection are being read from a file.
@@ -88,7 +89,8 @@ impl ConnectedPeer {
     /// rest arrive.
     fn ship_in_frames(&mut self, mut blocks: &[Block], output: &mut Output<'_>) {
         loop {
-            let (frame, rest) = blocks.split_at(blocks_in_next_frame(blocks));
+            let (frame, rest) =
+                blocks.split_at(blocks_in_next_frame(blocks, self.sender.frame_bytes()));
             self.ship(frame, output);
 
             if rest.is_empty() {
@@ -109,11 +111,11 @@ impl ConnectedPeer {
 }
 
 /// Returns how many of `blocks` fit in one message. The first one goes even if it is too large.
-fn blocks_in_next_frame(blocks: &[Block]) -> usize {
+fn blocks_in_next_frame(blocks: &[Block], frame_bytes: u64) -> usize {
     let mut bytes = 0_u64;
     for (index, block) in blocks.iter().enumerate() {
         bytes = bytes.saturating_add(block.stored().len() as u64);
-        if bytes > SHIP_BYTES {
+        if bytes > frame_bytes {
             return index.max(1);
         }
     }

@@ -42,6 +42,8 @@ use crate::store::{StateStore, StoreCall, StoreError, StoreHooks};
 /// How long blocks are collected after some were applied, unless someone waits for them. Waking
 /// this thread for each commit would take the CPU from writers that wait for the next one.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
+/// The largest run after which blocks are collected.
+const MAX_BATCHED_BYTES: usize = 512 << 10;
 /// Time until the next attempt if the store's disk is full.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time until the next attempt to reopen a store that somebody still uses.
@@ -68,7 +70,7 @@ struct QueueState {
     is_parked: bool,
     /// Whether someone waits for the next run. The thread may be busy when it is told so.
     is_awaited: bool,
-    /// Whether there was a run, and nobody waited for the last one.
+    /// Whether the last run was small, and nobody waited for it.
     may_batch: bool,
 }
 
@@ -86,7 +88,9 @@ impl Queue {
         loop {
             let is_due = state.is_closed || state.must_reopen || !state.blocks.is_empty();
             if is_due && let Some(worker) = state.idle_worker.take() {
-                state.may_batch = !std::mem::take(&mut state.is_awaited);
+                // A pause after a large run would let the blocks in memory get ahead of the store.
+                let is_small = stored_bytes(&state.blocks) <= MAX_BATCHED_BYTES;
+                state.may_batch = !std::mem::take(&mut state.is_awaited) && is_small;
                 return (worker, std::mem::take(&mut state.blocks));
             }
 
@@ -119,6 +123,10 @@ impl Queue {
         }
         !state.is_closed
     }
+}
+
+fn stored_bytes(blocks: &[Block]) -> usize {
+    blocks.iter().map(|block| block.stored().len()).sum()
 }
 
 /// Handle to the apply thread.
@@ -268,7 +276,7 @@ impl Claim {
     /// Applies the queued blocks on the calling thread, if they are few and the worker is idle.
     pub(super) fn apply(self) {
         let mut state = self.queue.state.lock();
-        let bytes: usize = state.blocks.iter().map(|block| block.stored().len()).sum();
+        let bytes = stored_bytes(&state.blocks);
         let may_borrow =
             |worker: &mut Worker| worker.writers_error.is_none() && bytes <= MAX_CLAIMED_BYTES;
         let Some(mut worker) = state.idle_worker.take_if(may_borrow) else { return };
