@@ -236,6 +236,9 @@ fn zeros_replace_bytes_and_extend_files(target: DiskUnderTest) {
 
     target.run_ok(DiskOp::Zero { file: FILE, at: 0, len: 0 });
     assert_eq!(target.len(FILE), Some(600_008));
+
+    target.run_ok(DiskOp::Allocate { file: FILE, at: 600_008, len: 300_000 });
+    assert_eq!(target.read(FILE, 0, 1 << 20), [&read[..], &[0; 300_000]].concat());
 }
 
 fn an_empty_write_changes_nothing(target: DiskUnderTest) {
@@ -251,6 +254,7 @@ fn a_missing_file_is_named_in_the_fault(mut target: DiskUnderTest) {
         DiskOp::Read { file: FILE, at: 0, len: 1 },
         DiskOp::Write { file: FILE, at: 0, parts, dsync: false },
         DiskOp::Zero { file: FILE, at: 0, len: 1 },
+        DiskOp::Allocate { file: FILE, at: 0, len: 1 },
         DiskOp::Sync(FILE),
         DiskOp::Rename(FILE, FileId::Segment(2)),
     ] {

@@ -104,7 +104,7 @@ pub(crate) trait Platform {
     fn wake_all(&self, word: &AtomicU32);
 }
 
-/// A queue in the kernel for durable writes, for which no thread blocks: an io_uring.
+/// A queue in the kernel for writes, for which no thread blocks: an io_uring.
 pub(crate) trait WriteQueue: Send + Sync {
     /// Submits a write. The caller holds the lock that makes it the only submitter. If this
     /// succeeds, the caller keeps the file open, and `iovecs` and their memory unchanged, until the
@@ -112,7 +112,14 @@ pub(crate) trait WriteQueue: Send + Sync {
     ///
     /// # Errors
     /// The queue accepts no entry now, and the write has not started.
-    fn write(&self, descriptor: i32, iovecs: &[IoVec], at: u64, user_data: u64) -> io::Result<()>;
+    fn write(
+        &self,
+        descriptor: i32,
+        iovecs: &[IoVec],
+        at: u64,
+        dsync: bool,
+        user_data: u64,
+    ) -> io::Result<()>;
 
     /// Makes [`WriteQueue::wait`] return. The caller must be the only submitter.
     ///

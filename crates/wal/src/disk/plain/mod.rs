@@ -182,8 +182,8 @@ impl PlainDisk {
 impl Disk for PlainDisk {
     fn submit(&mut self, op: OpId, io: DiskOp) {
         match &self.owner.ring {
-            Some(ring) if matches!(io, DiskOp::Write { dsync: true, .. }) => ring.submit(op, io),
-            _ => self.owner.pool.submit(op, io),
+            Some(ring) => ring.submit(op, io),
+            None => self.owner.pool.submit(op, io),
         }
     }
 

@@ -57,11 +57,18 @@ impl Uring {
 }
 
 impl WriteQueue for Uring {
-    fn write(&self, descriptor: i32, iovecs: &[IoVec], at: u64, user_data: u64) -> io::Result<()> {
+    fn write(
+        &self,
+        descriptor: i32,
+        iovecs: &[IoVec],
+        at: u64,
+        dsync: bool,
+        user_data: u64,
+    ) -> io::Result<()> {
         let count = u32::try_from(iovecs.len()).map_err(io::Error::other)?;
 
         // One write with `RWF_DSYNC` is faster than separate entries for write and sync.
-        let flags = ReadWriteFlags::DSYNC;
+        let flags = if dsync { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
         let entry =
             opcode::Writev::new(types::Fd(descriptor), iovecs.as_ptr().cast(), count.min(1024))
                 .offset(at)

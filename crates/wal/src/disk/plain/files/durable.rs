@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -39,6 +39,11 @@ impl Handle {
 pub(in crate::disk::plain) struct DirectFile(SharedHandle);
 
 impl DirectFile {
+    /// Keeps the file open until it is synced.
+    pub(in crate::disk::plain) fn mark_unsynced(&self) {
+        self.0.unsynced.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the file descriptor, which stays open while `self` exists.
     pub(in crate::disk::plain) fn descriptor(&self) -> Option<i32> {
         self.0.direct.get().and_then(Option::as_ref).map(File::as_raw_fd)

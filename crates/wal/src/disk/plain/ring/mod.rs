@@ -1,4 +1,4 @@
-//! Durable writes through an io_uring, for files opened with direct I/O.
+//! Writes through an io_uring, for files opened with direct I/O.
 //!
 //! A write owns its buffers, iovecs and file until its completion has arrived. Short writes
 //! continue where they stopped. Each write completes exactly once, also when the ring is closed.
@@ -61,7 +61,7 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Starts a durable write, on the ring or on the pool's threads.
+    /// Starts an operation, on the ring or on the pool's threads.
     pub(super) fn submit(&self, op: OpId, io: DiskOp) {
         #[cfg(test)]
         if self.pool.has_fault_injector() {

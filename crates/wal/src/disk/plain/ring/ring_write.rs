@@ -50,6 +50,7 @@ pub(super) struct RingWrite {
     file: FileId,
     at: u64,
     parts: Vec<Bytes>,
+    dsync: bool,
     aligned: Option<AlignedBuffer>,
     direct: DirectFile,
     descriptor: i32,
@@ -57,23 +58,27 @@ pub(super) struct RingWrite {
 }
 
 impl RingWrite {
-    /// Prepares a durable write of whole pages. Returns the operation if it is something else, or
+    /// Prepares a write of whole pages. Returns the operation if it is something else, or
     /// if the file does not support direct I/O.
     pub(super) fn new(op: OpId, io: DiskOp, files: &Files) -> Result<Box<Self>, DiskOp> {
-        let (file, at, parts) = match io {
-            DiskOp::Write { file, at, parts, dsync: true } if covers_pages(at, &parts) => {
-                (file, at, parts)
+        let (file, at, parts, dsync) = match io {
+            DiskOp::Write { file, at, parts, dsync } if covers_pages(at, &parts) => {
+                (file, at, parts, dsync)
             }
             other => return Err(other),
         };
 
         // An error is ignored here, because the pool's threads will meet it again and report it.
         let Ok(Some(direct)) = files.direct_file(file) else {
-            return Err(DiskOp::Write { file, at, parts, dsync: true });
+            return Err(DiskOp::Write { file, at, parts, dsync });
         };
         let Some(descriptor) = direct.descriptor() else {
-            return Err(DiskOp::Write { file, at, parts, dsync: true });
+            return Err(DiskOp::Write { file, at, parts, dsync });
         };
+
+        if !dsync {
+            direct.mark_unsynced();
+        }
 
         let aligned = files.to_aligned(&parts);
         let iovec =
@@ -87,6 +92,7 @@ impl RingWrite {
             file,
             at,
             parts,
+            dsync,
             aligned,
             direct,
             descriptor,
@@ -106,7 +112,7 @@ impl RingWrite {
     /// before its completion has arrived.
     pub(super) fn submit(&self, queue: &dyn WriteQueue, user_data: u64) -> io::Result<()> {
         let at = self.at.saturating_add(self.remaining.done_bytes);
-        queue.write(self.descriptor, self.remaining.iovecs(), at, user_data)
+        queue.write(self.descriptor, self.remaining.iovecs(), at, self.dsync, user_data)
     }
 
     /// Advances by `wrote` bytes, and returns whether the write is complete.
@@ -117,10 +123,10 @@ impl RingWrite {
     /// Returns the operation. Must be called only when the kernel has answered or has never seen
     /// the write.
     pub(super) fn into_op(self, files: &Files) -> (OpId, DiskOp) {
-        let Self { op, file, at, parts, aligned, direct, .. } = self;
+        let Self { op, file, at, parts, dsync, aligned, direct, .. } = self;
         files.recycle(aligned);
         drop(direct);
-        (op, DiskOp::Write { file, at, parts, dsync: true })
+        (op, DiskOp::Write { file, at, parts, dsync })
     }
 }
 
