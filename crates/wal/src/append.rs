@@ -22,7 +22,8 @@ use crate::error::Error;
 use crate::format::{
     BlockBuilder, Compress, EpochBegin, HEADER_BYTES, OpenMark, RecordFlag, record_frame_bytes,
 };
-use crate::lsn::{Lsn, PAGE_BYTES};
+use crate::group_commit::{GroupCommit, Successor, Turn};
+use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
 /// LSN range of an appended record or batch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -70,6 +71,17 @@ pub(crate) enum PendingBlock {
 }
 
 impl PendingBlock {
+    const fn lsn(&self) -> Lsn {
+        match self {
+            Self::Data { lsn, .. }
+            | Self::Pad { lsn, .. }
+            | Self::SegmentHead { lsn }
+            | Self::EpochBegin { lsn, .. }
+            | Self::Open { lsn, .. }
+            | Self::Watermark { lsn } => *lsn,
+        }
+    }
+
     /// Returns the log space that the block takes, in bytes.
     fn extent(&self) -> u64 {
         match self {
@@ -110,6 +122,7 @@ struct Inner {
     pending: VecDeque<PendingBlock>,
     buffers: BufferPool,
     flush_duty: FlushDuty,
+    group: GroupCommit,
 }
 
 /// State of the duty to poll the log so that it writes the appended records.
@@ -165,6 +178,7 @@ impl Appender {
                 pending: VecDeque::new(),
                 buffers: BufferPool::default(),
                 flush_duty: FlushDuty::default(),
+                group: GroupCommit::default(),
             }),
             segment_bytes,
             target_block_bytes,
@@ -240,8 +254,29 @@ impl Appender {
     /// before waiting for a record.
     #[must_use]
     pub fn claim_flush(&self) -> bool {
+        self.inner.lock().claim_flush()
+    }
+
+    /// Returns whether the group commit keeps the open block open, although it could be written.
+    #[must_use]
+    pub fn is_held(&self, now: Micros) -> bool {
+        self.inner.lock().is_held(now)
+    }
+
+    /// Asks the group commit what a waiting writer does, and claims the flush for it if one is due.
+    pub(crate) fn take_turn(&self, ask: impl FnOnce(&mut GroupCommit) -> Turn) -> Turn {
         let mut inner = self.inner.lock();
-        std::mem::take(&mut inner.flush_duty) != FlushDuty::InFlight
+        let turn = ask(&mut inner.group);
+        let is_due = turn.must_poll || !inner.pending.is_empty();
+        Turn { must_poll: is_due && inner.claim_flush(), ..turn }
+    }
+
+    pub(crate) fn leave_group(&self, end: Lsn) -> Successor {
+        self.inner.lock().group.leave(end)
+    }
+
+    pub(crate) fn on_progress(&self, now: Micros, durable: Lsn, commit: Lsn) {
+        self.inner.lock().group.on_progress(now, durable, commit);
     }
 
     /// Returns the current fencing token.
@@ -361,6 +396,7 @@ impl Appender {
         inner.gate = Gate::Open;
         inner.epoch = AppendEpoch(inner.epoch.0.wrapping_add(1));
         inner.start = end;
+        inner.group = GroupCommit::default();
         inner.open_block = BlockBuilder::new();
         inner.pending.clear();
         self.durable.store(end.0, Ordering::Relaxed);
@@ -453,31 +489,58 @@ impl Appender {
     }
 
     /// Takes pending blocks in order: at least one, and up to `max_bytes` of log space. Closes the
-    /// open block if no other block is pending, unless it `is_held`. If there is nothing to take,
-    /// the next caller must poll the log.
-    pub(crate) fn take(&self, max_bytes: u64, is_held: bool, taken: &mut Vec<PendingBlock>) {
+    /// open block if no other block is pending, unless the group commit holds it. If there is nothing to
+    /// take, the next caller must poll the log.
+    ///
+    /// Returns when the log must be polled again for records that are held.
+    pub(crate) fn take(
+        &self,
+        now: Micros,
+        max_bytes: u64,
+        taken: &mut Vec<PendingBlock>,
+    ) -> Option<Micros> {
         let mut inner = self.inner.lock();
+
+        // Holding the open block would save no fsync if other blocks are written anyway.
+        if inner.pending.is_empty() && inner.is_held(now) {
+            inner.flush_duty = FlushDuty::Unclaimed;
+            return inner.group.deadline(now).filter(|_| !inner.open_block.is_empty());
+        }
+
         let mut bytes = 0u64;
         loop {
-            if inner.pending.is_empty() && !is_held {
+            if inner.pending.is_empty() {
                 inner.close_block();
             }
 
-            let extent = inner.pending.front().map(PendingBlock::extent);
-            let is_empty = extent.is_none() && taken.is_empty();
-            inner.flush_duty = if is_empty { FlushDuty::Unclaimed } else { FlushDuty::InFlight };
-
-            let Some(extent) = extent else { return };
+            let Some(extent) = inner.pending.front().map(PendingBlock::extent) else { break };
             bytes = bytes.saturating_add(extent);
             if bytes > max_bytes && bytes > extent {
-                return;
+                break;
             }
             taken.extend(inner.pending.pop_front());
         }
+
+        if bytes > 0 {
+            let end = inner.pending.front().map_or(inner.start, PendingBlock::lsn);
+            inner.group.on_sealed(now, end);
+        }
+        inner.flush_duty =
+            if taken.is_empty() { FlushDuty::Unclaimed } else { FlushDuty::InFlight };
+        None
     }
 }
 
 impl Inner {
+    /// A block that accepts no more records has nothing to wait for.
+    fn is_held(&self, now: Micros) -> bool {
+        matches!(self.gate, Gate::Open) && self.group.is_held(now)
+    }
+
+    fn claim_flush(&mut self) -> bool {
+        std::mem::take(&mut self.flush_duty) != FlushDuty::InFlight
+    }
+
     fn check_open(&self) -> Result<(), Error> {
         match &self.gate {
             Gate::Open => Ok(()),
@@ -585,8 +648,7 @@ mod tests {
         assert_eq!(appender.end(), end);
 
         let mut taken = Vec::new();
-        let is_held = false;
-        appender.take(u64::MAX, is_held, &mut taken);
+        appender.take(Micros(0), u64::MAX, &mut taken);
         assert_eq!(taken.len(), 1, "records appended before the freeze are still taken");
 
         appender.thaw();
@@ -595,6 +657,26 @@ mod tests {
         appender.deactivate();
         appender.thaw();
         assert!(matches!(appender.append(b"late"), Err(Error::NotPrimary)));
+    }
+
+    /// Small records fill a buffer up to its last page.
+    #[test]
+    fn a_steady_log_allocates_no_buffers() {
+        let appender = Appender::new(1 << 30, 1 << 16, 256 << 10, u64::MAX, Compress::Off);
+        appender.open_at(Lsn(4096));
+        let mut tail = VecDeque::new();
+        let mut allocations_after = |mebibytes: u64| {
+            while appender.end().0 < mebibytes << 20 {
+                (0..1000).for_each(|_| assert!(appender.append(&[7; 1000]).is_ok()));
+                let mut blocks = Vec::new();
+                appender.take(Micros(0), u64::MAX, &mut blocks);
+                tail.push_front(blocks);
+                tail.truncate(6);
+            }
+            appender.inner.lock().buffers.allocations
+        };
+
+        assert_eq!(allocations_after(24), allocations_after(64));
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub struct BufferPool {
     was_dedicated: bool,
     /// Whether a shared buffer was handed out before.
     has_shared: bool,
+    #[cfg(test)]
+    pub(crate) allocations: usize,
 }
 
 /// The clone starts empty, because only one log may reuse a buffer.
@@ -80,6 +82,10 @@ impl BufferPool {
             return align_to_page(BytesMut::with_capacity(FIRST_BUFFER_BYTES + PAGE));
         }
         self.reuse().unwrap_or_else(|| {
+            #[cfg(test)]
+            {
+                self.allocations += 1;
+            }
             let mut buffer = align(BytesMut::with_capacity(ALLOCATION_BYTES), HUGE_PAGE_BYTES);
             platform().use_huge_pages(&mut buffer);
             buffer

@@ -43,6 +43,7 @@ mod create;
 pub mod disk;
 mod error;
 pub mod format;
+mod group_commit;
 mod index;
 mod log;
 mod lsn;
@@ -61,6 +62,9 @@ pub use cluster_id::ClusterId;
 pub use create::{CreateOptions, create};
 pub use error::Error;
 pub use format::compress::Compress;
+/// Shared with the driver of `outrigger-replica`; no API for embedders.
+#[doc(hidden)]
+pub use group_commit::{GroupWait, LogDriver};
 pub use index::BlockIndex;
 pub use log::{Fetch, Log, LogOptions};
 pub use lsn::{
@@ -79,5 +83,5 @@ pub use verify::{Blocks, Finding, TornTail, VerifyOptions, VerifyReport, scan_bl
 /// Shared with the driver of `outrigger-replica`; no API for embedders.
 #[doc(hidden)]
 pub use wal::combining_lock::CombiningLock;
-pub use wal::{ReadOnlyWal, Reader, Wal, WalOptions};
+pub use wal::{DurableWait, ReadOnlyWal, Reader, Wal, WalOptions};
 pub use watermark::{Subscription, Wait, Watermark};

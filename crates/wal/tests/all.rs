@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod bit_flips;
+mod bulk_load;
 mod compressed;
 mod disk_errors;
 mod inputs_faults;

@@ -175,7 +175,7 @@ fn dropping_a_log_answers_every_waiter_and_keeps_acked_records() {
 
         drop(wal);
         let answers = must_finish("waits for a dropped log", move || {
-            waits.into_iter().map(outrigger_wal::Wait::blocking).collect::<Vec<_>>()
+            waits.into_iter().map(outrigger_wal::DurableWait::blocking).collect::<Vec<_>>()
         });
         let acked = answers.iter().take_while(|answer| answer.is_ok()).count();
         assert!(answers[acked..].iter().all(|answer| *answer == Err(Error::Closed)));

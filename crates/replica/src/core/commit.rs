@@ -16,7 +16,7 @@ use super::phase::Phase;
 use crate::rules::Rule;
 
 /// Approximate size of one run of blocks for the store, in stored bytes.
-const APPLY_BYTES: u64 = 256 << 10;
+const APPLY_BYTES: u64 = 1 << 20;
 
 impl ReplicaCore {
     /// Advances the commit LSN. It never decreases and never advances beyond what is durable here.
@@ -107,7 +107,12 @@ impl ReplicaCore {
     pub(super) fn poll_retention(&mut self, out: &mut Vec<Action>) {
         let replicas_need = match (&self.phase, &self.config) {
             (Phase::Primary(primary), Some(config)) => {
-                self.control.slots = self.slots.needs(config, &primary.peers, &self.control);
+                // Most steps change no slot, and so need no new list.
+                let slots = || self.slots.needs(config, &primary.peers, &self.control);
+                if !slots().eq(self.control.slots.iter().copied()) {
+                    self.control.slots = slots().collect();
+                }
+
                 let needs = self.control.slots.iter().map(|(_, needs)| *needs);
                 needs.fold(self.commit, Lsn::min)
             }
@@ -136,6 +141,11 @@ impl ReplicaCore {
         let segment = self.log.segment_bytes();
         if retain_from.0 / segment > self.control.retain_from.0 / segment {
             self.control.retain_from = retain_from;
+        }
+
+        // The floor is usually far before the retention point, so one write covers many segments.
+        if floor.0 / segment > self.saved_retain_from.0 / segment {
+            self.saved_retain_from = self.control.retain_from;
             self.control_writer.persist();
         }
 

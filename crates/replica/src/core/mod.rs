@@ -157,6 +157,8 @@ pub struct ReplicaCore {
     /// The commit LSN as far as this replica knows it and holds the log durably.
     commit: Lsn,
     primary_marks: PrimaryMarks,
+    /// A retention point that the control file has, or will have after its pending write.
+    saved_retain_from: Lsn,
     apply_queue: ApplyQueue,
     store_phase: StorePhase,
     checkpointed: Lsn,
@@ -247,6 +249,7 @@ impl ReplicaCore {
             ops: OpIds::new(),
             sealed_blocks: Vec::new(),
             commit,
+            saved_retain_from: control.retain_from,
             primary_marks: PrimaryMarks { commit, retain_from: control.retain_from },
             // If the log no longer reaches back to the store's state, the first read there fails
             // and says so.
@@ -413,11 +416,6 @@ impl ReplicaCore {
     /// Sets the free space on the log's disk, in bytes.
     pub const fn set_free_bytes(&mut self, free_bytes: u64) {
         self.slots.set_free_bytes(free_bytes);
-    }
-
-    /// Sets whether the next steps seal only full blocks, because more records are about to come.
-    pub const fn hold_open_block(&mut self, is_held: bool) {
-        self.log.hold_open_block(is_held);
     }
 
     /// Marks the store as corrupt, with the cause. From now on this replica follows no primary, and

@@ -280,16 +280,12 @@ impl Slots {
         config: &ShardConfig,
         peers: &Peers,
         control: &ControlFile,
-    ) -> Vec<(InstanceId, Lsn)> {
-        let mut needs = Vec::new();
-        for replica in peers.others(config).map(|replica| replica.instance) {
-            let peer = peers.get(replica);
-            if self.has_slot(replica, peer) {
-                let observed = peer.map(Peer::observed_durable).unwrap_or_default();
-                needs.push((replica, observed.max(recorded_need(control, replica))));
-            }
-        }
-        needs
+    ) -> impl Iterator<Item = (InstanceId, Lsn)> {
+        let mirrors = peers.others(config).map(|replica| replica.instance);
+        mirrors.filter(|replica| self.has_slot(*replica, peers.get(*replica))).map(|replica| {
+            let observed = peers.get(replica).map(Peer::observed_durable).unwrap_or_default();
+            (replica, observed.max(recorded_need(control, replica)))
+        })
     }
 
     /// Returns whether log is retained for a replica.

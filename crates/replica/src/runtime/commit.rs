@@ -4,19 +4,17 @@
 //! appended. Dropping a wait reports nothing.
 
 use std::fmt;
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use outrigger_wal::{AppendEpoch, Appender, Epoch, Error, Lsn, LsnRange, Wait, Watermark};
-use parking_lot::Mutex;
+use outrigger_wal::{
+    AppendEpoch, Appender, Epoch, Error, GroupWait, LogDriver, Lsn, LsnRange, Micros, Watermark,
+};
 
-use super::convoy::Convoy;
 use super::driver::Shared;
 use super::metrics::CommitTimer;
-use super::parking::block_for;
 use super::{ReadToken, ReplicaError};
 use crate::core::{Fitness, Input, Levels, SyncLevel};
 
@@ -32,7 +30,8 @@ pub(super) struct EpochHandle {
     pub(super) levels: LevelMarks,
     /// What the primary's own store has applied.
     pub(super) applied: Arc<Watermark>,
-    pub(super) convoy: Mutex<Convoy>,
+    /// The origin of the core's clock.
+    pub(super) started_at: Instant,
     /// Whether the epoch has ended because the primary could not work.
     pub(super) is_unfit: AtomicBool,
     /// Whether a switchover has ended the epoch, which commits all of its records first.
@@ -72,6 +71,28 @@ impl EpochHandle {
         let LevelMarks { local, received, applied } = &self.levels;
         for mark in [&self.commit, &self.applied, &self.confirmed, local, received, applied] {
             mark.fail(Error::NotPrimary);
+        }
+    }
+}
+
+impl LogDriver for EpochHandle {
+    fn appender(&self) -> &Appender {
+        &self.appender
+    }
+
+    fn now(&self) -> Micros {
+        Micros::from_elapsed(self.started_at.elapsed())
+    }
+
+    fn drive(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.drive();
+        }
+    }
+
+    fn drive_and_write(&self) {
+        if let Some(shared) = self.shared.upgrade() {
+            shared.drive_and_write();
         }
     }
 }
@@ -143,6 +164,9 @@ impl CommitOutcome {
 
 /// Records that were appended and whose outcome is not known yet. Dropping it only ends the wait;
 /// the write itself continues.
+///
+/// Concurrent writers share their fsyncs by group commit: a write may wait for the fsync before it, and
+/// for a few more milliseconds while that one commits and its writers resume. A lone writer never does.
 ///
 /// Wait for the outcome with [`committed`](Self::committed) in a task, or with [`wait`](Self::wait)
 /// on a thread. The same write can be awaited several times, with different options:
@@ -256,14 +280,12 @@ impl PendingCommit {
     /// # Cancel safety
     /// Dropping the future reports nothing. The write continues.
     pub async fn committed(&self) -> CommitOutcome {
-        self.flush();
         let ended = self.within_timeout(self.reach_level()).await;
         self.outcome(matches!(ended, Ok(Ok(_))))
     }
 
     /// Waits until the write is committed and this replica's store has applied it. That wakes the
-    /// task only once, and tasks that wait in this way share their syncs: the write may begin up to
-    /// 3 ms late while the one before it is under way.
+    /// task only once.
     ///
     /// # Errors
     /// The write may have taken effect in each case:
@@ -278,24 +300,13 @@ impl PendingCommit {
         if self.is_inline && self.timeout.is_none() {
             self.commit_and_apply_inline().await;
         }
-        self.within_timeout(pin!(self.applied_in_convoy())).await?
+        self.within_timeout(pin!(self.reach_applied())).await?
     }
 
-    async fn applied_in_convoy(&self) -> Result<(), ReplicaError> {
+    async fn reach_applied(&self) -> Result<(), ReplicaError> {
         let handle = &*self.handle;
         let end = self.range.end;
-        handle.convoy.lock().join(end);
-
-        let mut wait = handle.applied.wait(end);
-        let _place = ConvoyPlace(self);
-        let in_epoch = poll_fn(|context| {
-            let polled = Pin::new(&mut wait).poll(context);
-            if polled.is_pending() && handle.convoy.lock().should_start(end, context.waker()) {
-                self.flush();
-            }
-            polled
-        });
-        if in_epoch.await.is_ok() {
+        if GroupWait::new(handle, handle.applied.wait(end)).await.is_ok() {
             self.stop_timer();
             return Ok(());
         }
@@ -311,7 +322,7 @@ impl PendingCommit {
     }
 
     async fn commit_and_apply_inline(&self) {
-        if self.handle.convoy.lock().is_held() {
+        if self.handle.appender.is_held(self.handle.now()) {
             return;
         }
 
@@ -337,16 +348,10 @@ impl PendingCommit {
     /// # Durability
     /// That of the [level](Self::with_level).
     pub fn wait(&self) -> CommitOutcome {
-        if self.timeout.is_none() && self.level == SyncLevel::Durable {
-            self.flush_with(Shared::drive_and_write);
-        } else {
-            self.flush();
-        }
-
         let wait = self.reach_level();
         let ended = match self.timeout {
-            Some(timeout) => block_for(timeout, wait),
-            None => Some(wait.blocking()),
+            None if self.level == SyncLevel::Durable => Some(wait.blocking()),
+            timeout => wait.blocking_for(timeout.unwrap_or(Duration::MAX)),
         };
         self.outcome(matches!(ended, Some(Ok(_))))
     }
@@ -405,10 +410,10 @@ impl PendingCommit {
         }
     }
 
-    fn reach_level(&self) -> Wait {
+    fn reach_level(&self) -> GroupWait<&EpochHandle> {
         let wait = self.mark(self.level).wait(self.range.end);
         self.request_level(self.level);
-        wait
+        GroupWait::new(&*self.handle, wait)
     }
 
     fn mark(&self, level: SyncLevel) -> &Arc<Watermark> {
@@ -452,18 +457,6 @@ impl PendingCommit {
     fn stop_timer(&self) {
         if let Some(timer) = &self.timer {
             timer.stop(&self.handle.commit_seconds);
-        }
-    }
-}
-
-/// Takes a writer out of the convoy, even if its wait is cancelled.
-struct ConvoyPlace<'a>(&'a PendingCommit);
-
-impl Drop for ConvoyPlace<'_> {
-    fn drop(&mut self) {
-        let starter = self.0.handle.convoy.lock().leave(self.0.range.end);
-        if let Some(starter) = starter {
-            starter.wake();
         }
     }
 }

@@ -117,7 +117,6 @@ pub struct Log {
 
     /// Whether blocks are sealed here (on a primary) or received (on a mirror).
     is_sealing: bool,
-    is_block_held: bool,
     /// The epoch whose first block is pending and not sealed yet.
     next_epoch: Option<EpochEntry>,
     epoch: Epoch,
@@ -155,8 +154,8 @@ pub struct Log {
     /// Empty between steps, and kept so that sealing allocates no list.
     pending: Vec<PendingBlock>,
     compression: Compression,
-    /// Time at which a step ended although more blocks were to be compressed.
-    more_to_compress_since: Option<Micros>,
+    /// When the records are due that the last step left: those to compress, or those that are held.
+    seal_again_at: Option<Micros>,
 }
 
 impl Log {
@@ -179,7 +178,6 @@ impl Log {
             segment_bytes: recovered.segment_bytes,
             appender: Arc::new(appender),
             is_sealing: false,
-            is_block_held: false,
             next_epoch: None,
             epoch,
             epochs: recovered.epochs,
@@ -201,7 +199,7 @@ impl Log {
                 recovered.segment_bytes,
                 recovered.segments,
                 recovered.spares,
-                options.spare_segments,
+                &options,
             ),
             tail: Tail::new(options.tail_bytes),
             index: recovered.index,
@@ -212,7 +210,7 @@ impl Log {
             wall_micros: 0,
             pending: Vec::new(),
             compression: Compression::new(options.compress, options.compress_level),
-            more_to_compress_since: None,
+            seal_again_at: None,
             options,
         }
     }
@@ -370,12 +368,6 @@ impl Log {
     #[must_use]
     pub fn sealed_commit(&self) -> Lsn {
         self.commit.min(self.sealed_commit_limit)
-    }
-
-    /// Sets whether the open block stays open until it is full, although it could be written. An
-    /// owner that holds it has to poll the log again when it lets go.
-    pub const fn hold_open_block(&mut self, is_held: bool) {
-        self.is_block_held = is_held;
     }
 
     /// Sets the wall clock in microseconds. Headers carry it for information only.
@@ -614,7 +606,7 @@ impl Log {
             Some(since) if self.is_settled() => Some(since.plus(self.options.idle_time)),
             _ => None,
         };
-        let deadlines = [watermark, self.segments.deadline(), self.more_to_compress_since];
+        let deadlines = [watermark, self.segments.deadline(), self.seal_again_at];
         deadlines.into_iter().flatten().min()
     }
 
@@ -623,6 +615,9 @@ impl Log {
     ///
     /// The caller must discard the result of any read from these segments that is still in flight,
     /// because it may contain later blocks. A poisoned log stays as it is.
+    ///
+    /// Unless the log is [standalone](LogOptions::standalone), the caller must have persisted a
+    /// [`retain_from`](crate::RecoverOptions::retain_from) in the segment of `floor` or later.
     pub fn recycle_below(&mut self, floor: Lsn, out: &mut Vec<(OpId, DiskOp)>) -> Lsn {
         // Retain the segment of the last block below the floor, even if a segment ends at the
         // floor. The log may be truncated at its floor, and without any block nothing says what

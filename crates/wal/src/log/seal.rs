@@ -59,10 +59,15 @@ impl Log {
         sealed: &mut Vec<Block>,
         out: &mut Vec<(OpId, DiskOp)>,
     ) {
-        self.more_to_compress_since = None;
+        self.seal_again_at = None;
+        if self.is_sealing {
+            let commit = if self.options.standalone { self.durable } else { self.commit };
+            self.appender.on_progress(now, self.durable, commit);
+        }
+
         while self.is_due() || self.should_seal_ahead() {
             let mut pending = std::mem::take(&mut self.pending);
-            self.take_due(&mut pending);
+            self.take_due(now, &mut pending);
             let is_empty = pending.is_empty();
             for unsealed in pending.drain(..) {
                 let block = self.seal(unsealed);
@@ -80,7 +85,7 @@ impl Log {
                 // Completions wait while this thread compresses. Return now; the deadline brings
                 // the caller back for the next block.
                 if (self.is_due() && self.appender.continue_flush()) || self.should_seal_ahead() {
-                    self.more_to_compress_since = Some(now);
+                    self.seal_again_at = Some(now);
                 }
                 return;
             }
@@ -89,20 +94,20 @@ impl Log {
 
     /// Takes the blocks for one write. If blocks are to be compressed, takes one Data block and
     /// what lies before it.
-    fn take_due(&self, pending: &mut Vec<PendingBlock>) {
+    fn take_due(&mut self, now: Micros, pending: &mut Vec<PendingBlock>) {
         let is_due = self.is_due();
         if is_due && !self.compression.is_on() {
-            self.appender.take(self.options.max_write_bytes, self.is_block_held, pending);
+            self.seal_again_at = self.appender.take(now, self.options.max_write_bytes, pending);
             return;
         }
 
         loop {
-            self.appender.take(1, self.is_block_held, pending);
+            self.seal_again_at = self.appender.take(now, 1, pending);
             if matches!(pending.last(), Some(PendingBlock::Data { .. })) {
                 return;
             }
 
-            let has_more = if is_due && !self.is_block_held {
+            let has_more = if is_due && !self.appender.is_held(now) {
                 self.appender.has_pending()
             } else {
                 self.appender.has_full_block()

@@ -25,6 +25,7 @@ use crate::disk::plain::PlainDisk;
 use crate::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use crate::error::Error;
 use crate::format::{Block, CleanMark};
+use crate::group_commit::LogDriver;
 use crate::log::Log;
 use crate::lsn::{Lsn, Micros};
 use crate::watermark::Watermark;
@@ -174,6 +175,32 @@ impl Core {
     }
 }
 
+impl LogDriver for Shared {
+    fn appender(&self) -> &Appender {
+        &self.appender
+    }
+
+    fn now(&self) -> Micros {
+        self.timer.now()
+    }
+
+    /// Does all work that is due, or leaves it to the thread that already does it.
+    fn drive(&self) {
+        self.step(&mut Vec::new(), 0);
+    }
+
+    /// Performing a due write on this thread saves two thread switches.
+    fn drive_and_write(&self) {
+        let mut caller_writes = Vec::new();
+        self.step(&mut caller_writes, 1);
+        for (op, io) in caller_writes {
+            self.disk.run_inline(op, &io);
+            drop(io);
+            self.drive();
+        }
+    }
+}
+
 impl Shared {
     pub(super) fn new(core: Core, timer: Arc<Timer>) -> Self {
         Self {
@@ -185,26 +212,9 @@ impl Shared {
         }
     }
 
-    /// Does all work that is due, or leaves it to the thread that already does it.
-    pub(super) fn drive(&self) {
-        self.step(&mut Vec::new(), 0);
-    }
-
     /// Schedules [`Shared::drive`] for a little later, unless a caller waits before.
     pub(super) fn drive_soon(&self) {
         self.timer.wake_at(self.timer.now().plus(LAZY_FLUSH_DELAY));
-    }
-
-    /// As [`Shared::drive`], for a thread that is about to wait for durability. This thread
-    /// performs a due write itself, which saves two thread switches.
-    pub(super) fn drive_and_write(&self) {
-        let mut caller_writes = Vec::new();
-        self.step(&mut caller_writes, 1);
-        for (op, io) in caller_writes {
-            self.disk.run_inline(op, &io);
-            drop(io);
-            self.drive();
-        }
     }
 
     /// Leaves up to `max_caller_writes` durable writes to the caller, in `caller_writes`.

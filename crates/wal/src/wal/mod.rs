@@ -11,6 +11,7 @@
 
 pub(crate) mod combining_lock;
 mod driver;
+mod durable_wait;
 mod metrics;
 mod open;
 mod options;
@@ -30,15 +31,17 @@ use crate::append::{DurableRange, LsnRange};
 use crate::disk::DiskError;
 use crate::disk::method::WriteMethod;
 use crate::error::Error;
+use crate::group_commit::{GroupWait, LogDriver};
 use crate::lsn::{LogId, Lsn};
 use crate::recover::{RecoveredLog, recover};
 use crate::scrub::CorruptRange;
-use crate::watermark::{Subscription, Wait};
+use crate::watermark::Subscription;
 use driver::{Core, Shared};
 use open::OpenedLog;
 use scrub_thread::{ScrubThread, ScrubWorker};
 use segment_cache::SegmentCache;
 
+pub use durable_wait::DurableWait;
 pub use options::WalOptions;
 pub use read_only::ReadOnlyWal;
 pub use reader::Reader;
@@ -237,12 +240,8 @@ impl Wal {
             Err(Error::Full { .. }) => self.append(record)?,
             appended => appended?,
         };
-        if shared.appender.claim_flush() {
-            shared.durable.announce_wait(appended.end);
-            shared.drive_and_write();
-        }
 
-        self.wait_durable(appended.end).blocking()?;
+        GroupWait::new(shared, shared.durable.wait(appended.end)).blocking()?;
         Ok(DurableRange(appended))
     }
 
@@ -267,21 +266,23 @@ impl Wal {
     }
 
     /// Waits until everything before `end` is durable; pass the [`LsnRange`] of an append. The
-    /// result is a future, and [`Wait::blocking`] waits on the current thread.
+    /// result is a future, and [`DurableWait::blocking`] waits on the current thread. Concurrent
+    /// waits share their fsyncs.
     ///
     /// # Errors
     /// The wait returns [`Error::Poisoned`] or [`Error::Closed`] if this will never happen.
-    pub fn wait_durable(&self, end: impl Into<Lsn>) -> Wait {
-        let shared = self.shared();
+    pub fn wait_durable(&self, end: impl Into<Lsn>) -> DurableWait {
+        let shared = &self.handle.shared;
         let end = end.into();
         let wait = shared.durable.wait(end);
 
         // The write starts here and not with the append. So a caller can append many records before
         // it waits for the first one.
-        if end > self.durable() && shared.appender.claim_flush() {
+        let is_due = end > self.durable() && !shared.appender.is_held(shared.now());
+        if is_due && shared.appender.claim_flush() {
             shared.drive();
         }
-        wait
+        DurableWait(GroupWait::new(Arc::clone(shared), wait))
     }
 
     /// Returns the LSN up to which the log is durable, which is always a block boundary.

@@ -81,7 +81,7 @@ impl Watermark {
     }
 
     /// Announces that a caller is about to wait for `lsn`.
-    pub(crate) fn announce_wait(&self, lsn: Lsn) {
+    fn announce_wait(&self, lsn: Lsn) {
         if self.awaited.load(Ordering::Relaxed) < lsn.0 {
             self.awaited.fetch_max(lsn.0, Ordering::Relaxed);
         }
@@ -193,6 +193,14 @@ pub struct Wait {
 }
 
 impl Wait {
+    pub(crate) const fn lsn(&self) -> Lsn {
+        self.lsn
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.mark.outcome(self.lsn).is_some()
+    }
+
     /// Blocks the calling thread until the LSN is reached.
     ///
     /// # Errors

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Error, Lsn, RecoverOptions, RunningHash, ShardId, Watermark, recover};
-use parking_lot::Mutex;
 
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Fitness, Input, Role};
@@ -125,7 +124,7 @@ impl Shared {
                     commit: Arc::new(Watermark::new(state.core.commit())),
                     levels: LevelMarks::default(),
                     applied: Arc::default(),
-                    convoy: Mutex::default(),
+                    started_at: self.started_at,
                     is_unfit: AtomicBool::new(false),
                     has_switched_over: AtomicBool::new(false),
                     reads: AtomicU64::new(0),

@@ -355,9 +355,6 @@ impl Shared {
             events.push(Input::Tick);
         }
 
-        let handle = self.epoch_handle.lock().clone();
-        let convoy = handle.as_ref().map(|handle| &handle.convoy);
-        let mut hold_deadline = None;
         for event in events.drain(..) {
             if let Input::Closed(link) = &event {
                 // ORDER: the connection is forgotten only when the core learns that it closed.
@@ -373,12 +370,7 @@ impl Shared {
             }
 
             let mut actions = std::mem::take(&mut state.actions);
-            let is_held = convoy.is_some_and(|convoy| convoy.lock().before_step(now));
-            state.core.hold_open_block(is_held);
             state.core.step(now, event, &mut actions);
-            if let Some(convoy) = convoy {
-                hold_deadline = convoy.lock().after_step(now, state.core.log().end());
-            }
 
             // Messages to peers go first, because they take longer than the local disk.
             actions.sort_by_key(|action| !matches!(action, Action::Send { .. }));
@@ -390,8 +382,7 @@ impl Shared {
 
         state.events = events;
         state.permits.clear();
-        let deadline = state.core.deadline().into_iter().chain(hold_deadline).min();
-        self.alarm.set(deadline, || self.timer.notify_one());
+        self.alarm.set(state.core.deadline(), || self.timer.notify_one());
         self.publish(state)
     }
 

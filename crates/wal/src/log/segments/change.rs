@@ -1,4 +1,4 @@
-//! One rename or removal in the log's directory, made durable step by step.
+//! Renames and removals in the log's directory that share one sync, made durable step by step.
 //!
 //! The directory is synced after each change, and no other change starts before that. A file that
 //! held blocks is written only after that too. A failed sync is never repeated: whatever the
@@ -23,87 +23,110 @@ pub(super) enum SegmentOp {
     Discard(u32),
 }
 
+impl SegmentOp {
+    const fn disk_op(self) -> DiskOp {
+        match self {
+            Self::Link { spare, segment } => {
+                DiskOp::Rename(FileId::Prepared(spare), FileId::Segment(segment))
+            }
+            Self::Recycle { segment, spare } => {
+                DiskOp::Rename(FileId::Segment(segment), FileId::Prepared(spare))
+            }
+            Self::Remove(segment) => DiskOp::Remove(FileId::Segment(segment)),
+            Self::Discard(spare) => DiskOp::Remove(FileId::Prepared(spare)),
+        }
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
-    Rename,
+    /// The names change one after the other, so that a kill leaves no gap between segments.
+    Rename {
+        index: usize,
+    },
     SyncDir,
-    WriteStaleMarker,
+    WriteStaleMarkers,
 }
 
 /// A change in progress.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Change {
-    segment_op: SegmentOp,
+    pub(super) segment_ops: Vec<SegmentOp>,
+    /// The full disk because of which further operations were dropped.
+    pub(super) no_space: Option<DiskError>,
     step: Step,
-    op: OpId,
-}
-
-/// State of a change after a completion.
-pub(super) enum ChangeProgress {
-    /// The next operation was started.
-    InProgress(Change),
-    /// The change is durable.
-    Complete(SegmentOp),
-    /// The disk is full, and nothing has changed.
-    NoSpace(SegmentOp, DiskError),
+    in_flight: Vec<OpId>,
 }
 
 impl Change {
-    pub(super) fn start(segment_op: SegmentOp, op: OpId, out: &mut Vec<(OpId, DiskOp)>) -> Self {
-        let io = match segment_op {
-            SegmentOp::Link { spare, segment } => {
-                DiskOp::Rename(FileId::Prepared(spare), FileId::Segment(segment))
-            }
-            SegmentOp::Recycle { segment, spare } => {
-                DiskOp::Rename(FileId::Segment(segment), FileId::Prepared(spare))
-            }
-            SegmentOp::Remove(segment) => DiskOp::Remove(FileId::Segment(segment)),
-            SegmentOp::Discard(spare) => DiskOp::Remove(FileId::Prepared(spare)),
-        };
-        out.push((op, io));
-        Self { segment_op, step: Step::Rename, op }
+    /// Starts a change, which has at least one operation.
+    pub(super) fn start(
+        segment_ops: Vec<SegmentOp>,
+        op: OpId,
+        out: &mut Vec<(OpId, DiskOp)>,
+    ) -> Self {
+        out.push((op, segment_ops[0].disk_op()));
+        Self { segment_ops, no_space: None, step: Step::Rename { index: 0 }, in_flight: vec![op] }
     }
 
-    pub(super) fn awaits(&self, op: OpId) -> bool {
-        self.op == op
+    /// Forgets a completed operation. Returns `false` if it was not started here.
+    pub(super) fn reap(&mut self, op: OpId) -> bool {
+        self.in_flight.extract_if(.., |other| *other == op).count() > 0
     }
 
-    /// Processes the completion of the current operation.
+    pub(super) const fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    /// Continues after an operation was reaped. If the change is then idle, it is durable.
     ///
     /// # Errors
     /// All errors, except a full disk while a name is changed.
-    pub(super) fn complete(
-        self,
+    pub(super) fn advance(
+        &mut self,
         log: LogId,
         segment_bytes: u64,
         result: &Result<DiskOutput, DiskError>,
         next_op: &mut impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
-    ) -> Result<ChangeProgress, DiskError> {
-        match result {
-            Ok(_) => {}
-            Err(fault @ DiskError::NoSpace { .. }) if self.step == Step::Rename => {
-                return Ok(ChangeProgress::NoSpace(self.segment_op, fault.clone()));
+    ) -> Result<(), DiskError> {
+        match (result, self.step) {
+            (Ok(_), _) => {}
+            (Err(fault @ DiskError::NoSpace { .. }), Step::Rename { index }) => {
+                self.segment_ops.truncate(index);
+                self.no_space = Some(fault.clone());
             }
-            Err(fault) => return Err(fault.clone()),
+            (Err(fault), _) => return Err(fault.clone()),
         }
 
-        // ORDER: a new name is durable before the file is written, and a removal is durable before
-        // the next one.
-        let (step, io) = match (self.step, self.segment_op) {
-            (Step::Rename, _) => (Step::SyncDir, DiskOp::SyncDir(Dir::Log)),
-            (Step::SyncDir, SegmentOp::Recycle { segment, spare }) => {
-                (Step::WriteStaleMarker, write_stale_marker(log, segment_bytes, segment, spare))
-            }
-            (Step::SyncDir | Step::WriteStaleMarker, _) => {
-                return Ok(ChangeProgress::Complete(self.segment_op));
-            }
+        let mut submit = |io| {
+            let op = next_op();
+            self.in_flight.push(op);
+            out.push((op, io));
         };
 
-        let op = next_op();
-        out.push((op, io));
-        Ok(ChangeProgress::InProgress(Self { step, op, ..self }))
+        // ORDER: a new name is durable before the file is written, and before the next change.
+        match self.step {
+            Step::Rename { index } if index + 1 < self.segment_ops.len() => {
+                submit(self.segment_ops[index + 1].disk_op());
+                self.step = Step::Rename { index: index + 1 };
+            }
+            Step::Rename { .. } if !self.segment_ops.is_empty() => {
+                submit(DiskOp::SyncDir(Dir::Log));
+                self.step = Step::SyncDir;
+            }
+            Step::SyncDir => {
+                for segment_op in &self.segment_ops {
+                    if let SegmentOp::Recycle { segment, spare } = *segment_op {
+                        submit(write_stale_marker(log, segment_bytes, segment, spare));
+                    }
+                }
+                self.step = Step::WriteStaleMarkers;
+            }
+            Step::Rename { .. } | Step::WriteStaleMarkers => {}
+        }
+        Ok(())
     }
 }
 

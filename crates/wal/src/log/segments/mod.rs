@@ -5,26 +5,37 @@
 //! - A recycled file is reused before a new one is created. It is written only after the removal of
 //!   its old name is durable.
 //! - Segments are recycled from the first one on, each durably before the next, so a power cut
-//!   never leaves a gap.
+//!   leaves no gap, except within a batch.
 //! - A full disk shows here, never in the middle of a record, and is retried. Any other error
 //!   poisons the log.
+//!
+//! A replica that fills small segments quickly prepares and recycles them in *batches*, with one sync
+//! of the directory for each. A file system may keep any of those renames in a power cut. Recovery
+//! accepts the resulting gaps, because they lie after the end of the log, or before the retention
+//! point in the control file. A standalone log has no such file, and so no batches.
 
 mod change;
 mod preallocate;
 #[cfg(test)]
 mod tests;
+mod turnover;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use super::LogOptions;
 use crate::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use crate::lsn::{LogId, Lsn, Micros};
-use change::{Change, ChangeProgress, SegmentOp};
+use change::{Change, SegmentOp};
 use preallocate::{Preallocation, PreallocationProgress};
+use turnover::Turnover;
 
 /// Delay before the next attempt after the disk was full.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The most log in one batch, which a link of 10 Gbit/s carries in 27 ms, and the most segments.
+const MAX_BATCH_BYTES: u64 = 32 << 20;
+const MAX_BATCH_SEGMENTS: u64 = 8;
 
 /// Segment files, spare files, and the operations in progress on them.
 #[derive(Debug)]
@@ -33,6 +44,8 @@ pub(crate) struct Segments {
     log: LogId,
     segment_bytes: u64,
     max_spares: usize,
+    may_batch: bool,
+    turnover: Turnover,
     ready: BTreeSet<u64>,
     /// Recycled segments whose files were not reused or deleted yet.
     retired: BTreeSet<u64>,
@@ -59,13 +72,15 @@ impl Segments {
         segment_bytes: u64,
         ready: impl IntoIterator<Item = u64>,
         spares: impl IntoIterator<Item = u32>,
-        max_spares: usize,
+        options: &LogOptions,
     ) -> Self {
         let spares: BTreeSet<u32> = spares.into_iter().collect();
         Self {
             log,
             segment_bytes,
-            max_spares,
+            max_spares: options.spare_segments,
+            may_batch: !options.standalone,
+            turnover: Turnover::default(),
             ready: ready.into_iter().collect(),
             retired: BTreeSet::new(),
             next_spare: spares.last().map_or(0, |last| last.wrapping_add(1)),
@@ -113,7 +128,11 @@ impl Segments {
             }
             _ => None,
         };
-        [self.retry_change_at, self.retry_preallocation_at, paced].into_iter().flatten().min()
+        let last_batch = self.batch().and(self.turnover.fast_until());
+        [self.retry_change_at, self.retry_preallocation_at, paced, last_batch]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The log retries twice per second, and one warning is enough.
@@ -150,6 +169,8 @@ impl Segments {
         self.retry_preallocation_at.take_if(|at| now >= *at);
         let last = end.0.checked_div(self.segment_bytes).unwrap_or_default();
         self.needed = Some(first..=last.saturating_add(1));
+        self.turnover.observe(now, last);
+
         self.start_change(&mut next_op, out);
         self.continue_preallocation(now, end, next_op, out);
     }
@@ -161,21 +182,34 @@ impl Segments {
         now: Micros,
         op: OpId,
         result: &Result<DiskOutput, DiskError>,
-        next_op: impl FnMut() -> OpId,
+        mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) -> Option<Result<(), DiskError>> {
         if self.preallocation.as_ref().is_some_and(|file| file.awaits(op)) {
             return Some(self.complete_preallocation(now, result));
         }
-        let change = self.change.take_if(|change| change.awaits(op))?;
-        Some(self.complete_change(now, change, result, next_op, out))
+
+        let change = self.change.as_mut()?;
+        if !change.reap(op) {
+            return None;
+        }
+
+        let advanced = change.advance(self.log, self.segment_bytes, result, &mut next_op, out);
+        if let Some(change) = self.change.take_if(|change| change.is_idle())
+            && advanced.is_ok()
+        {
+            self.finish_change(now, change);
+            self.start_change(&mut next_op, out);
+        }
+        Some(advanced)
     }
 
     /// Discards a completion, because the log is poisoned. Returns `false` if the operation was not
     /// started here.
     pub(crate) fn abandon(&mut self, op: OpId) -> bool {
-        self.preallocation.take_if(|file| file.awaits(op)).is_some()
-            || self.change.take_if(|change| change.awaits(op)).is_some()
+        let is_of_change = self.change.as_mut().is_some_and(|change| change.reap(op));
+        self.change.take_if(|change| change.is_idle());
+        is_of_change || self.preallocation.take_if(|file| file.awaits(op)).is_some()
     }
 
     /// Recycles the segments below `first`: their files are reused for later segments, or deleted.
@@ -191,16 +225,37 @@ impl Segments {
         self.start_change(&mut next_op, out);
     }
 
-    /// Returns the first segment that is needed and does not exist.
-    fn missing(&self) -> Option<u64> {
-        self.needed.clone()?.find(|segment| !self.ready.contains(segment))
+    /// Returns the number of segments in a batch, or `None` if they are handled one by one. Up to two
+    /// batches are prepared ahead, which take no more space than the spare files may.
+    fn batch(&self) -> Option<usize> {
+        let most = (MAX_BATCH_BYTES / self.segment_bytes).min(MAX_BATCH_SEGMENTS);
+        let batch = usize::try_from(most).ok()?.min(self.max_spares / 2);
+        (self.may_batch && batch > 1 && self.turnover.fast_until().is_some()).then_some(batch)
     }
 
-    /// Returns the same segment if it needs a new file, because no existing file can be reused.
+    /// Returns the segments that do not exist, among the needed ones and this many batches after them.
+    fn missing(&self, batches: usize) -> impl Iterator<Item = u64> {
+        let ahead = (batches * self.batch().unwrap_or(0)) as u64;
+        let wanted = self
+            .needed
+            .iter()
+            .flat_map(move |needed| *needed.start()..=needed.end().saturating_add(ahead));
+        wanted.filter(|segment| !self.ready.contains(segment))
+    }
+
+    /// Returns the first missing segment for which no existing file can be reused.
     fn segment_to_create(&self) -> Option<u64> {
-        let can_reuse =
-            !self.spares.is_empty() || !self.retired.is_empty() || self.change.is_some();
-        if can_reuse { None } else { self.missing() }
+        self.missing(2).nth(self.spares.len() + self.retired.len())
+    }
+
+    /// Reports a full disk, unless it only prevents work ahead.
+    fn on_no_space(&mut self, fault: DiskError) {
+        if self.missing(0).next().is_some() {
+            self.warn_once(&fault);
+            self.fault = Some(fault);
+        } else {
+            self.fault = None;
+        }
     }
 
     const fn new_spare(&mut self) -> u32 {
@@ -213,77 +268,76 @@ impl Segments {
         if self.change.is_some() || self.retry_change_at.is_some() {
             return;
         }
-        if let Some(segment_op) = self.next_change() {
-            self.change = Some(Change::start(segment_op, next_op(), out));
+
+        let segment_ops = self.next_change();
+        if !segment_ops.is_empty() {
+            self.change = Some(Change::start(segment_ops, next_op(), out));
         }
     }
 
-    fn next_change(&mut self) -> Option<SegmentOp> {
-        let missing = self.missing();
-        if let Some(segment) = missing
-            && let Some(spare) = self.spares.pop_first()
-        {
-            return Some(SegmentOp::Link { spare, segment });
+    /// Returns the operations that are due. Their files count as before until the change is durable.
+    fn next_change(&mut self) -> Vec<SegmentOp> {
+        let is_batch_due = |batch| self.retired.len() >= batch || self.missing(1).next().is_some();
+        if !self.batch().is_none_or(is_batch_due) {
+            return Vec::new();
         }
-        let Some(segment) = self.retired.first().copied() else {
-            if self.spares.len() > self.max_spares {
-                return self.spares.pop_last().map(SegmentOp::Discard);
-            }
-            return None;
-        };
 
+        let limit = self.batch().unwrap_or(1);
+        let links = self.missing(2).zip(&self.spares).take(limit);
+        let mut segment_ops: Vec<_> =
+            links.map(|(segment, &spare)| SegmentOp::Link { spare, segment }).collect();
+
+        // Only a batch is far enough ahead for its new segments to wait for the recycling.
+        if segment_ops.is_empty() || self.batch().is_some() {
+            self.add_recycling(limit, &mut segment_ops);
+        }
+        if segment_ops.is_empty() && self.spares.len() > self.max_spares {
+            segment_ops.extend(self.spares.last().copied().map(SegmentOp::Discard));
+        }
+        segment_ops
+    }
+
+    fn add_recycling(&mut self, limit: usize, segment_ops: &mut Vec<SegmentOp>) {
         // A file that is needed now does not count as a spare.
-        let wanted_files = match missing {
-            Some(_) => self.max_spares.saturating_add(1),
-            None => self.max_spares,
-        };
+        let wanted_files = self.max_spares.saturating_add(self.missing(2).count());
+        let retired: Vec<u64> = self.retired.iter().copied().take(limit).collect();
 
-        if self.spares.len() < wanted_files {
-            Some(SegmentOp::Recycle { segment, spare: self.new_spare() })
-        } else {
-            Some(SegmentOp::Remove(segment))
+        for (files, segment) in (self.spares.len()..).zip(retired) {
+            segment_ops.push(if files < wanted_files {
+                SegmentOp::Recycle { segment, spare: self.new_spare() }
+            } else {
+                SegmentOp::Remove(segment)
+            });
         }
     }
 
-    fn complete_change(
-        &mut self,
-        now: Micros,
-        change: Change,
-        result: &Result<DiskOutput, DiskError>,
-        mut next_op: impl FnMut() -> OpId,
-        out: &mut Vec<(OpId, DiskOp)>,
-    ) -> Result<(), DiskError> {
-        match change.complete(self.log, self.segment_bytes, result, &mut next_op, out)? {
-            ChangeProgress::InProgress(change) => {
-                self.change = Some(change);
-                return Ok(());
-            }
-            ChangeProgress::Complete(SegmentOp::Link { segment, .. }) => {
-                self.ready.insert(segment);
-                if self.fault.take().is_some() {
-                    tracing::info!("the log's disk has space again; writing continues");
+    fn finish_change(&mut self, now: Micros, change: Change) {
+        for segment_op in change.segment_ops {
+            match segment_op {
+                SegmentOp::Link { spare, segment } => {
+                    self.spares.remove(&spare);
+                    self.ready.insert(segment);
+                    if self.fault.take().is_some() {
+                        tracing::info!("the log's disk has space again; writing continues");
+                    }
                 }
-            }
-            ChangeProgress::Complete(SegmentOp::Recycle { segment, spare }) => {
-                self.retired.remove(&segment);
-                self.spares.insert(spare);
-            }
-            ChangeProgress::Complete(SegmentOp::Remove(segment)) => {
-                self.retired.remove(&segment);
-            }
-            ChangeProgress::Complete(SegmentOp::Discard(_)) => {}
-            ChangeProgress::NoSpace(segment_op, fault) => {
-                self.warn_once(&fault);
-                self.retry_change_at = Some(now.plus(RETRY_DELAY));
-                if let SegmentOp::Link { spare, .. } | SegmentOp::Discard(spare) = segment_op {
+                SegmentOp::Recycle { segment, spare } => {
+                    self.retired.remove(&segment);
                     self.spares.insert(spare);
                 }
-                self.fault = if self.missing().is_some() { Some(fault) } else { None };
+                SegmentOp::Remove(segment) => {
+                    self.retired.remove(&segment);
+                }
+                SegmentOp::Discard(spare) => {
+                    self.spares.remove(&spare);
+                }
             }
         }
 
-        self.start_change(&mut next_op, out);
-        Ok(())
+        if let Some(fault) = change.no_space {
+            self.retry_change_at = Some(now.plus(RETRY_DELAY));
+            self.on_no_space(fault);
+        }
     }
 
     fn continue_preallocation(
@@ -322,10 +376,7 @@ impl Segments {
                 self.spares.insert(spare);
                 self.preallocation = None;
             }
-            PreallocationProgress::NoSpace(fault) => {
-                self.warn_once(&fault);
-                self.fault = Some(fault);
-            }
+            PreallocationProgress::NoSpace(fault) => self.on_no_space(fault),
             PreallocationProgress::Removed => {
                 self.preallocation = None;
                 self.retry_preallocation_at = Some(now.plus(RETRY_DELAY));

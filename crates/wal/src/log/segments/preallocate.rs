@@ -49,7 +49,7 @@ pub(super) struct Preallocation {
     running: Option<OpId>,
     /// Includes the chunk that is being written.
     filled_bytes: u64,
-    /// End of the log when the file was begun.
+    /// End of the log when the file was begun, or was last not needed.
     begun_at: Lsn,
     /// End of the log when the last chunk was started.
     last_write_end: Lsn,
@@ -112,6 +112,10 @@ impl Preallocation {
             return;
         }
 
+        // A log that grows into reused files does not outrun the zeros of this one.
+        if headroom.is_none() {
+            self.begun_at = end;
+        }
         if self.last_end != end {
             self.last_end = end;
             self.quiet_at = now.plus(QUIET_TIME);

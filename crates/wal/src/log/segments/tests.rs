@@ -18,7 +18,8 @@ struct Harness {
 
 impl Harness {
     fn new(ready: std::ops::Range<u64>, max_spares: usize) -> Self {
-        let segments = Segments::new(LogId(7), SIZE, ready, [], max_spares);
+        let options = LogOptions { spare_segments: max_spares, ..LogOptions::default() };
+        let segments = Segments::new(LogId(7), SIZE, ready, [], &options);
         Self {
             segments,
             now: Micros(0),

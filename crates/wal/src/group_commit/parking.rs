@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Returns `None` if the future is still pending after `timeout`.
 pub(super) fn block_for<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     let began = Instant::now();
-    let waker = Waker::from(Arc::new(Unparker(thread::current())));
+    let waker = unparker();
     let mut future = pin!(future);
 
     loop {
@@ -18,6 +18,11 @@ pub(super) fn block_for<T>(timeout: Duration, future: impl Future<Output = T>) -
         }
         thread::park_timeout(timeout.checked_sub(began.elapsed())?);
     }
+}
+
+/// Returns a waker that unparks the calling thread.
+pub(super) fn unparker() -> Waker {
+    Waker::from(Arc::new(Unparker(thread::current())))
 }
 
 struct Unparker(Thread);

@@ -1,0 +1,32 @@
+//! Whether a log fills its segments so fast that their renames should share a sync.
+
+use std::time::Duration;
+
+use crate::lsn::Micros;
+
+/// A reused segment costs three syncs in a row. Even on a slow disk, those take less than this.
+const FAST_FILL: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Turnover {
+    segment: Option<u64>,
+    entered_at: Option<Micros>,
+    fast_until: Option<Micros>,
+}
+
+impl Turnover {
+    /// Notes the segment that holds the end of the log.
+    pub(super) fn observe(&mut self, now: Micros, segment: u64) {
+        self.fast_until.take_if(|until| now >= *until);
+
+        let has_moved = self.segment.replace(segment).is_some_and(|last| last < segment);
+        if has_moved && self.entered_at.replace(now).is_some_and(|at| now.since(at) < FAST_FILL) {
+            self.fast_until = Some(now.plus(FAST_FILL));
+        }
+    }
+
+    /// Returns when the log stops counting as fast, or `None` if it is slow.
+    pub(super) const fn fast_until(&self) -> Option<Micros> {
+        self.fast_until
+    }
+}
