@@ -34,10 +34,10 @@ pub mod wal {
     };
     pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
     pub use outrigger_wal::{
-        BlockIndex, Continuity, CorruptRange, DurableRange, Epoch, Error, Finding, Gap, InstanceId,
-        LogId, LogOptions, Lsn, LsnRange, Micros, Part, ReadOnlyWal, Reader, RecoveredLog, Run,
-        RunningHash, SalvageReport, SavedRange, ShardId, Subscription, TornTail, VerifyReport,
-        Wait, Wal, WalOptions,
+        BlockIndex, Continuity, CorruptRange, DurableRange, DurableWait, Epoch, Error, Finding,
+        Gap, InstanceId, LogId, LogOptions, Lsn, LsnRange, Micros, Part, ReadOnlyWal, Reader,
+        RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId, Subscription, TornTail,
+        VerifyReport, Wal, WalOptions,
     };
 }
 

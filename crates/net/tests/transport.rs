@@ -490,7 +490,7 @@ async fn short_writes_lose_and_repeat_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_write_carries_all_that_is_queued_up_to_256_kib() {
+async fn small_frames_share_one_write_and_a_large_one_is_not_split() {
     let io = Scripted::new(usize::MAX);
     let on_event = Arc::new(|event| {
         if let PeerEvent::Connected { outbox, .. } = event {
@@ -513,5 +513,5 @@ async fn one_write_carries_all_that_is_queued_up_to_256_kib() {
     let writes = io.writes.lock().unwrap().clone();
     let sizes: Vec<_> = writes.iter().map(|(_, bytes)| *bytes).collect();
     assert_eq!(writes[0], (10, 1160));
-    assert_eq!(sizes, [1160, 256 * 1024, 44 * 1024 + 116]);
+    assert_eq!(sizes, [1160, 300 * 1024 + 116]);
 }

@@ -504,7 +504,8 @@ impl Appender {
         // Holding the open block would save no fsync if other blocks are written anyway.
         if inner.pending.is_empty() && inner.is_held(now) {
             inner.flush_duty = FlushDuty::Unclaimed;
-            return inner.group.deadline(now).filter(|_| !inner.open_block.is_empty());
+            let is_awaited = !inner.open_block.is_empty() || inner.group.has_leader();
+            return inner.group.deadline(now).filter(|_| is_awaited);
         }
 
         let mut bytes = 0u64;

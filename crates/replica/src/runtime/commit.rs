@@ -166,7 +166,8 @@ impl CommitOutcome {
 /// the write itself continues.
 ///
 /// Concurrent writers share their fsyncs by group commit: a write may wait for the fsync before it, and
-/// for a few more milliseconds while that one commits and its writers resume. A lone writer never does.
+/// for a few more milliseconds while that one commits and its writers resume. That holds for every
+/// level, but never for a lone writer.
 ///
 /// Wait for the outcome with [`committed`](Self::committed) in a task, or with [`wait`](Self::wait)
 /// on a thread. The same write can be awaited several times, with different options:

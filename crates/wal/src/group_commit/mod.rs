@@ -146,6 +146,10 @@ impl GroupCommit {
         }
     }
 
+    pub(crate) const fn has_leader(&self) -> bool {
+        self.leader.is_some()
+    }
+
     pub(crate) fn is_held(&self, now: Micros) -> bool {
         let is_in_time = match self.stage {
             Stage::Syncing => true,

@@ -108,7 +108,7 @@ impl Rig {
 
     fn reach_deadline(&self) {
         let deadline = self.log.borrow().deadline().unwrap();
-        assert!(deadline.since(self.now()) <= MAX_HOLD);
+        assert!(deadline > self.now() && deadline.since(self.now()) <= MAX_HOLD);
         self.now.set(deadline);
         self.drive();
     }
@@ -206,7 +206,7 @@ fn writers_that_resume_slowly_hold_a_block_only_as_long_as_their_commit_took() {
 fn neither_a_task_that_is_not_polled_nor_a_distant_mirror_stops_the_others() {
     for rig in [Rig::standalone(), Rig::new(LogOptions::default())] {
         let _stuck = rig.write();
-        rig.sync(SYNC_TIME);
+        rig.sync(2 * LogOptions::default().idle_time);
         let _next = rig.write();
         assert!(rig.is_holding());
 

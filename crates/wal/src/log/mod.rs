@@ -603,7 +603,9 @@ impl Log {
         }
 
         let watermark = match self.busy_since {
-            Some(since) if self.is_settled() => Some(since.plus(self.options.idle_time)),
+            Some(since) if self.is_settled() && self.seal_again_at.is_none() => {
+                Some(since.plus(self.options.idle_time))
+            }
             _ => None,
         };
         let deadlines = [watermark, self.segments.deadline(), self.seal_again_at];

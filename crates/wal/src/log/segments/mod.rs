@@ -226,7 +226,7 @@ impl Segments {
     }
 
     /// Returns the number of segments in a batch, or `None` if they are handled one by one. Up to two
-    /// batches are prepared ahead, which take no more space than the spare files may.
+    /// batches are prepared ahead, so a log that may keep few spare files has small ones.
     fn batch(&self) -> Option<usize> {
         let most = (MAX_BATCH_BYTES / self.segment_bytes).min(MAX_BATCH_SEGMENTS);
         let batch = usize::try_from(most).ok()?.min(self.max_spares / 2);
@@ -287,8 +287,8 @@ impl Segments {
         let mut segment_ops: Vec<_> =
             links.map(|(segment, &spare)| SegmentOp::Link { spare, segment }).collect();
 
-        // Only a batch is far enough ahead for its new segments to wait for the recycling.
-        if segment_ops.is_empty() || self.batch().is_some() {
+        // A segment that is needed now must not wait for the recycling.
+        if segment_ops.is_empty() || self.missing(0).next().is_none() {
             self.add_recycling(limit, &mut segment_ops);
         }
         if segment_ops.is_empty() && self.spares.len() > self.max_spares {
