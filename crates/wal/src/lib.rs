@@ -44,6 +44,7 @@ pub mod disk;
 mod error;
 pub mod format;
 mod group_commit;
+mod group_wait;
 mod index;
 mod log;
 mod lsn;
@@ -64,7 +65,7 @@ pub use error::Error;
 pub use format::compress::Compress;
 /// Shared with the driver of `outrigger-replica`; no API for embedders.
 #[doc(hidden)]
-pub use group_commit::{GroupWait, LogDriver};
+pub use group_wait::{GroupWait, LogDriver};
 pub use index::BlockIndex;
 pub use log::{Fetch, Log, LogOptions};
 pub use lsn::{

@@ -25,7 +25,7 @@ use crate::disk::plain::PlainDisk;
 use crate::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use crate::error::Error;
 use crate::format::{Block, CleanMark};
-use crate::group_commit::LogDriver;
+use crate::group_wait::LogDriver;
 use crate::log::Log;
 use crate::lsn::{Lsn, Micros};
 use crate::watermark::Watermark;

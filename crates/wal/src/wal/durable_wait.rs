@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use super::driver::Shared;
 use crate::error::Error;
-use crate::group_commit::GroupWait;
+use crate::group_wait::GroupWait;
 use crate::lsn::Lsn;
 
 /// The future of [`Wal::wait_durable`](super::Wal::wait_durable), which returns the durable LSN.

@@ -31,7 +31,7 @@ use crate::append::{DurableRange, LsnRange};
 use crate::disk::DiskError;
 use crate::disk::method::WriteMethod;
 use crate::error::Error;
-use crate::group_commit::{GroupWait, LogDriver};
+use crate::group_wait::{GroupWait, LogDriver};
 use crate::lsn::{LogId, Lsn};
 use crate::recover::{RecoveredLog, recover};
 use crate::scrub::CorruptRange;

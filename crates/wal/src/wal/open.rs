@@ -15,7 +15,7 @@ use crate::disk::plain::{PlainDisk, PlainOptions};
 use crate::disk::{Disk, DiskError, DiskExt, OpId, choose_method};
 use crate::error::Error;
 use crate::format::{Block, EpochBegin, EpochEntry, Seal, SegmentHead};
-use crate::group_commit::LogDriver;
+use crate::group_wait::LogDriver;
 use crate::index::BlockIndex;
 use crate::log::{Log, LogOptions};
 use crate::lsn::{Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash};

@@ -10,7 +10,7 @@ use outrigger_testkit::eventually;
 
 use crate::disk::plain::FaultInjector;
 use crate::disk::{DiskError, DiskOp, FileId};
-use crate::group_commit::LogDriver;
+use crate::group_wait::LogDriver;
 use crate::lsn::PAGE_BYTES;
 use crate::{Error, Lsn, Wal, WalOptions, Watermark};
 

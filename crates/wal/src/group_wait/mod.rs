@@ -1,15 +1,19 @@
 //! A writer's wait for its records, during which it takes part in the group commit.
 
+mod parking;
+#[cfg(test)]
+mod tests;
+
 use std::ops::Deref;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use super::parking::{block_for, unparker};
-use super::{Successor, Turn};
+use self::parking::{block_for, unparker};
 use crate::append::Appender;
 use crate::error::Error;
+use crate::group_commit::{Successor, Turn};
 use crate::lsn::{Lsn, Micros};
 use crate::watermark::Wait;
 

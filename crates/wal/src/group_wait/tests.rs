@@ -8,6 +8,7 @@ use std::task::{Context, Wake};
 
 use super::*;
 use crate::disk::{Disk, MemoryDisk, OpId};
+use crate::group_commit::MAX_HOLD;
 use crate::{
     Appender, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, RecoverOptions, ShardId,
     Watermark, create, recover,
@@ -206,13 +207,24 @@ fn writers_that_resume_slowly_hold_a_block_only_as_long_as_their_commit_took() {
 fn neither_a_task_that_is_not_polled_nor_a_distant_mirror_stops_the_others() {
     for rig in [Rig::standalone(), Rig::new(LogOptions::default())] {
         let _stuck = rig.write();
-        rig.sync(2 * LogOptions::default().idle_time);
+        rig.sync(SYNC_TIME);
         let _next = rig.write();
         assert!(rig.is_holding());
 
         rig.reach_deadline();
         assert!(!rig.is_holding());
     }
+}
+
+#[test]
+fn a_held_block_has_a_future_deadline_after_a_stall_of_the_disk() {
+    let rig = Rig::standalone();
+    let _tasks = [rig.write(), rig.write()];
+    rig.sync(2 * LogOptions::default().idle_time);
+    assert!(rig.is_holding());
+
+    rig.reach_deadline();
+    assert!(!rig.is_holding());
 }
 
 #[test]

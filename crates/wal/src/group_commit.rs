@@ -10,22 +10,16 @@
 //! idle meanwhile. So after the commit, the hold lasts at most as long as that commit took.
 //!
 //! [`GroupCommit`] makes these decisions, under the lock of the [`Appender`](crate::Appender).
-//! [`GroupWait`] is the writer's side, for a [`Wal`](crate::Wal) and for a replica.
-
-mod parking;
-#[cfg(test)]
-mod tests;
-mod wait;
+//! [`GroupWait`](crate::GroupWait) is the writer's side, for a [`Wal`](crate::Wal) and for a replica.
 
 use std::task::Waker;
 use std::time::Duration;
 
-pub use self::wait::{GroupWait, LogDriver};
 use crate::lsn::{Lsn, Micros};
 
 /// The longest wait for the mirrors, and again for the writers. Over a longer link, overlapping the
 /// blocks gains more, and a task that is not polled must not stop the others.
-const MAX_HOLD: Duration = Duration::from_millis(2);
+pub(crate) const MAX_HOLD: Duration = Duration::from_millis(2);
 
 /// The writers that wait for the latest sealed blocks, and those that wait for later ones.
 #[derive(Clone, Default, Debug)]
