@@ -108,9 +108,8 @@ pub(super) fn check<S: StateStore, T: PartialEq + Debug + Send>(
             .into());
         }
 
-        expect_equal(what, &observe(&copy), &committed).map_err(|error| {
-            format!("the WAL rule allows only committed changes in a store's files, yet {error}")
-        })?;
+        let breach = format!("{what} breaks the WAL rule, which allows only committed changes: it");
+        expect_equal(&breach, &observe(&copy), &committed)?;
     }
     Ok(())
 }
