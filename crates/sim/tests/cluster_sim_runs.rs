@@ -30,7 +30,7 @@ fn each_of_several_seeds_is_a_run_of_its_own() {
 
 #[test]
 fn the_first_seeds_lose_no_row() {
-    let summary = Runner::new(Suite::Cluster).run_seeds(1..3, 1);
+    let summary = Runner::new(Suite::Cluster).run_seeds(1..4, 1);
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
     assert!(summary.stats.commits > 0 && summary.stats.failovers > 0, "{:?}", summary.stats);
 }
