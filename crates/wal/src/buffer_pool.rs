@@ -145,6 +145,14 @@ pub(crate) fn copy_to_pages(bytes: &[u8]) -> Bytes {
     pages.freeze()
 }
 
+/// Returns zeros that are aligned for direct I/O.
+pub(crate) fn zeroed_pages(bytes: u64) -> Bytes {
+    let len = usize::try_from(bytes).unwrap_or_default();
+    let mut pages = align_to_page(BytesMut::with_capacity(len + PAGE));
+    pages.resize(len, 0);
+    pages.freeze()
+}
+
 fn align_to_page(buffer: BytesMut) -> BytesMut {
     align(buffer, PAGE)
 }

@@ -12,14 +12,15 @@ use outrigger_wal::{
 
 use crate::wal_support::{HERE, LOG, SEGMENT, SHARD, recover_options};
 
-const BACKLOG_BYTES: u64 = 3 * SEGMENT;
-
 struct Load {
     disk: SimDisk,
     log: Log,
     now: Micros,
     retained_bytes: u64,
     floor: Lsn,
+    /// The load appends records of `record_bytes` while less than this is not durable.
+    backlog_bytes: u64,
+    record_bytes: usize,
     counts: Counts,
 }
 
@@ -27,8 +28,13 @@ struct Load {
 struct Counts {
     appended_bytes: u64,
     written_bytes: u64,
+    preallocated_bytes: u64,
     directory_syncs: u64,
     unaligned_parts: usize,
+    writes: u64,
+    /// The writes that went further than any write before them.
+    extending_writes: u64,
+    furthest: u64,
 }
 
 impl Load {
@@ -54,6 +60,8 @@ impl Load {
             now: Micros(0),
             retained_bytes,
             floor: Lsn::ZERO,
+            backlog_bytes: 3 * SEGMENT,
+            record_bytes: 16_000,
             counts: Counts::default(),
         }
     }
@@ -71,9 +79,9 @@ impl Load {
             assert!(self.log.complete(self.now, op, &result, &mut out));
         }
 
-        while self.log.appender().end().since(self.log.durable()) < BACKLOG_BYTES {
-            let _range = self.log.appender().append(&[7; 16_000]).unwrap();
-            self.counts.appended_bytes += 16_000;
+        while self.log.appender().end().since(self.log.durable()) < self.backlog_bytes {
+            let _range = self.log.appender().append(&vec![7; self.record_bytes]).unwrap();
+            self.counts.appended_bytes += self.record_bytes as u64;
         }
         self.floor = Lsn(self.log.durable().0.saturating_sub(self.retained_bytes));
         self.log.recycle_below(self.floor, &mut out);
@@ -88,6 +96,21 @@ impl Load {
         self.counts.directory_syncs > syncs_before
     }
 
+    /// Runs a bulk load, and goes on with small records in the segments that it has allocated.
+    fn after_bulk_load(seed: u64, backlog_bytes: u64) -> Self {
+        let mut load = Self::new(seed, u64::MAX);
+        load.write_segments(2);
+
+        load.backlog_bytes = backlog_bytes;
+        load.record_bytes = 100;
+        let end = load.log.appender().end();
+        while load.log.durable() < end {
+            load.step();
+        }
+        load.counts = Counts::default();
+        load
+    }
+
     fn write_segments(&mut self, segments: u64) -> Counts {
         let end = self.log.durable().saturating_add(segments * SEGMENT);
         while self.log.durable() < end {
@@ -100,12 +123,17 @@ impl Load {
 impl Counts {
     fn add(&mut self, io: &DiskOp) {
         match io {
-            DiskOp::Write { file: FileId::Segment(_), parts, .. } => {
-                self.written_bytes += parts.iter().map(|part| part.len() as u64).sum::<u64>();
+            DiskOp::Write { file: FileId::Segment(segment), at, parts, .. } => {
+                let len = parts.iter().map(|part| part.len() as u64).sum::<u64>();
+                let end = segment * SEGMENT + at + len;
+                self.writes += 1;
+                self.extending_writes += u64::from(end > self.furthest);
+                self.furthest = self.furthest.max(end);
+                self.written_bytes += len;
                 self.unaligned_parts +=
                     parts.iter().filter(|part| part.as_ptr().addr() % 4096 != 0).count();
             }
-            DiskOp::Zero { len, .. } => self.written_bytes += len,
+            DiskOp::Zero { len, .. } => self.preallocated_bytes += len,
             DiskOp::SyncDir(_) => self.directory_syncs += 1,
             _ => {}
         }
@@ -118,8 +146,42 @@ fn a_growing_log_writes_each_byte_once_and_from_aligned_memory() {
     load.write_segments(2);
 
     let counts = load.write_segments(32);
-    assert!(counts.written_bytes < counts.appended_bytes * 12 / 10, "{counts:?}");
+    let all_bytes = counts.written_bytes + counts.preallocated_bytes;
+    assert!(all_bytes < counts.appended_bytes * 12 / 10, "{counts:?}");
     assert_eq!(counts.unaligned_parts, 0);
+}
+
+#[test]
+fn small_commits_after_a_bulk_load_overwrite_zeros() {
+    let counts = Load::after_bulk_load(1, 1).write_segments(1);
+
+    assert!(counts.extending_writes < counts.writes / 8, "{counts:?}");
+    assert!(counts.written_bytes < 2 * SEGMENT + SEGMENT / 2, "{counts:?}");
+    assert_eq!(counts.unaligned_parts, 0);
+}
+
+#[test]
+fn zeros_after_a_bulk_load_never_erase_a_commit() {
+    let mut load = Load::after_bulk_load(1, 0);
+    let mut power_cuts = 0;
+
+    for seed in 0..400 {
+        // A record for each step keeps several writes in flight.
+        let _range = load.log.appender().append(&[7; 100]).unwrap();
+        let before = load.counts.furthest;
+        load.step();
+
+        let has_zeros = load.counts.furthest > before.max(load.log.end().0);
+        if has_zeros || seed % 100 == 99 {
+            let disk = load.disk.duplicate(seed);
+            disk.power_cut();
+            let found = recover(&mut disk.reopen(), &recover_options(None)).unwrap().unwrap();
+            assert!(found.end >= load.log.durable(), "seed {seed}");
+            power_cuts += u32::from(has_zeros);
+        }
+    }
+
+    assert!(power_cuts >= 2, "{power_cuts} power cuts hit a write with zeros");
 }
 
 #[test]

@@ -73,6 +73,9 @@ impl Log {
         let limit = self.options.max_writes_in_flight.max(1);
         assert!(self.in_flight.len() <= limit, "more than {limit} writes are in flight");
 
+        let mut followed = self.in_flight.iter().rev().skip(1);
+        assert!(!followed.any(|write| write.has_zeros), "zeros in flight overlap a later write");
+
         let mut previous_end = self.durable;
         let mut follows_unsynced = !self.unsynced.is_empty();
         for write in &self.in_flight {

@@ -102,6 +102,8 @@ struct WriteInFlight {
     hash: RunningHash,
     /// Size of its blocks as written.
     stored_bytes: u64,
+    /// Whether it also writes zeros where the next blocks belong.
+    has_zeros: bool,
     is_done: bool,
 }
 
@@ -653,7 +655,10 @@ impl Log {
     }
 
     fn has_slot(&self) -> bool {
-        self.in_flight.len() < self.options.max_writes_in_flight.max(1)
+        // ORDER: a disk may reorder the writes in flight, and zeros that landed after the next write
+        // would erase its blocks.
+        let awaits_zeros = self.in_flight.back().is_some_and(|write| write.has_zeros);
+        !awaits_zeros && self.in_flight.len() < self.options.max_writes_in_flight.max(1)
     }
 
     fn fail(&mut self, fault: DiskError) {

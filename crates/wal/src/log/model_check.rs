@@ -27,7 +27,7 @@ impl Log {
         }
 
         for write in &self.in_flight {
-            (write.end, write.is_done).hash(into);
+            (write.end, write.has_zeros, write.is_done).hash(into);
         }
 
         (self.in_flight.len(), self.waiting.len(), self.poison.is_some()).hash(into);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Log, WriteInFlight, next_op_id};
 use crate::append::PendingBlock;
-use crate::buffer_pool::copy_to_pages;
+use crate::buffer_pool::{copy_to_pages, zeroed_pages};
 use crate::disk::{DiskOp, FileId, OpId};
 use crate::format::{Block, EpochEntry, Kind, MAX_EPOCH_ENTRIES, Seal, SegmentHead};
 use crate::lsn::{Lsn, Micros, PAGE, PAGE_BYTES, RunningHash};
@@ -229,7 +229,7 @@ impl Log {
                 return;
             }
 
-            let WriteBatch { parts, padded_bytes, stored_bytes, end, hash } =
+            let WriteBatch { mut parts, padded_bytes, stored_bytes, end, hash } =
                 self.take_batch(segment);
             let with_another_block = padded_bytes + u64::from(self.options.target_block_bytes);
             let is_full = with_another_block > self.options.max_write_bytes;
@@ -238,12 +238,26 @@ impl Log {
                 self.writes = self.writes.saturating_add(1);
             }
 
+            let at = start.0 % self.segment_bytes;
+            let zero_bytes = self.segments.zeros_after(segment, at..at + padded_bytes);
+            let has_zeros = dsync && zero_bytes > 0;
+            if has_zeros {
+                parts.push(zeroed_pages(zero_bytes));
+            }
+
             let op = next_op_id(&mut self.next_op);
-            let write =
-                WriteInFlight { op, segment, dsync, end, hash, stored_bytes, is_done: false };
+            let write = WriteInFlight {
+                op,
+                segment,
+                dsync,
+                end,
+                hash,
+                stored_bytes,
+                has_zeros,
+                is_done: false,
+            };
             self.in_flight.push_back(write);
 
-            let at = start.0 % self.segment_bytes;
             out.push((op, DiskOp::Write { file: FileId::Segment(segment), at, parts, dsync }));
         }
     }

@@ -19,9 +19,10 @@ mod preallocate;
 #[cfg(test)]
 mod tests;
 mod turnover;
+mod unwritten;
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use super::LogOptions;
@@ -30,6 +31,7 @@ use crate::lsn::{LogId, Lsn, Micros};
 use change::{Change, SegmentOp};
 use preallocate::{Preallocation, PreallocationProgress};
 use turnover::Turnover;
+use unwritten::Unwritten;
 
 /// Delay before the next attempt after the disk was full.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -46,6 +48,7 @@ pub(crate) struct Segments {
     max_spares: usize,
     may_batch: bool,
     turnover: Turnover,
+    unwritten: Unwritten,
     ready: BTreeSet<u64>,
     /// Recycled segments whose files were not reused or deleted yet.
     retired: BTreeSet<u64>,
@@ -81,6 +84,7 @@ impl Segments {
             max_spares: options.spare_segments,
             may_batch: !options.standalone,
             turnover: Turnover::default(),
+            unwritten: Unwritten::default(),
             ready: ready.into_iter().collect(),
             retired: BTreeSet::new(),
             next_spare: spares.last().map_or(0, |last| last.wrapping_add(1)),
@@ -112,6 +116,11 @@ impl Segments {
     pub(crate) fn ready_after(&self, end: Lsn) -> usize {
         let current = end.0.checked_div(self.segment_bytes).unwrap_or_default();
         self.ready.range(current.saturating_add(1)..).count().saturating_add(self.spares.len())
+    }
+
+    /// See [`Unwritten::zeros_after`].
+    pub(crate) fn zeros_after(&mut self, segment: u64, write: Range<u64>) -> u64 {
+        self.unwritten.zeros_after(segment, write)
     }
 
     pub(crate) fn first(&self) -> Option<u64> {
@@ -317,6 +326,7 @@ impl Segments {
                 SegmentOp::Link { spare, segment } => {
                     self.spares.remove(&spare);
                     self.ready.insert(segment);
+                    self.unwritten.link(spare, segment);
                     if self.fault.take().is_some() {
                         tracing::info!("the log's disk has space again; writing continues");
                     }
@@ -330,6 +340,7 @@ impl Segments {
                 }
                 SegmentOp::Discard(spare) => {
                     self.spares.remove(&spare);
+                    self.unwritten.discard(spare);
                 }
             }
         }
@@ -372,8 +383,9 @@ impl Segments {
         let Some(preallocation) = &mut self.preallocation else { return Ok(()) };
         match preallocation.complete(result)? {
             PreallocationProgress::InProgress => {}
-            PreallocationProgress::Complete(spare) => {
+            PreallocationProgress::Complete { spare, zeroed_bytes } => {
                 self.spares.insert(spare);
+                self.unwritten.add(spare, zeroed_bytes..self.segment_bytes);
                 self.preallocation = None;
             }
             PreallocationProgress::NoSpace(fault) => self.on_no_space(fault),

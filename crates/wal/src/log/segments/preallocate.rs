@@ -49,6 +49,8 @@ pub(super) struct Preallocation {
     running: Option<OpId>,
     /// Includes the chunk that is being written.
     filled_bytes: u64,
+    /// The part of `filled_bytes` that is written, and not only allocated.
+    zeroed_bytes: u64,
     /// End of the log when the file was begun, or was last not needed.
     begun_at: Lsn,
     /// End of the log when the last chunk was started.
@@ -63,7 +65,10 @@ pub(super) struct Preallocation {
 pub(super) enum PreallocationProgress {
     InProgress,
     /// The file with this number is complete and durable.
-    Complete(u32),
+    Complete {
+        spare: u32,
+        zeroed_bytes: u64,
+    },
     /// The disk is full, and the file is deleted next.
     NoSpace(DiskError),
     /// The file is deleted.
@@ -78,6 +83,7 @@ impl Preallocation {
             step: Step::Create,
             running: None,
             filled_bytes: 0,
+            zeroed_bytes: 0,
             begun_at: end,
             last_write_end: end,
             last_end: Lsn::ZERO,
@@ -140,6 +146,7 @@ impl Preallocation {
                 // when the file ends exactly at one.
                 let len = due.min(self.left_bytes()).min(SYNC_BYTES - at % SYNC_BYTES);
                 self.filled_bytes = at.saturating_add(len);
+                self.zeroed_bytes = self.filled_bytes;
                 self.last_write_end = end;
                 self.quiet_at = now.plus(QUIET_TIME);
                 DiskOp::Zero { file, at, len }
@@ -208,7 +215,10 @@ impl Preallocation {
                 if needs_sync || self.left_bytes() == 0 { Step::Sync } else { Step::Zero }
             }
             Step::Sync if self.left_bytes() == 0 => {
-                return Ok(PreallocationProgress::Complete(self.number));
+                return Ok(PreallocationProgress::Complete {
+                    spare: self.number,
+                    zeroed_bytes: self.zeroed_bytes,
+                });
             }
             Step::Sync => Step::Zero,
             Step::Remove => return Ok(PreallocationProgress::Removed),
