@@ -44,7 +44,7 @@ pub use generation::{admit_replica, primary_history, seal_replica, set_generatio
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]
-pub use group::admin::{GroupState, NodeReport};
+pub use group::admin::group_state::{GroupState, NodeReport};
 #[cfg(feature = "conformance")]
 pub use group::conformance::check_engine;
 pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};

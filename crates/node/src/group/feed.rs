@@ -17,7 +17,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, BlockError, RecordFlag};
 use tokio::time::{Instant, timeout};
 
-use super::running::Running;
+use super::replica::running::Running;
 use super::{Node, blocking_task};
 use crate::node_core::Timeouts;
 use crate::state_machine::{ReplicatedState, entry};

@@ -15,38 +15,38 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::build_id::BuildId;
 use super::config::NodeConfig;
-use super::directory::NodeFiles;
-use super::inbox::Inbox;
-use super::member::Member;
-use super::vote::LocalVote;
+use super::control::inbox::Inbox;
+use super::control::vote::LocalVote;
+use super::replica::build_id::BuildId;
+use super::replica::member::Member;
+use super::storage::directory::NodeFiles;
 use crate::error::Error;
 use crate::identity::{Certificates, ProcessKind};
 use crate::node_core::{NodeStatus, Outlook};
 
-pub(super) struct LocalNode {
-    pub(super) config: NodeConfig,
-    pub(super) instance: InstanceId,
-    pub(super) build: BuildId,
-    pub(super) inbox: Inbox,
-    pub(super) vote: LocalVote,
+pub(crate) struct LocalNode {
+    pub(crate) config: NodeConfig,
+    pub(crate) instance: InstanceId,
+    pub(crate) build: BuildId,
+    pub(crate) inbox: Inbox,
+    pub(crate) vote: LocalVote,
     /// Only the control task writes these two.
-    pub(super) status: watch::Sender<NodeStatus>,
-    pub(super) outlook: RwLock<Outlook>,
+    pub(crate) status: watch::Sender<NodeStatus>,
+    pub(crate) outlook: RwLock<Outlook>,
     /// Whether the core has cancelled the last fetch that it has ordered.
-    pub(super) is_fetch_cancelled: watch::Sender<bool>,
+    pub(crate) is_fetch_cancelled: watch::Sender<bool>,
     /// Each write that waits on this node has a permit.
-    pub(super) write_permits: Semaphore,
+    pub(crate) write_permits: Semaphore,
     /// When another process last sent a request.
-    pub(super) asked_at: Mutex<Instant>,
+    pub(crate) asked_at: Mutex<Instant>,
     certificates: Certificates,
     member: Mutex<Weak<Member>>,
     lock: Mutex<Option<DirLock>>,
 }
 
 impl LocalNode {
-    pub(super) fn new(config: NodeConfig, files: NodeFiles, inbox: Inbox) -> Result<Self, Error> {
+    pub(crate) fn new(config: NodeConfig, files: NodeFiles, inbox: Inbox) -> Result<Self, Error> {
         let NodeFiles { lock, instance, replica_group, vote, .. } = files;
         let kind = ProcessKind::Instance(instance);
         let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
@@ -68,42 +68,42 @@ impl LocalNode {
         })
     }
 
-    pub(super) fn tls(&self) -> Option<&Tls> {
+    pub(crate) fn tls(&self) -> Option<&Tls> {
         self.certificates.tls()
     }
 
-    pub(super) fn set_member(&self, member: Weak<Member>) {
+    pub(crate) fn set_member(&self, member: Weak<Member>) {
         *self.member.lock() = member;
     }
 
     /// Returns the replica, while it is open.
-    pub(super) fn member(&self) -> Option<Arc<Member>> {
+    pub(crate) fn member(&self) -> Option<Arc<Member>> {
         self.member.lock().upgrade()
     }
 
-    pub(super) fn group(&self) -> Option<ClusterId> {
+    pub(crate) fn group(&self) -> Option<ClusterId> {
         self.outlook.read().group
     }
 
-    pub(super) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
+    pub(crate) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
         self.outlook.read().config.clone()
     }
 
-    pub(super) fn primary(&self) -> Option<RpcTarget> {
+    pub(crate) fn primary(&self) -> Option<RpcTarget> {
         self.outlook.read().primary()
     }
 
-    pub(super) fn newest_value(&self) -> Option<RegisterValue> {
+    pub(crate) fn newest_value(&self) -> Option<RegisterValue> {
         self.outlook.read().newest_value.clone()
     }
 
     /// Returns the addresses of all nodes of the group, as far as this node knows them.
-    pub(super) fn members(&self) -> Vec<String> {
+    pub(crate) fn members(&self) -> Vec<String> {
         self.outlook.read().newest_value.iter().flat_map(RegisterValue::members).collect()
     }
 
     /// Lets another node open the directory.
-    pub(super) fn unlock(&self) {
+    pub(crate) fn unlock(&self) {
         // ORDER: the vote is closed while its directory is still locked.
         self.vote.close();
         drop(self.lock.lock().take());

@@ -15,74 +15,23 @@
 //! - A primary that has exited, cannot work, or that a majority does not hear, is replaced by a
 //!   member.
 
-#[cfg(feature = "admin")]
 pub(crate) mod admin;
-#[cfg(test)]
-mod api_tests;
-#[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
-mod archive;
-#[cfg(test)]
-#[cfg(feature = "archive")]
-mod archive_tests;
-#[cfg(feature = "clap")]
-mod arguments;
 mod blocking;
-mod build_id;
 #[cfg(feature = "tls")]
 mod client_tls;
-mod command_parts;
 mod config;
 #[cfg(feature = "conformance")]
 pub(crate) mod conformance;
 mod control;
-mod directory;
-#[cfg(test)]
-#[cfg(feature = "tls")]
-mod distance_tests;
-mod divergence;
-pub(crate) mod divergence_file;
 mod feed;
-#[cfg(test)]
-mod footprint_tests;
-mod forwarded_write;
-mod forwarding;
-#[cfg(test)]
-mod healing_tests;
-#[cfg(test)]
-mod health_tests;
-#[cfg(test)]
-mod host_tests;
-#[cfg(test)]
-mod identity_tests;
-mod import;
-mod inbox;
-mod lifecycle;
 mod local_node;
-#[cfg(test)]
-mod majority_tests;
-mod member;
-mod members;
 mod metrics;
 mod owner;
-pub(crate) mod protocol;
-#[cfg(test)]
-mod rebuild_tests;
-#[cfg(test)]
-mod redo_tests;
-mod report;
-mod requests;
-mod running;
-#[cfg(test)]
-mod state_tests;
-#[cfg(test)]
-mod store_tests;
+pub(crate) mod replica;
+pub(crate) mod rpc;
+mod storage;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod transfer_tests;
-#[cfg(test)]
-mod upgrade_tests;
-mod vote;
 
 use std::sync::Arc;
 
@@ -92,10 +41,12 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::forwarding::Forwarder;
-use self::inbox::Inbox;
+use self::control::inbox::Inbox;
 use self::local_node::LocalNode;
-use self::running::Running;
+use self::replica::lifecycle;
+use self::replica::running::Running;
+use self::rpc::forwarding::Forwarder;
+use self::storage::directory;
 use crate::ErrorKind;
 use crate::error::Error;
 use crate::handle::{
@@ -106,11 +57,11 @@ use crate::process::{TaskThread, blocking_task};
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::write::{Write, encode_command};
 
-#[cfg(feature = "archive")]
-pub use self::archive::Restore;
+pub use self::admin::members::{MemberKind, MemberStatus};
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
-pub use self::members::{MemberKind, MemberStatus};
+#[cfg(feature = "archive")]
+pub use self::storage::archive::Restore;
 pub use crate::state_machine::write::WriteError;
 
 /// One node of a group, with its state machine. Clones are handles to the same node.

@@ -11,7 +11,7 @@ use outrigger_wal::Epoch;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
-use super::protocol::{NodeRequest, NodeResponse};
+use super::rpc::protocol::{NodeRequest, NodeResponse};
 use super::{NodeRole, Shared, WriteError, WriteOptions, Written};
 use crate::handle::{BoxFuture, OpenState, Owner, PATIENT_INTERVAL};
 use crate::state_machine::ReplicatedState;

@@ -1,0 +1,96 @@
+//! The command line of a node, for programs that have none of their own.
+
+use std::path::PathBuf;
+
+use clap::{CommandFactory, FromArgMatches, Parser};
+
+use super::NodeConfig;
+
+/// One node of a group that fails over by itself
+#[derive(Parser)]
+struct Arguments {
+    /// The directory of all files of this node
+    #[arg(long)]
+    dir: PathBuf,
+    /// The address of this node, as the peers have it
+    #[arg(long, value_name = "HOST:PORT")]
+    address: String,
+    /// The addresses of all nodes, in the same order on each
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
+    peers: Vec<String>,
+    /// Found a new group with these peers, which must all be empty; give it once, to one node
+    #[arg(long)]
+    init: bool,
+    /// Existing data on the first peer, which a new group begins with; give it to all nodes
+    #[arg(long, value_name = "PATH")]
+    import: Option<PathBuf>,
+    /// The address at which this node serves clients
+    #[arg(long, value_name = "HOST:PORT")]
+    clients: Option<String>,
+    /// How many of the first peers hold the data; the others only vote [default: all]
+    #[arg(long)]
+    replicas: Option<usize>,
+    /// On how many of them a write must be durable [default: a majority; 1 of 2 with a witness]
+    #[arg(long, value_name = "N")]
+    min_in_sync: Option<u8>,
+    /// The directory with the certificate of this host, as `outrigger cert` makes it
+    #[arg(long, value_name = "DIR")]
+    tls: Option<PathBuf>,
+    /// Listen on other addresses than loopback without certificates
+    #[arg(long, conflicts_with = "tls")]
+    plaintext: bool,
+    /// The archive that gets the log and the state, such as file:///backups/prod
+    #[arg(long, value_name = "URL")]
+    #[cfg(feature = "archive")]
+    archive: Option<String>,
+    /// The archive of another group, from which a new group takes its first state
+    #[arg(long, value_name = "URL")]
+    #[cfg(feature = "archive")]
+    restore_from: Option<String>,
+    /// The state to restore
+    #[arg(long, value_name = "NAME|TIME|latest", default_value_t, requires = "restore_from")]
+    #[cfg(feature = "archive")]
+    restore_to: outrigger_archive::Target,
+}
+
+impl NodeConfig {
+    /// Reads the configuration from the command line. After `--help` or a mistake, it prints the
+    /// usage and exits the process. Needs the feature `clap`.
+    #[must_use]
+    pub fn from_args() -> Self {
+        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let name = program.file_name().unwrap_or_default().display();
+        let start = |node| {
+            format!(
+                "  {} --dir /tmp/{name}/{node} --address 127.0.0.1:700{node} --clients \
+                 127.0.0.1:710{node} \\\n    --peers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003",
+                program.display()
+            )
+        };
+        let starts = [1, 2, 3].map(start).join("\n");
+        let help = format!(
+            "Three nodes on this machine, each in a terminal of its own. The last option founds \
+             their group,\nso leave it out after the first start:\n{starts} --init"
+        );
+        let matches = Arguments::command().after_help(help).get_matches();
+        let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        Self {
+            init: given.init,
+            import: given.import,
+            client_address: given.clients,
+            #[cfg(feature = "archive")]
+            archive: given.archive,
+            #[cfg(feature = "archive")]
+            restore: given.restore_from.map(|from| crate::group::Restore {
+                from,
+                to: given.restore_to,
+                key_file: None,
+            }),
+            replicas: given.replicas,
+            min_in_sync: given.min_in_sync,
+            tls: given.tls,
+            plaintext: given.plaintext,
+            ..Self::new(given.dir, given.address, given.peers)
+        }
+    }
+}

@@ -1,0 +1,374 @@
+//! Configuration of a node.
+
+#[cfg(feature = "clap")]
+mod arguments;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use outrigger_net::TcpOptions;
+use outrigger_replica::SyncLevel;
+use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
+use serde::{Deserialize, Deserializer};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::error::Error;
+use crate::node_core::FoundingTerms;
+use crate::settings::{ReplicaSettings, Settings};
+use crate::state_machine::entry::MAX_HEAD_BYTES;
+use crate::state_machine::write::MAX_MESSAGE_BYTES;
+
+/// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
+/// `min_in_sync`, `segment_bytes`, `import` and `restore`.
+///
+/// ```
+/// use outrigger_node::NodeConfig;
+///
+/// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
+/// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers);
+/// ```
+///
+/// Use the same configuration at every start, and bootstrap the group once with
+/// [`Node::init`](crate::Node::init).
+///
+/// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
+/// `NodeConfig::from_args` reads it from the command line.
+#[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
+pub struct NodeConfig {
+    /// The directory of all files of this node.
+    pub data_dir: PathBuf,
+    /// The address of this node, `host:port`, as `peers` has it.
+    pub address: String,
+    /// The address that the group knows, if this node has moved. By setting it you promise that the
+    /// node is no copy. Without it, a node that has moved waits until it is added at its new
+    /// address. Default: none.
+    #[serde(default)]
+    pub previous_address: Option<String>,
+    /// The addresses of all nodes, this one included, in the same order on each node. Three or more
+    /// nodes survive the loss of one. A node that is added later needs its own address and
+    /// that of one running node.
+    pub peers: Vec<String>,
+    /// Whether this node founds a group with its peers as soon as all of them answer and are empty,
+    /// as [`Node::init`](super::Node::init) does. A member of a group ignores it.
+    ///
+    /// Set it for the first start only. If it stays, nodes that have lost their disks found a
+    /// second, empty group beside the survivors of the first. Default `false`.
+    #[serde(default)]
+    pub init: bool,
+    /// Existing data that a new group begins with: the directory of a closed database for a state
+    /// on disk, or a file with a state in memory as CBOR. All nodes need the same value, but only
+    /// the first peer needs the data. It is copied when the group is founded, and ignored from then
+    /// on. Default: the empty state.
+    #[serde(default)]
+    pub import: Option<PathBuf>,
+    /// The address to listen on. Default: `address`.
+    #[serde(default)]
+    pub listen: Option<String>,
+    /// The number of nodes of a new group that hold the data: the first ones in `peers`. The others
+    /// are witnesses, which only vote. Default: all of them.
+    #[serde(default)]
+    pub replicas: Option<usize>,
+    /// What a group with two replicas does while one of them is down: with 1 the other one answers
+    /// writes alone, and with 2 they wait. More replicas always commit on a majority. A group
+    /// records this at its founding, and when a witness is added or the last one is removed.
+    ///
+    /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose answered writes.
+    #[serde(default)]
+    pub min_in_sync: Option<u8>,
+    /// How much less than its primary a mirror may have applied, in bytes of log space. Beyond that
+    /// it counts for no commit, so writes wait if they need it. This bounds what a new primary has
+    /// to apply before it serves. Default 128 MiB.
+    #[serde(default = "max_apply_lag_bytes")]
+    pub max_apply_lag_bytes: u64,
+    /// How long a primary may be silent before another node takes over, or unable to work before
+    /// it steps down. A process that has exited is noticed at once, by its closed connections.
+    /// Connections also close after 10 s of silence, or when a vote takes more than 1.5 s, so no
+    /// value rules a failover out. Default 700 ms.
+    ///
+    /// Set it to at least five times the longest round trip between two nodes. The time limits for
+    /// connecting and for a silent mirror grow with it, up to three times their defaults.
+    #[serde(default = "takeover", with = "humantime_serde")]
+    pub takeover: Duration,
+    /// How long a write, a read or a change of the members may take. Default 10 s.
+    #[serde(default = "write_timeout", with = "humantime_serde")]
+    pub write_timeout: Duration,
+    /// How many writes may wait on this node, including those that other nodes have forwarded to
+    /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
+    #[serde(default = "max_pending_writes")]
+    pub max_pending_writes: usize,
+    /// The largest encoded command that this node accepts, in bytes. It has to be 128 bytes below
+    /// both a quarter of a log segment and 16 MiB. Default 1,000,000.
+    #[serde(default = "max_command_bytes")]
+    pub max_command_bytes: usize,
+    /// The newest version of your commands that this program can apply. Raise it in each release
+    /// that adds a command, and write that command with
+    /// [`WriteOptions::require_version`](super::WriteOptions::require_version). Default 0.
+    #[serde(default)]
+    pub command_version: u32,
+    /// The name of this build of your program, such as its commit id. States are compared only
+    /// between nodes of the same build. Set it if one release has several executables, as on mixed
+    /// architectures, or if your code is in a shared library. It must then change with every
+    /// release. Default: a hash of the executable.
+    #[serde(default)]
+    pub build: Option<String>,
+    /// The settings of its replica. In a file, their keys stand beside the others.
+    #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
+    pub settings: ReplicaSettings,
+    /// The address at which this node serves clients. The others learn it, so that they can
+    /// redirect clients to the primary ([`NodeStatus::primary_client_address`](crate::NodeStatus)).
+    /// Default: none.
+    #[serde(default)]
+    pub client_address: Option<String>,
+    /// The directory with the certificate of this host, as `outrigger cert` makes it. Then the
+    /// nodes use TLS 1.3, and accept only each other. Needs the feature `tls`. Default: none.
+    #[serde(default)]
+    pub tls: Option<PathBuf>,
+    /// Whether to listen on other addresses than loopback without TLS. Then every host that reaches
+    /// the port can read and write the state. Default `false`.
+    #[serde(default)]
+    pub plaintext: bool,
+    /// The progress that a write waits for: `"durable"` (default), or `"applied"` on both replicas
+    /// of a pair; a group with that level accepts no third one. Lower levels are refused, because
+    /// only a committed command has a reply. An [`Engine`](crate::Engine) chooses the level of each
+    /// commit itself, so its node refuses `"applied"` too.
+    #[serde(default, deserialize_with = "sync_level")]
+    pub sync_level: SyncLevel,
+    /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of
+    /// them, and a command has to fit into a quarter of one. All nodes need the same value, which
+    /// cannot change after the founding. Default 4 MiB.
+    #[serde(default = "segment_bytes")]
+    pub segment_bytes: u64,
+    /// The options of the sockets that carry the log.
+    #[serde(default)]
+    pub tcp: TcpOptions,
+    /// The URL of the group's archive, the same on each node. Object stores need the feature
+    /// `cloud`. Default: none.
+    #[cfg(feature = "archive")]
+    pub archive: Option<String>,
+    /// The file with the key that encrypts it. Default: none.
+    #[cfg(feature = "archive")]
+    pub archive_key_file: Option<PathBuf>,
+    /// The pause between two uploads of log. Default `"5s"`.
+    #[serde(default = "crate::settings::archive::archive_interval", with = "humantime_serde")]
+    #[cfg(feature = "archive")]
+    pub archive_interval: Duration,
+    /// How far back any moment can be restored. Default `"14d"`.
+    #[serde(
+        default = "crate::settings::archive::archive_keep",
+        deserialize_with = "crate::settings::archive::archive_retention"
+    )]
+    #[cfg(feature = "archive")]
+    pub archive_keep: Duration,
+    /// The number of snapshots that stay, however old they are. Default 2.
+    #[serde(default = "crate::settings::archive::archive_keep_snapshots")]
+    #[cfg(feature = "archive")]
+    pub archive_keep_snapshots: usize,
+    /// The first state of a new group, the same on each node. It is read when the group is
+    /// founded, and ignored from then on. Default: the empty state.
+    #[cfg(feature = "archive")]
+    pub restore: Option<super::Restore>,
+}
+
+const fn max_apply_lag_bytes() -> u64 {
+    128 << 20
+}
+
+const fn takeover() -> Duration {
+    crate::node_core::DEFAULT_TAKEOVER
+}
+
+const fn write_timeout() -> Duration {
+    Duration::from_secs(10)
+}
+
+const fn max_pending_writes() -> usize {
+    16_384
+}
+
+const fn max_command_bytes() -> usize {
+    MAX_MESSAGE_BYTES
+}
+
+const fn segment_bytes() -> u64 {
+    4 << 20
+}
+
+fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error> {
+    match String::deserialize(input)?.as_str() {
+        "durable" => Ok(SyncLevel::Durable),
+        "applied" => Ok(SyncLevel::Applied),
+        other => Err(serde::de::Error::unknown_variant(other, &["durable", "applied"])),
+    }
+}
+
+/// Defines builder methods, each of which sets one field.
+macro_rules! builders {
+    ($($method:ident($field:ident: $kind:ty) => $value:expr;)*) => {$(
+        #[doc = concat!("Sets [`", stringify!($field), "`](Self::", stringify!($field), ").")]
+        #[must_use]
+        pub fn $method(self, $field: $kind) -> Self {
+            Self { $field: $value, ..self }
+        }
+    )*};
+}
+
+impl NodeConfig {
+    /// Returns the default configuration of a node with these files, this address and these peers.
+    #[must_use]
+    pub fn new(
+        data_dir: impl Into<PathBuf>,
+        address: impl Into<String>,
+        peers: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        Self {
+            data_dir: data_dir.into(),
+            address: address.into(),
+            previous_address: None,
+            peers: peers.into_iter().map(Into::into).collect(),
+            init: false,
+            import: None,
+            listen: None,
+            replicas: None,
+            min_in_sync: None,
+            max_apply_lag_bytes: max_apply_lag_bytes(),
+            takeover: takeover(),
+            write_timeout: write_timeout(),
+            max_pending_writes: max_pending_writes(),
+            max_command_bytes: max_command_bytes(),
+            command_version: 0,
+            build: None,
+            settings: ReplicaSettings::default(),
+            client_address: None,
+            tls: None,
+            plaintext: false,
+            sync_level: SyncLevel::Durable,
+            segment_bytes: segment_bytes(),
+            tcp: TcpOptions::default(),
+            #[cfg(feature = "archive")]
+            archive: None,
+            #[cfg(feature = "archive")]
+            archive_key_file: None,
+            #[cfg(feature = "archive")]
+            archive_interval: crate::settings::archive::archive_interval(),
+            #[cfg(feature = "archive")]
+            archive_keep: crate::settings::archive::archive_keep(),
+            #[cfg(feature = "archive")]
+            archive_keep_snapshots: crate::settings::archive::archive_keep_snapshots(),
+            #[cfg(feature = "archive")]
+            restore: None,
+        }
+    }
+
+    builders! {
+        with_init(init: bool) => init;
+        with_import(import: impl Into<PathBuf>) => Some(import.into());
+        with_listen(listen: impl Into<String>) => Some(listen.into());
+        with_client_address(client_address: impl Into<String>) => Some(client_address.into());
+        with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
+        with_tls(tls: impl Into<PathBuf>) => Some(tls.into());
+        with_plaintext(plaintext: bool) => plaintext;
+        with_replicas(replicas: usize) => Some(replicas);
+        with_min_in_sync(min_in_sync: u8) => Some(min_in_sync);
+        with_max_apply_lag_bytes(max_apply_lag_bytes: u64) => max_apply_lag_bytes;
+        with_takeover(takeover: Duration) => takeover;
+        with_write_timeout(write_timeout: Duration) => write_timeout;
+        with_max_pending_writes(max_pending_writes: usize) => max_pending_writes;
+        with_max_command_bytes(max_command_bytes: usize) => max_command_bytes;
+        with_command_version(command_version: u32) => command_version;
+        with_build(build: impl Into<String>) => Some(build.into());
+        with_settings(settings: ReplicaSettings) => settings;
+        with_sync_level(sync_level: SyncLevel) => sync_level;
+        with_segment_bytes(segment_bytes: u64) => segment_bytes;
+        with_tcp(tcp: TcpOptions) => tcp;
+    }
+
+    #[cfg(feature = "archive")]
+    builders! {
+        with_archive(archive: impl Into<String>) => Some(archive.into());
+        with_archive_key_file(archive_key_file: impl Into<PathBuf>) => Some(archive_key_file.into());
+        with_archive_interval(archive_interval: Duration) => archive_interval;
+        with_archive_keep(archive_keep: Duration) => archive_keep;
+        with_archive_keep_snapshots(archive_keep_snapshots: usize) => archive_keep_snapshots;
+        with_restore(restore: super::Restore) => Some(restore);
+    }
+
+    pub(super) fn largest_command(&self) -> usize {
+        (max_record_bytes(self.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
+    }
+
+    pub(super) fn check(&self) -> Result<(), Error> {
+        let invalid = |cause: String| {
+            Error::config(&self.data_dir, Error::NO_LINE, cause)
+                .with_advice("correct the configuration of the node")
+        };
+        if !self.peers.contains(&self.address) {
+            return Err(invalid(format!("{} is not one of the peers", self.address)));
+        }
+        let twice = self
+            .peers
+            .iter()
+            .enumerate()
+            .find(|(at, peer)| self.peers.iter().take(*at).any(|other| other == *peer));
+        if let Some((_, peer)) = twice {
+            return Err(invalid(format!("{peer} is listed twice among the peers")));
+        }
+        if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
+            return Err(invalid(format!("{} peers are too many", self.peers.len())));
+        }
+        if self.min_in_sync.is_some_and(|count| !matches!(count, 1 | 2)) {
+            return Err(invalid("`min_in_sync` must be 1 or 2".to_owned()));
+        }
+        if self.replicas == Some(0) {
+            return Err(invalid("a group needs a node that holds the data".to_owned()));
+        }
+        if self.sync_level < SyncLevel::Durable {
+            return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
+        }
+        if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
+            return Err(invalid(
+                "`segment_bytes` is no power of two from 4 MiB to 1 GiB".to_owned(),
+            ));
+        }
+        if self.max_pending_writes == 0 {
+            return Err(invalid("`max_pending_writes` must be at least 1".to_owned()));
+        }
+        let most = self.largest_command();
+        if self.max_command_bytes > most {
+            return Err(invalid(format!(
+                "`max_command_bytes` exceeds {most}, the most that the log allows"
+            )));
+        }
+        if self.import.is_some() && super::storage::archive::restore_hash(self).is_some() {
+            return Err(invalid("a group begins with `import` or `restore`, not both".to_owned()));
+        }
+        let listen = [self.listen_address().to_owned()];
+        crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
+        #[cfg(feature = "archive")]
+        super::storage::archive::open(self)?;
+        self.settings.check().map_err(|error| invalid(error.to_string()))
+    }
+
+    /// A snapshot frees many segments at once, and each one that is deleted instead of reused has
+    /// to be filled with zeros again.
+    pub(super) fn spare_segments(&self) -> usize {
+        let freed = self.settings.checkpoint_bytes.div_ceil(self.segment_bytes);
+        usize::try_from(freed + 1).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn listen_address(&self) -> &str {
+        self.listen.as_ref().unwrap_or(&self.address)
+    }
+
+    pub(super) fn founding_terms(&self) -> FoundingTerms {
+        let import = self.import.as_ref().map(|it| xxh3_64(it.as_os_str().as_encoded_bytes()));
+        let restore = super::storage::archive::restore_hash(self).or(import);
+        FoundingTerms {
+            peers: self.peers.clone(),
+            replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),
+            min_in_sync: self.min_in_sync,
+            restore,
+            segment_bytes: self.segment_bytes,
+        }
+    }
+}

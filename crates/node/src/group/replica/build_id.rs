@@ -1,0 +1,66 @@
+//! Identifies the build of the embedder's program, so that only comparable states are compared.
+//!
+//! A new field or a renamed type changes the fingerprint of a correct state, and nobody would raise
+//! a version for that. So the default is a hash of the whole executable.
+
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, BufRead, BufReader};
+use std::sync::{LazyLock, OnceLock};
+
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+/// Where `/proc` exists, it has the running program even after an upgrade has replaced its file.
+static EXECUTABLE: LazyLock<io::Result<File>> = LazyLock::new(|| {
+    File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))
+});
+
+#[derive(Clone, Copy)]
+pub(crate) enum BuildId {
+    Named(u64),
+    /// The file is opened early, before it can be replaced. It is read only for the first
+    /// comparison, so that its size does not delay the start.
+    Executable(&'static io::Result<File>),
+}
+
+impl BuildId {
+    pub(crate) fn new(name: Option<&str>) -> Self {
+        match name {
+            Some(name) => Self::Named(xxh3_64(name.as_bytes())),
+            None => Self::Executable(&EXECUTABLE),
+        }
+    }
+
+    /// The first call in a process may block while it reads the executable.
+    pub(crate) fn value(self) -> u64 {
+        static HASH: OnceLock<u64> = OnceLock::new();
+
+        match self {
+            Self::Named(hash) => hash,
+            Self::Executable(opened) => *HASH.get_or_init(|| match opened {
+                Ok(file) => hash_file(file).unwrap_or_else(|error| unique_id(&error)),
+                Err(error) => unique_id(error),
+            }),
+        }
+    }
+}
+
+fn hash_file(file: &File) -> io::Result<u64> {
+    let mut reader = BufReader::with_capacity(256 << 10, file);
+    let mut hasher = Xxh3::new();
+    while let bytes @ 1.. = reader.fill_buf()?.len() {
+        hasher.update(reader.buffer());
+        reader.consume(bytes);
+    }
+    Ok(hasher.digest())
+}
+
+/// An unknown build must not pass for that of another process.
+fn unique_id(error: &io::Error) -> u64 {
+    tracing::warn!(
+        %error,
+        "cannot read this program's executable, so its state is not compared; set `build` in the \
+         node's configuration"
+    );
+    RandomState::new().hash_one(std::process::id())
+}

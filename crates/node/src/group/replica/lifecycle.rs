@@ -1,0 +1,413 @@
+//! The work on a node's files: creating, opening, closing and replacing its replica.
+//!
+//! The core decides which job is due, and one task carries the jobs out in order. Whenever the
+//! replica is closed, a [`RequestPort`] listens in its place, so that the node goes on voting,
+//! reporting and forwarding writes.
+
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use outrigger_net::{RebuildRisk, TransportConfig};
+use outrigger_replica::generation::{ReplicaReport, Standing};
+use outrigger_replica::voters::{Acceptor, VoterId};
+use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLevel};
+use outrigger_wal::disk::DirLock;
+use outrigger_wal::{ClusterId, Lsn, Micros};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::sleep;
+
+use super::running::Running;
+use crate::error::{Error, ErrorKind};
+use crate::group::control::Control;
+use crate::group::control::inbox::Message;
+use crate::group::rpc::requests::NodeRequests;
+use crate::group::storage::directory;
+use crate::group::{Shared, blocking_task};
+use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
+use crate::process::{build_runtime, replica_error};
+use crate::rebuild::{self, OpenStore, RebuildProgress};
+use crate::state_machine::ReplicatedState;
+use crate::{data_dir, generation};
+
+/// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
+/// this, because a new epoch cancels the fetch.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a node checks whether its old store has no reader left.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
+
+impl<S: ReplicatedState> Shared<S> {
+    /// Opens the replica of a node that has a vote, or else the port that stands in for it, and
+    /// starts the control task.
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        standing: Standing,
+        inbox: UnboundedReceiver<Message>,
+    ) -> Result<(), Error> {
+        let local = &self.local;
+        let vote = local.vote.acceptor();
+        let is_active = standing.is_active();
+        if !is_active {
+            local.vote.close();
+        }
+
+        let core = NodeCore::new(self.core_options()?, vote.clone(), standing, Micros(0));
+        let (jobs, queued_jobs) = unbounded_channel();
+        let mut control = Control::new(core, Arc::clone(local), jobs);
+
+        if let Some(vote) = vote.filter(|_| is_active) {
+            directory::create_replica(&local.config, local.instance, &vote)?;
+            let result = self.open_replica();
+            control.step(Input::FilesDone { job: FileJob::OpenReplica, result: result.clone() });
+            // The core goes on without a replica only if it can fetch another one.
+            if local.status.borrow().failed.is_some() {
+                result?;
+            }
+        } else {
+            self.open_port()?;
+            control.step(Input::Tick);
+        }
+
+        self.control.handle().spawn(control.run(inbox));
+        self.control.handle().spawn(run_jobs(Arc::downgrade(self), queued_jobs));
+        Ok(())
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        *self.closing.borrow()
+    }
+
+    pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut closing = self.closing.subscribe();
+        tokio::select! {
+            biased;
+            _ = closing.wait_for(|closing| *closing) => None,
+            done = work => Some(done),
+        }
+    }
+
+    fn core_options(&self) -> Result<NodeOptions, Error> {
+        let config = &self.local.config;
+        let draws = Draws {
+            process: data_dir::random()?,
+            group: ClusterId::first(data_dir::random()?),
+            voter: VoterId(u64::try_from(data_dir::random()? >> 64).unwrap_or_default()),
+        };
+
+        Ok(NodeOptions {
+            address: config.address.clone(),
+            previous_address: config.previous_address.clone(),
+            client_address: config.client_address.clone(),
+            instance: self.local.instance,
+            replica_group: self.local.group(),
+            terms: config.founding_terms(),
+            command_version: config.command_version,
+            waits_for_apply: config.sync_level == SyncLevel::Applied,
+            init: config.init,
+            takeover: config.takeover,
+            write_timeout: config.write_timeout,
+            disk_probe_timeout: config.settings.disk_probe_timeout,
+            draws,
+            rules: Rules::all(),
+        })
+    }
+
+    /// Carries out a job. Returns `None` if the node is closing, and the job no longer matters.
+    async fn execute(self: Arc<Self>, job: FileJob) -> Option<Result<(), Error>> {
+        let shared = Arc::clone(&self);
+        let result = match job {
+            FileJob::Shut(_) => blocking_task(move || shared.shut()).await,
+            FileJob::Withdraw => blocking_task(move || shared.withdraw()).await,
+            FileJob::DiscardVote => blocking_task(move || shared.discard_vote()).await,
+            FileJob::CloseReplica { outvoted_at } => self.close_replica(outvoted_at).await,
+            _ if self.is_closing() => return None,
+            FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
+            FileJob::CreateVote(vote) => blocking_task(move || shared.create_vote(*vote)).await,
+            FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
+            FileJob::StandDown(standing) => self.stand_down(standing).await,
+            FileJob::Admit { from } => self.unless_closed(shared.admit(from)).await?,
+            FileJob::FetchState { from, risk, is_only_behind } => {
+                let fetched =
+                    blocking_task(move || shared.fetch_state(from, risk, is_only_behind)).await;
+                fetched.inspect_err(|error| {
+                    tracing::warn!(%error, "the replica could not be replaced; trying again later");
+                })
+            }
+            FileJob::UpholdState { at } => {
+                let divergence = Arc::clone(&self.running()?.member.divergence);
+                blocking_task(move || divergence.update(|findings| findings.uphold(at))).await;
+                self.local.inbox.send(Input::ReplicaChanged);
+                Ok(())
+            }
+        };
+        Some(result)
+    }
+
+    async fn stage_first_state(&self) -> Result<(), Error> {
+        let config = self.local.config.clone();
+        let options = Arc::clone(&self.options);
+        blocking_task(move || match &config.import {
+            Some(from) => {
+                crate::group::storage::import::stage::<S>(from, &config.data_dir, &options)
+            }
+            None => crate::group::storage::archive::stage(&config, &store_opener::<S>(&options)),
+        })
+        .await
+    }
+
+    fn create_vote(&self, vote: Acceptor) -> Result<(), Error> {
+        let local = &self.local;
+        let vote = directory::create_vote(&local.config.data_dir, vote)?;
+        tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
+        directory::create_replica(&local.config, local.instance, vote.acceptor())?;
+
+        // The port of an empty node would refuse connections that name the group.
+        self.close_port();
+        local.vote.install(vote);
+        Ok(())
+    }
+
+    fn open_replica(&self) -> Result<(), Error> {
+        let dir = &self.local.config.data_dir;
+        let opened = DirLock::acquire(dir).map_err(Error::from).and_then(|lock| {
+            rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
+            drop(lock);
+
+            let found = directory::read_identity(dir)?.map(|identity| identity.cluster);
+            if let Some(found) = found.filter(|found| Some(*found) != self.local.group()) {
+                let cause = format!("its replica is of generation {found}");
+                return Err(Error::path(dir, cause, "").with_kind(ErrorKind::OtherGeneration));
+            }
+
+            let local = Arc::clone(&self.local);
+            StoreError::catch(|| {
+                Running::open(local, &self.options, self.control.handle(), || self.close_port())
+            })
+        });
+
+        match opened {
+            Ok(running) => {
+                *self.running.write() = Some(running);
+                Ok(())
+            }
+            Err(error) => self.open_port().and(Err(error)),
+        }
+    }
+
+    /// Closes the replica, listens in its place, and waits until its store is closed too.
+    async fn close_replica(self: Arc<Self>, outvoted_at: Option<Lsn>) -> Result<(), Error> {
+        let running = self.running.write().take();
+        let store = running.as_ref().map(|running| Arc::clone(&running.store));
+
+        let shared = Arc::clone(&self);
+        blocking_task(move || {
+            if let Some(running) = running {
+                close_for_replacement(&running, outvoted_at);
+            }
+            shared.open_port()
+        })
+        .await?;
+
+        self.unless_closed(release(store)).await;
+        Ok(())
+    }
+
+    async fn stand_down(self: Arc<Self>, standing: Standing) -> Result<(), Error> {
+        let shared = Arc::clone(&self);
+        let saved = standing.clone();
+        blocking_task(move || {
+            shared.local.vote.close();
+            directory::save_standing(&shared.local.config.data_dir, &saved)
+        })
+        .await?;
+
+        // ORDER: the log is read only when the replica acknowledges no more, even after a restart.
+        Arc::clone(&self).close_replica(None).await?;
+        let inbox = self.local.inbox.clone();
+        let report = blocking_task(move || self.seal_replica(&standing)).await;
+        inbox.send(Input::LogRead(report));
+        Ok(())
+    }
+
+    fn seal_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
+        let dir = &self.local.config.data_dir;
+        let lock = DirLock::acquire(dir)?;
+        rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
+
+        // The best log is of no use beside a state that does not open.
+        drop(Running::<S>::open_store(&dir.join("store"), &self.options)?);
+        generation::seal_replica(dir, &lock, standing)
+    }
+
+    async fn admit(self: Arc<Self>, primary: Vec<String>) -> Result<(), Error> {
+        let local = &self.local;
+        let group = local.group().unwrap_or_default();
+        let identity = directory::identity(&local.config, group, local.instance);
+        let history = generation::primary_history(identity, &primary, local.tls()).await?;
+
+        blocking_task(move || {
+            let dir = &self.local.config.data_dir;
+            let lock = DirLock::acquire(dir)?;
+            let checkpointed =
+                Running::<S>::open_store(&dir.join("store"), &self.options)?.checkpointed();
+            generation::admit_replica(dir, &lock, identity, &history, checkpointed)
+        })
+        .await
+    }
+
+    /// Fetches the state of the primary, unless the core cancels that or the node is closed.
+    fn fetch_state(
+        &self,
+        primary: Vec<String>,
+        risk: RebuildRisk,
+        is_only_behind: bool,
+    ) -> Result<(), Error> {
+        let local = &self.local;
+        let dir = &local.config.data_dir;
+        let keep_old = risk != RebuildRisk::None;
+        if keep_old {
+            tracing::warn!("the old files will stay in `set-aside` until you remove them");
+        }
+
+        let _lock = DirLock::acquire(dir)?;
+        let options = rebuild::RebuildOptions {
+            from: primary,
+            bytes_per_second: None,
+            repair: false,
+            identity: local
+                .group()
+                .map(|group| directory::identity(&local.config, group, local.instance)),
+            keep_old,
+            keep_until_in_sync: false,
+            source_timeout: SOURCE_TIMEOUT,
+            on_progress: Arc::new(log_progress),
+            open_store: store_opener::<S>(&self.options),
+        };
+
+        let mut is_cancelled = local.is_fetch_cancelled.subscribe();
+        let rebuilding = async {
+            tokio::select! {
+                biased;
+                _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
+                    Err(Error::new(ErrorKind::NotPrimary, "this node no longer follows the source"))
+                }
+                fetched = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind) => fetched,
+            }
+        };
+        let rebuilt = build_runtime()?.block_on(self.unless_closed(rebuilding));
+        rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))
+    }
+
+    /// Stops voting, listening and replicating.
+    fn withdraw(&self) -> Result<(), Error> {
+        self.local.vote.close();
+        self.close_port();
+        let running = self.running.write().take();
+        running.map_or(Ok(()), |running| running.member.close())
+    }
+
+    fn discard_vote(&self) -> Result<(), Error> {
+        // ORDER: the vote goes before the replica is closed, which may take long.
+        self.local.vote.close();
+        if let Err(error) = directory::discard_vote(&self.local.config.data_dir) {
+            tracing::error!(%error, "this node may serve old data again; do not restart it");
+        }
+        self.withdraw()
+    }
+
+    fn shut(&self) -> Result<(), Error> {
+        let closed = self.withdraw();
+        self.local.unlock();
+        closed
+    }
+
+    fn open_port(&self) -> Result<(), Error> {
+        let local = &self.local;
+        let mut port = self.port.lock();
+        if port.is_some() {
+            return Ok(());
+        }
+
+        let settings = TransportConfig {
+            tcp: local.config.tcp,
+            tls: local.tls().cloned(),
+            ..TransportConfig::default()
+        };
+        let group = local.group().unwrap_or_default();
+        let identity = directory::identity(&local.config, group, local.instance);
+        let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
+        let handler = crate::release::serve_release(requests.services());
+
+        let opened = RequestPort::open(local.config.listen_address(), settings, identity, handler);
+        *port = Some(opened.map_err(|error| replica_error(&local.config.data_dir, error))?);
+        Ok(())
+    }
+
+    fn close_port(&self) {
+        drop(self.port.lock().take());
+    }
+}
+
+impl<S: ReplicatedState> Drop for Shared<S> {
+    /// The control task outlives the node for a moment, and must not keep its directory locked.
+    fn drop(&mut self) {
+        drop(self.running.get_mut().take());
+        self.close_port();
+        self.local.unlock();
+    }
+}
+
+async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: UnboundedReceiver<FileJob>) {
+    while let Some(job) = jobs.recv().await {
+        // Only the embedder's handles keep a node alive between two jobs.
+        let Some(shared) = weak.upgrade() else { return };
+        let inbox = shared.local.inbox.clone();
+
+        // Jobs open, import, verify and drop stores. A panic there must not end this task.
+        let mut work = Box::pin(shared.execute(job.clone()));
+        let outcome = std::future::poll_fn(move |context| {
+            match StoreError::catch(|| Ok(work.as_mut().poll(context))) {
+                Ok(polled) => polled,
+                Err(error) => Poll::Ready(Some(Err(error))),
+            }
+        });
+        if let Some(result) = outcome.await {
+            inbox.send(Input::FilesDone { job, result });
+        }
+    }
+}
+
+fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: Option<Lsn>) {
+    if let Some(at) = outvoted_at {
+        running.member.divergence.update(|findings| findings.mark_outvoted(at));
+    }
+
+    // A replica gives up its port before its last checkpoint, and the vote is out of reach until
+    // then. With the state saved already, that takes only a moment. A primary must not wait, because
+    // no mirror takes over meanwhile. If saving fails, closing reports it.
+    if running.member.replica().status().role == Role::Mirror {
+        running.member.replica().checkpoint(&*running.store).ok();
+    }
+    if let Err(error) = running.member.close() {
+        tracing::warn!(%error, "the replica was not closed cleanly; its log has every commit");
+    }
+}
+
+/// Closes a store once its last reader has left. Many databases cannot be opened twice.
+async fn release<T: Send + Sync + 'static>(store: Option<Arc<T>>) {
+    while store.as_ref().is_some_and(|store| Arc::strong_count(store) > 1) {
+        sleep(RELEASE_INTERVAL).await;
+    }
+    blocking_task(move || drop(store)).await;
+}
+
+pub(crate) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {
+    let options = Arc::clone(options);
+    Arc::new(move |dir: &Path| Ok(Arc::new(StoreError::catch(|| S::open_store(dir, &options))?)))
+}
+
+fn log_progress(progress: &RebuildProgress<'_>) {
+    let RebuildProgress { step, done_bytes, total_bytes, waits_for, .. } = progress;
+    tracing::info!(?step, done_bytes, total_bytes, ?waits_for, "fetching the primary's state");
+}

@@ -1,0 +1,225 @@
+//! The open replica of a node, as its core sees it and gives it orders.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_replica::LogReport;
+use outrigger_replica::voters;
+use outrigger_replica::{
+    ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, ReadLevel, Replica, Role,
+};
+use outrigger_wal::{Epoch, InstanceId, Lsn};
+use parking_lot::Mutex;
+
+use super::state_mismatch_file::{DivergenceFile, Findings};
+use crate::error::{Error, ErrorKind};
+use crate::group::control::inbox::Inbox;
+use crate::group::local_node::LocalNode;
+use crate::group::rpc::requests::NodeRequests;
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
+use crate::state_machine::ReplicatedState;
+
+pub(crate) struct Member {
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) host: ReplicaHost,
+    config_store: Arc<CoreAsConfigStore>,
+    pub(crate) divergence: Arc<DivergenceFile>,
+    /// Returns the time of the latest command, while the store is open.
+    latest_time: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
+}
+
+impl Member {
+    pub(crate) fn open<S: ReplicatedState>(
+        local: Arc<LocalNode>,
+        locked: LockedReplica,
+        store: &Arc<S::Store>,
+        requests: &Arc<NodeRequests>,
+    ) -> Result<Arc<Self>, Error> {
+        let config_store = Arc::new(CoreAsConfigStore {
+            instance: local.instance,
+            inbox: local.inbox.clone(),
+            sink: Mutex::default(),
+        });
+        let divergence = Arc::new(DivergenceFile::open(&locked.store_dir()));
+        let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
+
+        let store = Arc::downgrade(store);
+        let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
+        let member = Arc::new(Self { local, host, config_store, divergence, latest_time });
+        member.local.set_member(Arc::downgrade(&member));
+        Ok(member)
+    }
+
+    pub(crate) const fn replica(&self) -> &Replica {
+        self.host.replica()
+    }
+
+    pub(crate) fn is_serving(&self) -> bool {
+        self.replica().serving_epoch().is_some()
+    }
+
+    /// Returns whether this node is the primary, even if it cannot commit yet.
+    pub(crate) fn is_primary(&self) -> bool {
+        self.replica().status().role == Role::Primary
+    }
+
+    pub(crate) fn is_store_busy(&self) -> bool {
+        let Some(store) = self.host.store() else { return false };
+        self.replica().fail_on_panic(|| store.is_busy()) == Some(true)
+    }
+
+    /// Returns what the replica shows, and why it has failed if it has.
+    pub(crate) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
+        let status = self.replica().status();
+        let Findings { round, build, differs_at, .. } = self.divergence.findings();
+        let lead =
+            (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
+
+        let view = ReplicaView {
+            position: (&status).into(),
+            mirrors_in_sync: status.mirrors_in_sync,
+            has_caught_up: status.has_caught_up,
+            role: status.role,
+            epoch: status.epoch,
+            is_serving: status.serving_epoch.is_some(),
+            config: status.config,
+            commit: status.commit,
+            applied: status.applied,
+            primary_heard_ago: status.primary_heard_at.map(|at| status.taken_at.since(at)),
+            rebuild_need: status.needs_base_backup.map(|need| RebuildNeed {
+                epoch: need.epoch,
+                reason: need.reason,
+                risk: need.risk,
+                is_store_corrupt: need.is_store_corrupt,
+            }),
+            disk_full: status.disk_full.map(|reason| Error::new(ErrorKind::System, reason)),
+            store_fault: status.store_fault,
+            holdup: status.holdup,
+            probe_delay: self.host.probe_delay(),
+            asked_ago: self.local.asked_at.lock().elapsed(),
+            is_store_busy: self.is_store_busy(),
+            time_ahead: lead.unwrap_or_default(),
+            state_hash: round.own.value().map(|hash| StateHash { at: round.at, hash, build }),
+            differs_at,
+        };
+
+        let cause = status.failure_cause.unwrap_or(FailureCause::Other);
+        (view, status.failed.map(|text| (cause, text)))
+    }
+
+    /// Passes an order of the core on to the replica, without waiting for it.
+    pub(crate) fn obey(&self, order: ReplicaOrder) {
+        let replica = self.replica();
+        let Some(sink) = self.config_store.sink.lock().clone() else { return };
+
+        match order {
+            ReplicaOrder::Recorded(config) => {
+                let epoch = config.epoch.number;
+                sink.config_recorded(config, epoch);
+            }
+            ReplicaOrder::QuorumLost(epoch) => sink.quorum_lost(epoch),
+            ReplicaOrder::HostFault(fault) => replica.set_host_fault(fault),
+            ReplicaOrder::StoreBusy(is_busy) => replica.set_store_busy(is_busy),
+            ReplicaOrder::RequestSwitchover { max_pause } => {
+                // The core repeats the request.
+                replica.request_switchover(replica.instance(), max_pause).ok();
+            }
+            ReplicaOrder::ConfirmPrimary { id, limit } => {
+                let replica = replica.clone();
+                let inbox = self.local.inbox.clone();
+                tokio::spawn(async move {
+                    let read = replica.readable(ReadLevel::Linearizable, limit).await;
+                    let result = read.map(drop).map_err(|error| error.to_string());
+                    inbox.send(Input::PrimaryConfirmed { id, result });
+                });
+            }
+        }
+    }
+
+    /// Closes the replica: what is pending becomes durable, and the state is saved. The node's vote
+    /// stays open.
+    pub(crate) fn close(&self) -> Result<(), Error> {
+        self.local.set_member(Weak::new());
+        self.divergence.close();
+        self.host.close()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // ORDER: before the host unlocks the directory.
+        self.divergence.close();
+    }
+}
+
+fn open_host<S: ReplicatedState>(
+    local: &LocalNode,
+    locked: LockedReplica,
+    store: &Arc<S::Store>,
+    config_store: &Arc<CoreAsConfigStore>,
+    requests: &Arc<NodeRequests>,
+) -> Result<ReplicaHost, Error> {
+    let config = &local.config;
+    let listen = [config.listen_address().to_owned()];
+    let mut options = locked.options(&listen, local.tls(), config.tcp);
+
+    set_group_times(&mut options.core, config.takeover, config.settings.disk_probe_timeout);
+
+    // In a cluster, heartbeats report ticks as a sign of life. A group has no heartbeats, so a
+    // slower tick saves idle CPU. The cost is that a record for which no caller waits is written
+    // later.
+    options.tick = Duration::from_millis(500);
+    options.core.log.spare_segments = config.spare_segments();
+    options.metrics = crate::group::metrics::of_replica(locked.identity().cluster);
+    options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
+    options.store_hooks = S::hooks(store);
+
+    let parts = ReplicaParts {
+        options,
+        store: Arc::clone(store) as _,
+        config_store: Arc::clone(config_store) as _,
+        services: requests.services(),
+        connections: None,
+    };
+    let host = crate::group::storage::archive::open_host(config, locked, parts)?;
+
+    let inbox = local.inbox.clone();
+    host.replica().on_event(move |_| {
+        inbox.send(Input::ReplicaChanged);
+        true
+    });
+    Ok(host)
+}
+
+/// Passes the requests of a replica to the client of the voters in the node's core.
+struct CoreAsConfigStore {
+    instance: InstanceId,
+    inbox: Inbox,
+    sink: Mutex<Option<ConfigSink>>,
+}
+
+impl ConfigStore for CoreAsConfigStore {
+    fn attach(&self, sink: ConfigSink) {
+        *self.sink.lock() = Some(sink);
+    }
+
+    fn read(&self) {
+        self.inbox.send(Input::Voters(voters::Input::Read));
+    }
+
+    fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
+        let by = Initiator::Instance(self.instance);
+        self.inbox.send(Input::Voters(voters::Input::Swap { seen, new, by }));
+    }
+
+    fn report(&self, LogReport { epoch, durable, .. }: LogReport) {
+        let report = DurableReport { instance: self.instance, epoch: epoch.number, durable };
+        self.inbox.send(Input::Voters(voters::Input::Report(report)));
+    }
+
+    fn report_step_down(&self, _epoch: Epoch, _at: Lsn) {
+        self.inbox.send(Input::Voters(voters::Input::PrimarySteppedDown));
+    }
+}

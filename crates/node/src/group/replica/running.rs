@@ -1,0 +1,157 @@
+//! The open files of a node, and the writes to them. They are replaced as a whole when the node
+//! gets another replica.
+
+use std::future::Future;
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use outrigger_wal::Epoch;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::member::Member;
+use super::state_mismatch_file::DivergenceFile;
+use crate::error::{Error, ErrorKind};
+use crate::group::local_node::LocalNode;
+use crate::group::rpc::forwarded_write::Forwarding;
+use crate::group::rpc::protocol::NodeResponse;
+use crate::group::rpc::requests::{NodeRequests, NodeService};
+use crate::handle::OpenState;
+use crate::host::LockedReplica;
+use crate::node_core::Divergence;
+use crate::state_machine::encoding::encode_message;
+use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, Write, write};
+use crate::state_machine::{ReplicatedState, WriteName};
+
+pub(crate) struct Running<S: ReplicatedState> {
+    pub(crate) state: Arc<OpenState<S>>,
+    pub(crate) member: Arc<Member>,
+    pub(crate) store: Arc<S::Store>,
+    commit_seconds: metrics::Histogram,
+}
+
+impl<S: ReplicatedState> Running<S> {
+    /// Opens the replica and its store. The tasks run on `tasks`, and `before_listening` is called
+    /// as late as possible before the replica takes the node's address.
+    pub(crate) fn open(
+        local: Arc<LocalNode>,
+        options: &Arc<S::Options>,
+        tasks: &Handle,
+        before_listening: impl FnOnce(),
+    ) -> Result<Arc<Self>, Error> {
+        let _within = tasks.enter();
+        let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
+        let store = Arc::new(Self::open_store(&locked.store_dir(), options)?);
+
+        let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
+        locked.check_store(&*store);
+        before_listening();
+        let member = Member::open::<S>(local, locked, &store, &requests)?;
+
+        let commit_seconds =
+            crate::group::metrics::commit_seconds(member.replica().metric_labels());
+        super::state_mismatch::watch(&member, tasks);
+        let state = OpenState::new(member.replica().clone(), Arc::clone(&store));
+        let running = Arc::new(Self { state, member, store, commit_seconds });
+        let service = Arc::downgrade(&running);
+        requests.set_service(service);
+        Ok(running)
+    }
+
+    /// Opens a store, unless a majority has outvoted its state.
+    pub(crate) fn open_store(dir: &Path, options: &Arc<S::Options>) -> Result<S::Store, Error> {
+        let store = S::open_store(dir, options).map_err(|error| Error::at(dir, error))?;
+        match DivergenceFile::open(dir).findings().outvoted_at() {
+            Some(at) => {
+                let divergence = Divergence::FromMajority { at };
+                Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)))
+            }
+            None => Ok(store),
+        }
+    }
+
+    pub(crate) fn serving_epoch(&self) -> Option<Epoch> {
+        self.member.replica().serving_epoch()
+    }
+
+    /// Writes an encoded command, if this node is the primary of `epoch`.
+    pub(crate) async fn write(
+        &self,
+        epoch: Epoch,
+        command: Write<'_>,
+        required_version: u32,
+        deadline: Instant,
+        execution: Execution,
+    ) -> Attempt<S::Reply> {
+        if required_version > 0 {
+            match self.member.local.status.borrow().command_version {
+                Some(lowest) if lowest >= required_version => {}
+                Some(lowest) => {
+                    return Attempt::OlderReplica { required: required_version, lowest };
+                }
+                None => return Attempt::NotWritten("the members are not known yet".to_owned()),
+            }
+        }
+
+        let level = self.member.local.config.sync_level;
+        let wait = Wait { level, deadline, execution };
+
+        let began = Instant::now();
+        let attempt = write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;
+        if let Attempt::Replied(..) = attempt {
+            self.commit_seconds.record(began.elapsed());
+        }
+        attempt
+    }
+}
+
+impl<S: ReplicatedState> NodeService for Running<S> {
+    fn write_encoded(
+        self: Arc<Self>,
+        name: Option<WriteName>,
+        required_version: u32,
+        forwarding: Option<Forwarding>,
+        command: bytes::Bytes,
+    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.member.local.config.write_timeout;
+            let Some(epoch) = self.serving_epoch() else {
+                return NodeResponse::NotWritten("the primary does not serve".to_owned());
+            };
+            if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
+                return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
+            }
+            let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
+                return NodeResponse::Overloaded;
+            };
+
+            let forwarded = forwarding.map(|forwarding| forwarding.reply);
+            let command = Write { command: &command, name, forwarded };
+            match self
+                .write(epoch, command, required_version, deadline, Execution::Background)
+                .await
+            {
+                Attempt::Replied(reply, token) => match encode_message(&reply) {
+                    Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
+                        NodeResponse::Written(reply.into(), token.into())
+                    }
+                    Ok(reply) => NodeResponse::ReplyLost(format!(
+                        "its reply has {} bytes, so only the primary can return it",
+                        reply.len()
+                    )),
+                    Err(error) => NodeResponse::ReplyLost(error.to_string()),
+                },
+                Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
+                Attempt::Overloaded => NodeResponse::Overloaded,
+                Attempt::SessionEnded => NodeResponse::SessionEnded,
+                Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
+                Attempt::OlderReplica { required, lowest } => {
+                    NodeResponse::OlderReplica { required, lowest }
+                }
+                Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
+                Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
+            }
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! What comparisons have found about a node's state, and the file that keeps it over a restart.
+
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::FingerprintRound;
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::{remove_all, write_private};
+use parking_lot::Mutex;
+
+use crate::state_machine::DIVERGED_FILE;
+
+/// The word before the LSN in the file, if a majority has another state.
+const OUTVOTED: &str = "outvoted ";
+
+pub(crate) struct DivergenceFile {
+    /// `None` once the directory may belong to another state. This lock also orders the changes of
+    /// `findings`, whose readers must not wait for the disk.
+    path: Mutex<Option<PathBuf>>,
+    findings: Mutex<Findings>,
+}
+
+impl DivergenceFile {
+    pub(crate) fn open(store_dir: &Path) -> Self {
+        let path = store_dir.join(DIVERGED_FILE);
+        // The file exists only after a divergence, which the next comparison would find again.
+        let findings = std::fs::read_to_string(&path).map(|text| Findings::parse(&text));
+        Self { path: Mutex::new(Some(path)), findings: Mutex::new(findings.unwrap_or_default()) }
+    }
+
+    pub(crate) fn findings(&self) -> Findings {
+        self.findings.lock().clone()
+    }
+
+    /// Changes the findings, which may wait for the disk.
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Findings)) {
+        let path = self.path.lock();
+        let Some(path) = &*path else { return };
+
+        let mut findings = self.findings();
+        let recorded = findings.text();
+        change(&mut findings);
+
+        let saved = match findings.text() {
+            text if text == recorded => Ok(()),
+            Some(text) => write_private(path, &text).map_err(|error| error.to_string()),
+            None => remove_all(path).map_err(|error| error.to_string()),
+        };
+        if let Err(error) = saved {
+            tracing::warn!(
+                %error,
+                "the result of a comparison cannot be recorded, so after a restart the node \
+                 reports an earlier one until the next comparison"
+            );
+        }
+        *self.findings.lock() = findings;
+    }
+
+    /// Waits for a change that is being saved, and ignores all later ones.
+    pub(crate) fn close(&self) {
+        *self.path.lock() = None;
+    }
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Findings {
+    pub(crate) round: FingerprintRound,
+    /// The build of this program, once it has taken part in a round.
+    pub(crate) build: u64,
+    /// Where the last complete round has found a difference from the primary's state.
+    pub(crate) differs_at: Option<Lsn>,
+    /// Whether a majority has another state there. No later round changes that.
+    is_outvoted: bool,
+    /// The latest round in which a majority had this state, whatever the primary had.
+    upheld_at: Option<Lsn>,
+}
+
+impl Findings {
+    pub(crate) fn parse(text: &str) -> Self {
+        let at = text.trim_start_matches(OUTVOTED).trim().parse().unwrap_or(0);
+        let is_outvoted = text.starts_with(OUTVOTED);
+        Self { differs_at: Some(Lsn(at)), is_outvoted, ..Self::default() }
+    }
+
+    pub(crate) fn on_round(&mut self, round: FingerprintRound, build: u64) {
+        self.round = round;
+        self.build = build;
+        self.judge();
+    }
+
+    /// Records that a majority had this state at this LSN.
+    pub(crate) fn uphold(&mut self, at: Lsn) {
+        self.upheld_at = Some(at);
+        self.judge();
+    }
+
+    /// Records that a majority had another state at this LSN.
+    pub(crate) const fn mark_outvoted(&mut self, at: Lsn) {
+        self.differs_at = Some(at);
+        self.is_outvoted = true;
+    }
+
+    fn judge(&mut self) {
+        if self.is_outvoted {
+            return;
+        }
+
+        if let Some(own) = self.round.own.value()
+            && let Some(announced) = self.round.announced
+            && announced.build == self.build
+        {
+            self.differs_at = (own != announced.value).then_some(self.round.at);
+        }
+
+        // A majority also settles an earlier difference, which a primary of another build cannot.
+        self.differs_at.take_if(|at| Some(*at) <= self.upheld_at);
+    }
+
+    /// Returns where the state was found to differ from a majority's. It must not be used again.
+    pub(crate) fn outvoted_at(&self) -> Option<Lsn> {
+        self.differs_at.filter(|_| self.is_outvoted)
+    }
+
+    /// Returns the contents of the file, if there has to be one.
+    pub(crate) fn text(&self) -> Option<String> {
+        let prefix = if self.is_outvoted { OUTVOTED } else { "" };
+        self.differs_at.map(|at| format!("{prefix}{}\n", at.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_majority_settles_an_earlier_difference_without_the_primary() {
+        let after_upholding = |text, at| {
+            let mut findings = Findings::parse(text);
+            findings.uphold(Lsn(at));
+            findings.differs_at
+        };
+
+        assert_eq!(after_upholding("4096", 8192), None);
+        assert_eq!(after_upholding("4096", 2048), Some(Lsn(4096)));
+        assert_eq!(after_upholding("outvoted 4096", 8192), Some(Lsn(4096)));
+    }
+}

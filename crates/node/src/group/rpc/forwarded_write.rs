@@ -1,0 +1,132 @@
+//! A write through a node that is not the primary, and how its outcome is learned if the primary
+//! never answers.
+//!
+//! The node that forwards a write names it, and says in which epoch it must be appended at the
+//! latest. Its own replica then either applies a record with that name, and so has the reply, or
+//! applies the beginning of a later epoch, after which the write can never appear.
+
+use bytes::Bytes;
+use outrigger_replica::{ReadToken, Replica, SyncLevel};
+use outrigger_wal::Lsn;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
+
+use super::protocol::{NodeRequest, NodeResponse};
+use crate::group::Shared;
+use crate::state_machine::encoding::decode_message;
+use crate::state_machine::write::Attempt;
+use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
+
+/// What the primary needs to know so that the forwarding node can find a write in its own log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Forwarding {
+    pub(crate) reply: ReplyId,
+    /// The primary refuses the write in any later epoch, because it may have been repeated by then.
+    pub(crate) last_epoch: u64,
+}
+
+/// Looks for a forwarded write in the log of this node.
+struct LogWatch<R> {
+    replica: Replica,
+    ticket: ReplyTicket<R>,
+    last_epoch: u64,
+}
+
+impl<S: ReplicatedState> Shared<S> {
+    pub(crate) async fn forward_write(
+        &self,
+        name: Option<WriteName>,
+        required_version: u32,
+        command: &[u8],
+        deadline: Instant,
+    ) -> Attempt<S::Reply> {
+        // A write with a name can be repeated at once, which is sooner than its outcome is known.
+        let watch = if name.is_none() { self.watch_log() } else { None };
+        let forwarding = watch.as_ref().map(LogWatch::forwarding);
+        let command = Bytes::copy_from_slice(command);
+        let request = NodeRequest::Write { name, required_version, forwarding, command };
+
+        let answer = self.forwarder.forward(&self.local, &request, deadline);
+        let Some(mut watch) = watch else { return attempt_of(answer.await) };
+
+        // While the epoch lasts, the answer comes sooner and costs less than a look at the log.
+        let mut status = self.local.status.subscribe();
+        let learned = async {
+            status.wait_for(|status| status.epoch > watch.last_epoch).await.ok()?;
+            watch.outcome().await
+        };
+        let attempt = tokio::select! {
+            biased;
+            answer = answer => attempt_of(answer),
+            Some(outcome) = learned => return outcome,
+        };
+        if !matches!(attempt, Attempt::InDoubt(_)) {
+            return attempt;
+        }
+
+        let learned = timeout_at(deadline, watch.outcome()).await;
+        learned.ok().flatten().unwrap_or(attempt)
+    }
+
+    /// Returns `None` if this node gets no log, or if a write needs more than a commit.
+    fn watch_log(&self) -> Option<LogWatch<S::Reply>> {
+        let running = self.running()?;
+        let config = self.local.shard_config()?;
+        let gets_log = config.replica(self.local.instance).is_some();
+        if !gets_log || self.local.config.sync_level != SyncLevel::Durable {
+            return None;
+        }
+
+        // A replica may follow a new epoch long before it hears of it from the voters.
+        let replica = running.member.replica().clone();
+        let last_epoch = config.epoch.number.max(replica.status().epoch.number);
+        Some(LogWatch { replica, ticket: S::replies(&running.store).reserve(None), last_epoch })
+    }
+}
+
+impl<R> LogWatch<R> {
+    const fn forwarding(&self) -> Forwarding {
+        Forwarding { reply: self.ticket.id(), last_epoch: self.last_epoch }
+    }
+
+    /// Waits until the log shows the outcome. Returns `None` if the replica closes first.
+    ///
+    /// It may be cancelled and called again, but not once it has returned an outcome.
+    async fn outcome(&mut self) -> Option<Attempt<R>> {
+        let mut applied = Lsn::ZERO;
+        loop {
+            // ORDER: read before the reply, which is handed out before its record counts as applied.
+            applied = self.replica.applied(applied.saturating_add(1)).await.ok()?;
+
+            if let Some((reply, end)) = self.ticket.try_take() {
+                return Some(match self.replica.epoch_at(end) {
+                    Some(epoch) => Attempt::applied(reply, ReadToken { epoch, end }),
+                    None => Attempt::ReplyLost("its epoch is no longer known".to_owned()),
+                });
+            }
+            if self.replica.epoch_at(applied).is_some_and(|epoch| epoch.number > self.last_epoch) {
+                return Some(Attempt::NotWritten("it was lost in a failover".to_owned()));
+            }
+        }
+    }
+}
+
+fn attempt_of<R: DeserializeOwned>(response: NodeResponse) -> Attempt<R> {
+    match response {
+        NodeResponse::Written(reply, token) => match decode_message(&reply) {
+            Ok(reply) => Attempt::Replied(reply, token.into()),
+            Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
+        },
+        NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
+        NodeResponse::Overloaded => Attempt::Overloaded,
+        NodeResponse::SessionEnded => Attempt::SessionEnded,
+        NodeResponse::Refused(reason) => Attempt::InvalidCommand(reason),
+        NodeResponse::OlderReplica { required, lowest } => {
+            Attempt::OlderReplica { required, lowest }
+        }
+        NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
+        NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
+        _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
+    }
+}

@@ -1,0 +1,204 @@
+//! Requests between the nodes of a group.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::{Tls, derive_encoding};
+use outrigger_replica::ReadToken;
+use outrigger_replica::generation::Seal;
+use outrigger_wal::{Epoch, Lsn};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::command_parts::CommandPart;
+use super::forwarded_write::Forwarding;
+use crate::error::Error;
+use crate::group::admin::report::NodeReport;
+use crate::node_core::{Description, ForceRequest, MemberChange, NewGeneration, Request, Response};
+use crate::state_machine::WriteName;
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum NodeRequest {
+    Describe,
+    /// Write an encoded command, if the node is the primary.
+    Write {
+        name: Option<WriteName>,
+        required_version: u32,
+        forwarding: Option<Forwarding>,
+        command: Bytes,
+    },
+    WritePart(CommandPart),
+    /// Confirm that the node is the primary, and tell how far the log is committed.
+    ReadIndex,
+    /// Change the members of the group, if the node is the primary.
+    Change(MemberChange),
+    /// Report the state of the node to an administrator.
+    Report,
+    /// Become the primary by a switchover.
+    TakeOver,
+    /// The same, at the request of the primary.
+    Succeed,
+    /// Found the next generation of the group.
+    ForcePrimary(ForceRequest),
+    /// Leave the present generation for one that is being founded.
+    Seal(Seal),
+    /// Found a group, unless the node is a member of one.
+    Init,
+    /// Describe the node that the receiver reaches at this address.
+    DescribeAt {
+        address: String,
+    },
+}
+
+impl NodeRequest {
+    /// Returns the request that a core makes of another node; `None` if only its own node can.
+    pub(crate) fn of_core(request: Request) -> Option<Self> {
+        Some(match request {
+            Request::Describe => Self::Describe,
+            Request::DescribeAt { address } => Self::DescribeAt { address },
+            Request::Init => Self::Init,
+            Request::Change(change) => Self::Change(change),
+            // A core asks for this only as the primary.
+            Request::TakeOver => Self::Succeed,
+            Request::Seal(seal) => Self::Seal(seal),
+            Request::ForcePrimary(_) | Request::Leave | Request::Close => return None,
+        })
+    }
+}
+
+derive_encoding!(NodeRequest, NodeResponse);
+
+impl Call for NodeRequest {
+    type Response = NodeResponse;
+
+    const SERVICES: &'static [Service] =
+        &[Service::NodeDiscovery, Service::NodeFounding, Service::NodePeers, Service::NodeAdmin];
+
+    fn service(&self) -> Service {
+        match self {
+            Self::Describe | Self::Report => Service::NodeDiscovery,
+            Self::Init => Service::NodeFounding,
+            Self::Write { .. }
+            | Self::WritePart(_)
+            | Self::ReadIndex
+            | Self::DescribeAt { .. }
+            | Self::Succeed
+            | Self::Seal(_)
+            | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
+            Self::Change(_) | Self::TakeOver | Self::ForcePrimary(_) => Service::NodeAdmin,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum NodeResponse {
+    Description(Box<Description>),
+    /// The encoded reply of the state machine.
+    Written(Bytes, WireToken),
+    ReadIndex(WireToken),
+    Overloaded,
+    /// Nothing was written.
+    NotWritten(String),
+    /// The write may take effect.
+    InDoubt(String),
+    /// The write took effect, but its reply is lost.
+    ReplyLost(String),
+    /// The session of a named write has ended.
+    SessionEnded,
+    /// The write requires a newer version of the commands than a replica has.
+    OlderReplica {
+        required: u32,
+        lowest: u32,
+    },
+    /// The members, or their roles, are as requested.
+    Changed,
+    /// They cannot change in this way, or the command of a write cannot be decoded.
+    Refused(String),
+    Forced(NewGeneration),
+    Report(Box<NodeReport>),
+    /// The node that is to be removed is no member.
+    NoMember,
+}
+
+/// Why the removal of a node that is no member fails.
+pub(crate) const NO_MEMBER: &str = "the group has no member at this address";
+
+impl NodeResponse {
+    /// Returns the response as a core takes it; `None` if it answers no request of a core.
+    pub(crate) fn into_core(self) -> Option<Response> {
+        Some(match self {
+            Self::Description(node) => Response::Description(node),
+            Self::Changed => Response::Done,
+            Self::Forced(founded) => Response::Forced(founded),
+            Self::Refused(reason) => Response::Refused(reason),
+            Self::NoMember => Response::NoMember,
+            Self::NotWritten(reason) => Response::Unavailable(reason),
+            Self::InDoubt(reason) => Response::InDoubt(reason),
+            _ => return None,
+        })
+    }
+}
+
+impl From<Response> for NodeResponse {
+    fn from(response: Response) -> Self {
+        match response {
+            Response::Description(node) => Self::Description(node),
+            Response::Done => Self::Changed,
+            Response::Forced(founded) => Self::Forced(founded),
+            Response::Refused(reason) => Self::Refused(reason),
+            Response::NoMember => Self::NoMember,
+            Response::Unavailable(reason) => Self::NotWritten(reason),
+            Response::InDoubt(reason) => Self::InDoubt(reason),
+            Response::Failed(error) => Self::InDoubt(error.to_string()),
+        }
+    }
+}
+
+/// A [`ReadToken`] without the names of its fields, because every forwarded write gets one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct WireToken(u64, u128, u64);
+
+impl From<ReadToken> for WireToken {
+    fn from(ReadToken { epoch, end }: ReadToken) -> Self {
+        Self(epoch.number, epoch.nonce, end.0)
+    }
+}
+
+impl From<WireToken> for ReadToken {
+    fn from(WireToken(number, nonce, end): WireToken) -> Self {
+        Self { epoch: Epoch { number, nonce }, end: Lsn(end) }
+    }
+}
+
+/// Sends one request to a node, over a connection of its own.
+pub(crate) async fn ask(
+    tls: Option<&Tls>,
+    target: &RpcTarget,
+    request: &NodeRequest,
+) -> Result<NodeResponse, RpcError> {
+    RpcConnection::connect(target, tls).await?.call(request).await
+}
+
+pub(crate) async fn ask_within(
+    tls: Option<&Tls>,
+    node: &RpcTarget,
+    request: &NodeRequest,
+    limit: Duration,
+) -> Result<NodeResponse, String> {
+    let answer = timeout(limit, ask(tls, node, request)).await;
+    answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
+}
+
+/// Returns what the answer to an administrative request means.
+pub(crate) fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
+    let (what, cause) = match answer {
+        Ok(NodeResponse::Changed) => return Ok(()),
+        Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
+        Ok(NodeResponse::NoMember) => return Err(Error::refused(NO_MEMBER)),
+        Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
+        Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
+    };
+    let advice = "check the state of the group, then repeat the request";
+    Err(Error::peer(node.addresses.join(", "), what, cause, advice))
+}

@@ -1,0 +1,187 @@
+//! Requests at the port of a node: votes, forwarded writes, and those of administrators.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use outrigger_net::rpc::{ClientHandle, Reply, Services};
+use outrigger_net::{ConnectionId, PeerIdentity};
+use outrigger_replica::voters::VoterRequest;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::command_parts::PartialCommands;
+use super::forwarded_write::Forwarding;
+use super::protocol::{NodeRequest, NodeResponse};
+use crate::group::admin::report::NodeReport;
+use crate::group::local_node::LocalNode;
+use crate::group::owner::read_index;
+use crate::node_core::{Input, Request};
+use crate::state_machine::WriteName;
+
+/// The part of a node that knows its state machine.
+pub(crate) trait NodeService: Send + Sync {
+    /// Writes an encoded command, if this node is the primary.
+    fn write_encoded(
+        self: Arc<Self>,
+        name: Option<WriteName>,
+        required_version: u32,
+        forwarding: Option<Forwarding>,
+        command: Bytes,
+    ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
+}
+
+pub(crate) struct NodeRequests {
+    local: Arc<LocalNode>,
+    tasks: Handle,
+    partial_commands: PartialCommands,
+    /// Unset at the port of a node whose replica is not open.
+    service: OnceLock<Weak<dyn NodeService>>,
+    /// The connection over which the primary last asked for a vote.
+    primary_connection: Arc<Mutex<Option<ConnectionId>>>,
+}
+
+impl NodeRequests {
+    pub(crate) fn new(local: Arc<LocalNode>, tasks: Handle) -> Arc<Self> {
+        Arc::new(Self {
+            local,
+            tasks,
+            partial_commands: PartialCommands::default(),
+            service: OnceLock::new(),
+            primary_connection: Arc::default(),
+        })
+    }
+
+    pub(crate) fn set_service(&self, service: Weak<dyn NodeService>) {
+        self.service.set(service).ok();
+    }
+
+    pub(crate) fn services(self: &Arc<Self>) -> Services {
+        let (votes, others) = (Arc::clone(self), Arc::clone(self));
+        Services::default()
+            .serve(move |request, reply| votes.vote(request, reply))
+            .serve(move |request, reply| others.answer(request, reply))
+    }
+
+    fn respond_later(
+        &self,
+        reply: Reply<NodeRequest>,
+        response: impl Future<Output = NodeResponse> + Send + 'static,
+    ) {
+        self.tasks.spawn(async move { reply.send(&response.await) });
+    }
+
+    fn pass_to_core(&self, reply: Reply<NodeRequest>, request: Request) {
+        let inbox = self.local.inbox.clone();
+        self.respond_later(reply, async move { inbox.request(request).await.into() });
+    }
+
+    /// Answers a candidate. Only other threads wait for the vote, because it waits for the disk.
+    fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
+        *self.local.asked_at.lock() = Instant::now();
+
+        // A new connection of the primary has to be watched, which the network thread cannot do.
+        let is_watched = *self.primary_connection.lock() == Some(reply.caller().id());
+        let may_answer = |is_from_primary: bool| is_watched || !is_from_primary;
+        if let Some(vote) = self.local.vote.try_handle(&request, may_answer) {
+            return reply.send(&Ok(vote));
+        }
+
+        let local = Arc::clone(&self.local);
+        let connection = Arc::clone(&self.primary_connection);
+        self.tasks.spawn(async move {
+            let voting = Arc::clone(&local);
+            let voted = tokio::task::spawn_blocking(move || voting.vote.handle(&request)).await;
+            let Ok(Some(vote)) = voted else {
+                return reply.send(&Err("this node has no vote yet".into()));
+            };
+
+            let caller = reply.caller().clone();
+            reply.send(&Ok(vote.reply));
+            if vote.is_for_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
+                watch_primary_connection(local, connection, caller).await;
+            }
+        });
+    }
+
+    fn answer(&self, request: NodeRequest, reply: Reply<NodeRequest>) {
+        // An administrator may reach a node that its group cannot.
+        if request != NodeRequest::Report {
+            *self.local.asked_at.lock() = Instant::now();
+        }
+        let not_primary = || NodeResponse::NotWritten("it has no open replica".to_owned());
+        let local = Arc::clone(&self.local);
+        match request {
+            NodeRequest::Describe => self.pass_to_core(reply, Request::Describe),
+            NodeRequest::DescribeAt { address } => {
+                self.pass_to_core(reply, Request::DescribeAt { address });
+            }
+            NodeRequest::Report => self.respond_later(reply, async move {
+                NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
+            }),
+            NodeRequest::ForcePrimary(it) => self.pass_to_core(reply, Request::ForcePrimary(it)),
+            NodeRequest::Seal(seal) => self.pass_to_core(reply, Request::Seal(seal)),
+            NodeRequest::Init => self.pass_to_core(reply, Request::Init),
+            NodeRequest::Write { name, required_version, forwarding, command } => {
+                let Some(service) = self.service.get().and_then(Weak::upgrade) else {
+                    return reply.send(&not_primary());
+                };
+                self.respond_later(
+                    reply,
+                    service.write_encoded(name, required_version, forwarding, command),
+                );
+            }
+            NodeRequest::WritePart(part) => {
+                match self.partial_commands.add(part, reply.caller(), &self.tasks) {
+                    Some(write) => self.answer(write, reply),
+                    None => reply.send(&NodeResponse::NotWritten("a part is missing".to_owned())),
+                }
+            }
+            NodeRequest::ReadIndex => {
+                let Some(member) = local.member() else { return reply.send(&not_primary()) };
+                let (replica, limit) = (member.replica().clone(), local.config.write_timeout);
+                self.respond_later(reply, async move { read_index(&replica, limit).await });
+            }
+            NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
+            NodeRequest::Succeed if !is_from_primary(&local, reply.caller()) => {
+                reply.send(&NodeResponse::Refused(
+                    "only the primary chooses its successor".to_owned(),
+                ));
+            }
+            NodeRequest::TakeOver | NodeRequest::Succeed => {
+                self.pass_to_core(reply, Request::TakeOver);
+            }
+        }
+    }
+}
+
+/// Tells the vote and the core when the primary's connection closes, which reveals a killed process
+/// at once.
+async fn watch_primary_connection(
+    local: Arc<LocalNode>,
+    latest: Arc<Mutex<Option<ConnectionId>>>,
+    caller: ClientHandle,
+) {
+    caller.closed().await;
+    local.inbox.send(Input::ReplicaChanged);
+
+    tokio::task::spawn_blocking(move || {
+        // Another connection may have taken its place meanwhile.
+        if let Some(host) = local.vote.host.lock().as_mut()
+            && *latest.lock() == Some(caller.id())
+        {
+            host.primary_disconnected();
+        }
+    });
+}
+
+fn is_from_primary(local: &LocalNode, caller: &ClientHandle) -> bool {
+    match caller.peer_identity() {
+        Some(PeerIdentity::Instance { id, .. }) => {
+            local.shard_config().is_some_and(|config| config.primary == *id)
+        }
+        _ => true,
+    }
+}

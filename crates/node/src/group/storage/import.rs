@@ -1,0 +1,60 @@
+//! The founding of a group from existing data.
+//!
+//! As with a restore, only the first peer reads the data, and the others fetch the state from it.
+//! It works on a copy, so the original stays as it is whatever happens.
+
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::{DataPart, Identity, create_seeded_log, seeded_log_start};
+use outrigger_wal::disk::{DirLock, DiskError, remove_all};
+use outrigger_wal::{Lsn, RunningHash};
+
+use super::directory::founding_dir;
+use crate::error::Error;
+use crate::process::replica_error;
+use crate::state_machine::ReplicatedState;
+
+/// The LSN of an imported state.
+const START: Lsn = seeded_log_start(Lsn::ZERO);
+
+/// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
+/// log has to begin at [`START`].
+pub(crate) fn staging(dir: &Path) -> PathBuf {
+    founding_dir(dir).join("import")
+}
+
+/// Copies the first state of a new group. An interrupted call begins again.
+pub(crate) fn stage<S: ReplicatedState>(
+    from: &Path,
+    dir: &Path,
+    options: &S::Options,
+) -> Result<(), Error> {
+    if !DataPart::store(dir).is_vacant() {
+        let advice = "an import overwrites nothing, so choose an empty directory";
+        return Err(Error::path(dir, "has a store from a start without `import`", advice));
+    }
+    remove_all(&staging(dir)).map_err(disk_error)?;
+    S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
+        Error::path(from, format_args!("cannot be imported: {error}"), "").with_source(error)
+    })
+}
+
+/// Creates the replica of a founder from what [`stage`] has copied. Returns `false` if there is no
+/// import. The call can be repeated after a crash.
+pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
+    if !staging(dir).exists() {
+        return Ok(false);
+    }
+    let (_lock, store) = (DirLock::acquire(dir)?, staging(dir).join("store"));
+    if store.exists() {
+        DataPart::store(dir).move_in(&store).map_err(disk_error)?;
+    }
+    create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
+        .map_err(|error| replica_error(dir, error))?;
+    remove_all(&founding_dir(dir)).map_err(disk_error)?;
+    Ok(true)
+}
+
+fn disk_error(error: DiskError) -> Error {
+    Error::system("the imported state cannot be put in place", error, "check the disk")
+}

@@ -1,0 +1,6 @@
+//! The data directory of a node, its archive, and the data from which a new group starts.
+
+#[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
+pub(super) mod archive;
+pub(super) mod directory;
+pub(super) mod import;

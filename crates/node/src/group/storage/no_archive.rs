@@ -1,0 +1,47 @@
+//! What `archive` does for a node that is built without the feature `archive`.
+
+use std::path::Path;
+
+use outrigger_replica::{DataPart, Identity};
+
+use super::directory::founding_dir;
+use crate::error::Error;
+use crate::group::NodeConfig;
+use crate::group::local_node::LocalNode;
+use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::ownership::RESTORED_DIR;
+use crate::rebuild::OpenStore;
+
+pub(crate) fn open_host(
+    _: &NodeConfig,
+    locked: LockedReplica,
+    parts: ReplicaParts,
+) -> Result<ReplicaHost, Error> {
+    locked.open(parts)
+}
+
+pub(crate) const fn restore_hash(_: &NodeConfig) -> Option<u64> {
+    None
+}
+
+pub(crate) const fn trouble(_: &LocalNode) -> Option<String> {
+    None
+}
+
+pub(crate) fn stage(config: &NodeConfig, _: &OpenStore) -> Result<(), Error> {
+    refuse_restore(&config.data_dir)
+}
+
+pub(crate) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, Error> {
+    refuse_restore(dir).map(|()| false)
+}
+
+/// A group that was founded without the restored state would hide that it is missing.
+fn refuse_restore(dir: &Path) -> Result<(), Error> {
+    if founding_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
+        let advice =
+            "give `import` again, or restore with a program that has the feature `archive`";
+        return Err(Error::path(dir, "holds an unfinished restore or import", advice));
+    }
+    Ok(())
+}

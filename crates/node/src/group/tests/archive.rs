@@ -1,0 +1,101 @@
+//! Tests of groups whose archive is not what their configuration expects.
+
+use std::time::Duration;
+
+use outrigger_archive::{Location, Target};
+use outrigger_testkit::eventually_async;
+
+use super::{Counters, Group, add, founding_config, wait_for_role};
+use crate::Engine;
+use crate::engine::parts::{PART_BYTES, split};
+use crate::engine::test_ledger::{Leak, Ledger, hashes};
+use crate::group::admin::report::NodeReport;
+use crate::group::{Node, NodeConfig, NodeRole, Restore};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn config(group: &Group, at: usize) -> NodeConfig {
+    let dir = group.dir.path().join(at.to_string());
+    let config = founding_config(dir, &group.peers[at], &group.peers);
+    config.with_replicas(group.peers.len()).with_write_timeout(TIMEOUT)
+}
+
+/// Archives one write, and returns the URL of the archive, which is in the group's directory.
+async fn archive_of(group: &Group) -> String {
+    let url = format!("file://{}/archive", group.dir.path().display());
+    let node = Node::<Counters>::open(config(group, 0).with_archive(&url)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    node.create_restore_point("one").await.unwrap();
+    node.shutdown().await.unwrap();
+    url
+}
+
+#[tokio::test]
+async fn a_node_reports_trouble_for_as_long_as_its_archive_refuses_it() {
+    let (old, new) = (Group::new(1), Group::new(1));
+    let config = config(&new, 0).with_archive(archive_of(&old).await);
+    let node = Node::<Counters>::open(config).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(1));
+    eventually_async("archiving fails", async || {
+        node.archive_status().is_some_and(|it| it.failure.is_some())
+    })
+    .await;
+    let trouble = || NodeReport::of(&node.shared.local).trouble;
+    assert!(trouble().is_some_and(|it| it.contains("archive")), "{:?}", trouble());
+    std::fs::rename(old.dir.path().join("archive"), old.dir.path().join("moved")).unwrap();
+    eventually_async("the trouble is over", async || trouble().is_none()).await;
+}
+
+#[tokio::test]
+async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone() {
+    let (old, new) = (Group::new(1), Group::new(3));
+    let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
+    let open = |at| Node::<Counters>::open(config(&new, at).with_restore(restore.clone()));
+    let (first, second, third) = tokio::try_join!(open(0), open(1), open(2)).unwrap();
+    eventually_async("all nodes are in sync", async || {
+        [&first, &second, &third].iter().all(|it| it.status().borrow().readiness.is_ready())
+    })
+    .await;
+    first.shutdown().await.unwrap();
+    drop(old);
+    std::fs::remove_dir_all(new.dir.path().join("0")).unwrap();
+    let first = open(0).await.unwrap();
+    wait_for_role(&first, NodeRole::Mirror).await;
+    assert_eq!(first.write_once(7, 1, add("a")).await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_log_and_the_store_on_their_volumes() {
+    let old = Group::new(1);
+    let new = Group::new(1);
+    let dir = config(&new, 0).data_dir;
+    super::healing::link_volumes(&dir);
+
+    let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
+    let node = Node::<Counters>::open(config(&new, 0).with_restore(restore)).await.unwrap();
+    assert_eq!(node.write(add("a")).await, Ok(2));
+    assert!(dir.join("wal").is_symlink() && dir.join("store").is_symlink());
+}
+
+#[tokio::test]
+async fn an_engine_is_restored_from_a_log_that_ends_inside_a_large_record() {
+    let open = |config| Node::<Engine<Ledger>>::open_with(config, Ledger::engine(Leak::Nowhere));
+    let old = Group::new(1);
+    let url = format!("file://{}/archive", old.dir.path().display());
+    let node = open(config(&old, 0).with_archive(&url)).await.unwrap();
+    let guard = node.primary().await.unwrap();
+    node.create_restore_point("empty").await.unwrap();
+
+    let large = vec![7; 3 * PART_BYTES];
+    drop(Ledger::execute(&guard, &large).unwrap());
+    let first_part = split(&large).next().unwrap();
+    let torn = node.shared.running().unwrap().member.replica().append_batch(&first_part).unwrap();
+    torn.applied().await.unwrap();
+    node.create_restore_point("torn").await.unwrap();
+    node.shutdown().await.unwrap();
+
+    let new = Group::new(1);
+    let restore = Restore::new(Location::new(url), Target::Latest);
+    let node = open(config(&new, 0).with_restore(restore)).await.unwrap();
+    assert_eq!(node.primary().await.unwrap().store().unwrap().entries(), hashes([large]));
+}
