@@ -5,10 +5,10 @@ pub use outrigger_net::TcpOptions;
 pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, Blocking, ChangeFeed, Divergence, Engine, Error, ErrorKind, Failure, MemberKind,
+    ApplyContext, Blocking, ChangeFeed, Engine, Error, ErrorKind, Failure, MemberKind,
     MemberStatus, NewGeneration, NoCommand, Node, NodeConfig, NodeRole, NodeStatus, NotCompared,
     OnDisk, OnDiskStateMachine, PrimaryGuard, Readiness, ReplicatedState, Staleness, StateHandle,
-    StateMachine, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
+    StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, InvalidToken, PendingCommit, ReadLevel, ReadToken, ReplicaError,

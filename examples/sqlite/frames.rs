@@ -35,7 +35,7 @@ pub(crate) struct PrimaryWal {
 
 #[derive(Clone, Copy, Default)]
 struct Position {
-    /// Changes whenever SQLite begins its WAL anew.
+    /// Changes whenever SQLite restarts its WAL.
     salt: u64,
     frames: u32,
     page_bytes: u32,
@@ -104,7 +104,7 @@ impl PrimaryWal {
 }
 
 /// A WAL file that a mirror writes, so that SQLite sees records which cannot go into `db` yet. No
-/// connection may be open during a change, because only the first one reads the file anew.
+/// connection may be open during a change, because only the first one reads the file again.
 pub(crate) struct MirrorWal {
     dir: PathBuf,
     wal: File,

@@ -12,7 +12,7 @@ def go_on_alone(group, survivor):
     group.kill()
     group.nodes = [survivor.start()]
     until(lambda: group.administer(f"force-primary --lost {lost} --accept-data-loss"),
-          what="the survivor has founded a generation")
+          what="the survivor has started a generation")
     group.configure()
 
 

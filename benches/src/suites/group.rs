@@ -172,7 +172,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             add("third node far away, p50", with_third_node(&dir, third, 7421, rounds).await?)?;
 
             let places = Place::three(7431, [round_trip; 3])?;
-            let mut group = ProcessGroup::found(scratch.path().join("apart"), places).await?;
+            let mut group = ProcessGroup::bootstrap(scratch.path().join("apart"), places).await?;
             let [p50, longest] = group.pauses(Primary, Some(Signal::STOP), rounds).await?;
             for (case, ours) in
                 [("far primary silent, p50", p50), ("far primary silent, longest", longest)]
@@ -183,7 +183,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
         }
 
         let places = Place::three(7401, [Duration::ZERO; 3])?;
-        let mut group = ProcessGroup::found(scratch.path().join("processes"), places).await?;
+        let mut group = ProcessGroup::bootstrap(scratch.path().join("processes"), places).await?;
         let time = Duration::from_secs_f64(options.calm_seconds);
         let percents = group.idle_percents(time).await?;
         for (case, ours) in ["idle primary", "idle mirror"].into_iter().zip(percents) {
@@ -492,7 +492,7 @@ struct ProcessGroup {
 }
 
 impl ProcessGroup {
-    async fn found(dir: PathBuf, places: Vec<Place>) -> Result<Self, Error> {
+    async fn bootstrap(dir: PathBuf, places: Vec<Place>) -> Result<Self, Error> {
         std::fs::create_dir_all(&dir).map_err(|cause| error_at(&dir, cause))?;
         let processes = [start_node(&dir, &places, 0)?, start_node(&dir, &places, 1)?];
         let config = places[2].config(dir.join("2"), &places).with_init(true);

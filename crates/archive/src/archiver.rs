@@ -1,7 +1,7 @@
 //! The archiver of a replica: threads for its log, for snapshots and retention, and for its lag.
 //!
 //! No commit waits for them. If the archive hangs, the replica itself keeps the budget of the
-//! slot.
+//! replication slot.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};

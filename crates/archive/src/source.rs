@@ -44,7 +44,7 @@ pub trait Source {
     /// Returns the committed block at `from`, and some of those after it that end by `to`.
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>>;
 
-    /// Retains the log from this LSN on, within the budget of a slot.
+    /// Retains the log from this LSN on, within the budget of a replication slot.
     fn retain(&self, from: Lsn);
 
     fn store(&self) -> &dyn StateStore;

@@ -1,9 +1,9 @@
 //! The upload of a replica's committed log, in rounds.
 //!
-//! Every replica runs an uploader, and moves its slot by the manifest. The preferred mirror
-//! uploads. If the archive stands still the primary takes over, and after it any replica that has
-//! the log. The primary alone begins timelines and confirms that an idle archive is complete.
-//! Safety does not depend on these roles.
+//! Every replica runs an uploader, and moves its replication slot by the manifest. The preferred
+//! mirror uploads. If the archive stands still the primary takes over, and after it any replica
+//! that has the log. The primary alone begins timelines and confirms that an idle archive is
+//! complete. Safety does not depend on these roles.
 
 use std::time::Duration;
 

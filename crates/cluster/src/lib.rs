@@ -23,10 +23,10 @@ mod config;
 mod coordinator;
 mod daemon;
 mod failover;
+mod forced_recovery;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod formats;
-mod founding;
 pub mod placement;
 mod service;
 mod small_file;
@@ -98,9 +98,10 @@ pub use failover::{
     Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView, SwitchoverAnswer,
     decide_failover,
 };
-pub use founding::{
-    ArchiveLead, ArchivedContent, ClusterFounding, ClusterFoundingError, ContentRisk,
-    FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Survivor,
+pub use forced_recovery::{
+    ArchiveLead, ArchivedContent, ClusterRecovery, ClusterRecoveryError, ContentRisk,
+    ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
+    ForcedRecoveryPlan, Survivor,
 };
 pub use outrigger_wal::ShardId;
 pub use service::announcer::Announcer;

@@ -9,7 +9,7 @@ use outrigger_cluster::{
     InstanceSpec, ProcessState, Rebuild, StoredCatalogBackup,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Seal, SealedLog, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::{Denial, first_config};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
@@ -603,7 +603,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         epoch: config.epoch,
         coordinator_epoch: 9,
         is_lost: false,
-        log: Some(SealedLog::default()),
+        log: Some(FencedLog::default()),
         catalog_checkpoint: Bytes::from_static(b"image"),
         config: Some(config),
     };
@@ -659,13 +659,13 @@ fn a_running_rebuild_is_stopped_for_the_next_order() {
     }
 }
 
-fn seal_for(generation: ClusterId) -> AgentRequest {
+fn fence_for(generation: ClusterId) -> AgentRequest {
     let excluded = BTreeSet::new();
-    AgentRequest::Seal(Seal { parent: CLUSTER, generation, excluded, adopted: BTreeMap::new() })
+    AgentRequest::Fence(Fence { parent: CLUSTER, generation, excluded, adopted: BTreeMap::new() })
 }
 
 #[test]
-fn a_seal_is_answered_only_when_no_instance_runs_and_the_old_coordinator_is_refused_then() {
+fn a_fence_is_answered_only_when_no_instance_runs_and_the_old_coordinator_is_refused_then() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     host.step(AgentInput::Started { dbid: ONE, pid: 77 });
@@ -673,8 +673,8 @@ fn a_seal_is_answered_only_when_no_instance_runs_and_the_old_coordinator_is_refu
     host.asked();
     host.responses.clear();
 
-    host.step(AgentInput::Request { op: 90, request: seal_for(CLUSTER.next_generation(1, 0)) });
-    assert!(host.asked().is_empty(), "the seal is not durable yet");
+    host.step(AgentInput::Request { op: 90, request: fence_for(CLUSTER.next_generation(1, 0)) });
+    assert!(host.asked().is_empty(), "the fence is not durable yet");
     host.save();
     assert_eq!(host.asked(), ["stop 2"]);
     assert!(host.responses.is_empty());
@@ -715,14 +715,14 @@ fn start_only_voter(hosts: &[&str], found: &[(Dbid, u32)]) -> Host {
 #[test]
 fn the_only_voter_starts_nothing_until_another_host_shows_that_it_has_not_taken_over() {
     let later = CLUSTER.next_generation(1, 0);
-    let mut sealed = Standing::new(CLUSTER);
-    let seal = Seal { parent: CLUSTER, generation: later, ..Seal::default() };
-    sealed.seal(seal, outrigger_replica::Rules::all()).unwrap();
+    let mut fenced = Standing::new(CLUSTER);
+    let fence = Fence { parent: CLUSTER, generation: later, ..Fence::default() };
+    fenced.fence(fence, outrigger_replica::Rules::all()).unwrap();
 
     for (answers, starts) in [
         (vec![], false),
         (vec![Standing::default()], false),
-        (vec![sealed], false),
+        (vec![fenced], false),
         (vec![Standing::new(later)], false),
         (vec![Standing::new(CLUSTER)], true),
     ] {

@@ -20,7 +20,7 @@ mod detection;
 mod detector_world;
 mod failover_decisions;
 mod failover_page;
-mod founding;
+mod forced_recovery;
 mod heartbeats;
 mod local_cluster;
 mod placement;

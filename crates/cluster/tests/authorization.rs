@@ -5,7 +5,7 @@ use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request,
 use outrigger_cluster::{AgentRequest, Dbid};
 use outrigger_net::rpc::{Call, Encoding, Principal, Service};
 use outrigger_net::{PeerIdentity, Role};
-use outrigger_replica::generation::Seal;
+use outrigger_replica::generation::Fence;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 const PRINCIPALS: [(Principal, char); 4] = [
@@ -74,7 +74,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::CreateVoter { body: body.clone() }, "oi"),
         (AgentRequest::Inspect, "o"),
         (AgentRequest::CheckNewDirs { dirs: Vec::new() }, "o"),
-        (AgentRequest::Seal(Seal::default()), "o"),
+        (AgentRequest::Fence(Fence::default()), "o"),
         (AgentRequest::Readmit { cluster }, "oi"),
         (AgentRequest::Watch { known_revision: 0 }, "oi"),
     ];
@@ -89,7 +89,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Service::ReplicaReads, "oi"),
         (Service::Vote, "oi"),
         (Service::NodeAdmin, "o"),
-        (Service::NodeFounding, "o"),
+        (Service::NodeBootstrap, "o"),
     ] {
         assert_eq!(allowed(command), letters, "{command:?}");
     }

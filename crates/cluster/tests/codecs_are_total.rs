@@ -366,7 +366,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         host,
         agent_connected,
         has_returned: !agent_connected,
-        is_sealed: agent_connected,
+        is_fenced: agent_connected,
     });
 
     let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);

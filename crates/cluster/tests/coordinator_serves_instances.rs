@@ -339,8 +339,8 @@ fn the_coordinator_serves_only_while_its_own_replica_is_primary() {
 
 #[test]
 fn a_coordinator_over_the_catalog_of_another_cluster_does_not_serve() {
-    let founded = outrigger_cluster::Change::CreateCluster { cluster: ClusterId(0xBAD) };
-    let mut world = World::not_serving(vec![founded, create(pair())]);
+    let created = outrigger_cluster::Change::CreateCluster { cluster: ClusterId(0xBAD) };
+    let mut world = World::not_serving(vec![created, create(pair())]);
     world.step(Input::Serving(Some(epoch(3))));
     assert_eq!((world.alarms(), world.coordinator.serving()), (1, None));
 }

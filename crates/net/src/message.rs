@@ -209,7 +209,7 @@ pub enum Message {
         /// backup.
         hash: RunningHash,
         /// Whether the replica is a member, or may be one by now. If not, it persists that before
-        /// it writes the first block of the session.
+        /// it writes the first block of the stream session.
         in_sync: bool,
     },
     /// The replica is ready to receive blocks from `at` on.

@@ -1,8 +1,9 @@
 //! Replication stream from a primary, from the replica's side.
 //!
-//! A step function for one session: handshake, negotiation of the start, stream. It accepts blocks
-//! only from the current session and in the accepted epoch, and verifies each one. The replica core
-//! (`crates/replica`) appends them to the log, which refuses a block that does not continue it.
+//! A step function for one stream session: handshake, negotiation of the start, stream. It accepts
+//! blocks only from the current session and in the accepted epoch, and verifies each one. The
+//! replica core (`crates/replica`) appends them to the log, which refuses a block that does not
+//! continue it.
 
 use bytes::Bytes;
 use outrigger_wal::format::Block;
@@ -64,7 +65,7 @@ impl Receiver {
         self.primary
     }
 
-    /// Returns the connection's session.
+    /// Returns the connection's stream session.
     #[must_use]
     pub const fn session(&self) -> SessionId {
         self.session

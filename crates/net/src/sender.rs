@@ -4,8 +4,8 @@
 //! message. After the `Hello` it is `Probing`. It becomes `Streaming` once the logs agree and the
 //! replica is ready, or `NeedsBaseBackup` if the logs have no common point to continue from.
 //!
-//! An acknowledgement counts only if it belongs to this session and has the primary's running hash
-//! (S1). It must cover only log that was sent, and never move back. The replica core
+//! An acknowledgement counts only if it belongs to this stream session and has the primary's
+//! running hash (S1). It must cover only log that was sent, and never move back. The replica core
 //! (`crates/replica`) decides what is committed.
 
 use std::collections::VecDeque;
@@ -157,7 +157,7 @@ impl Sender {
         self.peer
     }
 
-    /// Returns the connection's session.
+    /// Returns the connection's stream session.
     #[must_use]
     pub const fn session(&self) -> SessionId {
         self.session
@@ -169,7 +169,7 @@ impl Sender {
         self.stage
     }
 
-    /// Returns the durable LSN that the replica has acknowledged in this session.
+    /// Returns the durable LSN that the replica has acknowledged in this stream session.
     #[must_use]
     pub const fn durable(&self) -> Lsn {
         self.durable
@@ -187,7 +187,7 @@ impl Sender {
         self.received
     }
 
-    /// Returns the number of stored bytes that were sent in this session.
+    /// Returns the number of stored bytes that were sent in this stream session.
     #[must_use]
     pub const fn shipped_bytes(&self) -> u64 {
         self.shipped_bytes
@@ -200,13 +200,13 @@ impl Sender {
         self.unacked_bytes
     }
 
-    /// Returns the LSN at which this session's stream started.
+    /// Returns the LSN at which this stream session started.
     #[must_use]
     pub const fn stream_start(&self) -> Lsn {
         self.stream_start
     }
 
-    /// Returns the LSN up to which log was sent in this session.
+    /// Returns the LSN up to which log was sent in this stream session.
     #[must_use]
     pub const fn shipped_to(&self) -> Lsn {
         self.next

@@ -86,8 +86,8 @@ services! {
 
     /// Describes a node.
     10 NodeDiscovery: Operator | Instance, Nothing;
-    /// Founds a group, which has no name until then.
-    11 NodeFounding: Operator, Nothing;
+    /// Bootstraps a group, which has no name until then.
+    11 NodeBootstrap: Operator, Nothing;
     /// Serves the other nodes of a group: forwarded writes, and members that return.
     12 NodePeers: Operator | Instance, Instance;
     /// Changes the members or the primary of a group.
@@ -112,7 +112,7 @@ services! {
     32 AgentSurvey: Operator, Nothing;
     /// Takes the orders of a coordinator.
     33 AgentOrders: Operator | Instance, Instance;
-    /// Starts and stops coordinators, and seals a host for a new generation.
+    /// Starts and stops coordinators, and fences a host for a new generation.
     34 AgentAdmin: Operator, Instance;
     /// Restores data directories from an archive.
     35 Restore: Operator, Instance;

@@ -109,7 +109,7 @@ pub struct ReplicaInfo {
 }
 
 /// Data loss that an administrator accepted: by promoting a replica that may lack commits (S10), or
-/// by founding a generation on one that knows that it has lost data (S11).
+/// by forcing a recovery on one that knows that it has lost data (S11).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct AcceptedDataLoss {
     /// The promoted replica's instance.

@@ -31,7 +31,7 @@ use crate::repair_worker::RepairQueue;
 const MAX_QUEUED_REQUESTS: usize = 128;
 /// A client with more unread bytes of answers is disconnected. A rebuild requests half as much ahead.
 const MAX_UNSENT_BYTES: u64 = 8 << 20;
-/// Time between two checks for abandoned sessions.
+/// Time between two checks for abandoned transfer sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Queues requests for the backup thread. The default has no thread yet, and refuses them.

@@ -32,7 +32,7 @@ pub fn stored() -> Vec<Format> {
         Format::by_contents("release", || Ok("0.1.0\n".into()), read_release),
         Format::by_contents("owner", write_owner, read_owner).version(Version::Elsewhere),
         Format::exact(
-            "diverged",
+            "state_mismatch",
             || numbered(["4096\n", "outvoted 4096\n"].map(Findings::parse)),
             |findings| Ok(findings.text().unwrap_or_default().into()),
             |text| Ok(Findings::parse(str::from_utf8(text)?)),

@@ -1,4 +1,4 @@
-//! What a new generation does to a data directory: it seals it, admits it, or sets it aside.
+//! What a new generation does to a data directory: it fences it, admits it, or sets it aside.
 //!
 //! [`outrigger_replica::generation`] has the decisions.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role, Tls};
 use outrigger_replica::generation::{
-    AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
+    AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, fence_log,
 };
 use outrigger_replica::{
     DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse, claim_volumes,
@@ -28,17 +28,17 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLICA_ENTRIES: [&str; 6] =
     ["rebuilding", "rebuild-new", "control-new", "control-0", "control-1", "rebuild"];
 
-/// Gives the stopped replica in `dir` the id that the last seal of `standing` has for it, and reads
-/// its log.
+/// Gives the stopped replica in `dir` the id that the last fence of `standing` has for it, and
+/// reads its log.
 ///
 /// # Errors
 /// The directory holds no complete replica, or cannot be read or written.
-pub fn seal_replica(
+pub fn fence_replica(
     dir: &Path,
     lock: &DirLock,
     standing: &Standing,
 ) -> Result<ReplicaReport, Error> {
-    Replica::with_files(dir, lock, |disk| seal_log(disk, standing, Rules::all()))
+    Replica::with_files(dir, lock, |disk| fence_log(disk, standing, Rules::all()))
         .map_err(|error| replica_error(dir, error))?
         .map_err(|error| Error::at(dir, error))
 }

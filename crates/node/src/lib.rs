@@ -40,7 +40,7 @@ mod voter_host;
 pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
 pub use engine::{Engine, EngineStore, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
-pub use generation::{admit_replica, primary_history, seal_replica, set_generation_aside};
+pub use generation::{admit_replica, fence_replica, primary_history, set_generation_aside};
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]
@@ -56,7 +56,7 @@ pub use identity::{Certificates, ProcessKind, check_exposure};
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, credentials};
 pub use node_core::{
-    Divergence, Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness,
+    Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness, StateMismatch,
     Waiting, WaitingFor,
 };
 pub use ownership::{

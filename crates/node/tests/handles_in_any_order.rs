@@ -95,7 +95,7 @@ fn no_write_is_lost_however_handles_are_dropped_and_closed() {
         group.open(at);
     }
 
-    eventually("the group is founded", || group.node(0).unwrap().blocking().init());
+    eventually("the group is bootstrapped", || group.node(0).unwrap().blocking().init());
 
     let stop = AtomicBool::new(false);
     let acked = AtomicU64::new(0);

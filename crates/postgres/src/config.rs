@@ -22,7 +22,7 @@ const DUMMY_COMMANDS: [&str; 7] = ["", ":", "true", "/bin/true", "/usr/bin/true"
 pub(crate) struct Config {
     /// A connection string with every server that can be the primary.
     pub(crate) postgresql: String,
-    /// The group's name as a standby, and that of its slot.
+    /// The group's name as a standby, and that of its replication slot.
     pub(crate) name: String,
     pub(crate) archive_command: Option<String>,
     /// The budget for PostgreSQL's segments on each node.
@@ -86,7 +86,8 @@ impl Config {
     }
 
     fn validate(&self) -> Result<()> {
-        // The name goes into queries as it is, and PostgreSQL allows no others for a slot.
+        // The name goes into queries as it is, and PostgreSQL allows no others for a replication
+        // slot.
         let is_plain =
             self.name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'));
         let has_valid_length = (1..50).contains(&self.name.len());

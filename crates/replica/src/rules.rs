@@ -15,7 +15,7 @@ pub enum Rule {
     S0Epoch,
     /// S0: a lower configuration version is refused.
     S0Version,
-    /// S1: an acknowledgement that is false or belongs to another session releases nothing.
+    /// S1: an acknowledgement that is false or belongs to another stream session releases nothing.
     S1Session,
     /// S1: commits wait until records are durable, not only received.
     S1Durable,
@@ -106,11 +106,11 @@ pub enum Rule {
     /// S9: an epoch is durably ended before that is announced, and nothing is served in it
     /// afterwards.
     S9StepDown,
-    /// S11: every host takes part in a founding, or is named as lost.
+    /// S11: every host takes part in a forced recovery, or is named as lost.
     S11Name,
     /// S11: a survivor stops its replicas before it tells where their logs end.
-    S11Seal,
-    /// S11: a survivor refuses a seal that is not later than its last one.
+    S11Fence,
+    /// S11: a survivor refuses a fence that is not later than its last one.
     S11Order,
     /// S11: only logs of one generation are compared with each other.
     S11OneParent,
@@ -192,10 +192,10 @@ impl Rule {
     /// Rules of an expansion. The simulator of clusters leaves them out one by one.
     pub const EXPANSION: [Self; 1] = [Self::S11LayoutFirst];
 
-    /// Rules of a founding. The model check of generations leaves them out one by one.
+    /// Rules of a forced recovery. The model check of generations leaves them out one by one.
     pub const GENERATIONS: [Self; 8] = [
         Self::S11Name,
-        Self::S11Seal,
+        Self::S11Fence,
         Self::S11Order,
         Self::S11OneParent,
         Self::S11ByLog,

@@ -1,8 +1,9 @@
-//! A model of generations (S11), around the production decisions of a founding.
+//! A model of generations (S11), around the production decisions of a forced recovery.
 //!
 //! Within a generation, replication and elections are abstract and correct. Hosts that are named as
-//! lost keep running, and any two foundings may be interrupted or interleaved at every request. The
-//! states are too many to list, so the model is explored by random walks. It checks that:
+//! lost keep running, and any two forced recoveries may be interrupted or interleaved at every
+//! request. The states are too many to list, so the model is explored by random walks. It checks
+//! that:
 //!
 //! - a commit that a survivor has acknowledged is in the log with which the next generation begins;
 //! - no host works in another generation than the latest, unless that has named it as lost;
@@ -13,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_net::{History, MinInSync};
 use outrigger_replica::Rules;
 use outrigger_replica::generation::{
-    Choice, Founding, FoundingRequest, HostReport, Meeting, Placement, PrimaryHistory, Progress,
-    ReplicaReport, SealedLog, Standing, Survey, admitted_end,
+    Choice, FencedLog, ForcedRecovery, ForcedRecoveryRequest, HostReport, Meeting, Placement,
+    PrimaryHistory, Progress, ReplicaReport, Standing, Survey, admitted_end,
 };
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
@@ -55,7 +56,7 @@ struct Generation {
 }
 
 struct Attempt {
-    founding: Founding,
+    recovery: ForcedRecovery,
     lost: BTreeSet<usize>,
     answers: Survey,
     /// The chosen primary with its log, once all have answered.
@@ -127,7 +128,7 @@ impl World {
             7 => self.change_pair(host),
             8 => self.fail_over(host),
             9 | 10 => self.plan(attempt),
-            11..16 => self.continue_founding(attempt, host),
+            11..16 => self.continue_forced_recovery(attempt, host),
             16 | 17 => self.hear_of(host, other),
             _ => self.take_back(host)?,
         }
@@ -238,59 +239,59 @@ impl World {
         }
 
         let names = lost.iter().map(usize::to_string).collect();
-        let request = FoundingRequest { lost: names, ..FoundingRequest::default() };
+        let request = ForcedRecoveryRequest { lost: names, ..ForcedRecoveryRequest::default() };
         let clock = self.pick(6) as u64;
         let nonce = self.random.next_u32();
-        if let Ok(founding) = Founding::plan(request, &survey, clock, nonce, self.rules) {
+        if let Ok(recovery) = ForcedRecovery::plan(request, &survey, clock, nonce, self.rules) {
             survey.hosts.clear();
             let logs = BTreeMap::new();
             self.attempts[attempt] =
-                Some(Attempt { founding, lost, answers: survey, chosen: None, logs });
+                Some(Attempt { recovery, lost, answers: survey, chosen: None, logs });
         }
     }
 
     fn report(&self, host: usize, with_log: bool) -> HostReport {
         let Host { standing, label, log, known_commit, known_epoch, .. } = &self.hosts[host];
-        let is_sealed = with_log && standing.last_seal().is_some_and(|it| it.generation == *label);
+        let is_fenced = with_log && standing.last_fence().is_some_and(|it| it.generation == *label);
         let history = history(log, *known_commit);
         let log =
-            is_sealed.then(|| SealedLog { history, epoch: *known_epoch, ..SealedLog::default() });
+            is_fenced.then(|| FencedLog { history, epoch: *known_epoch, ..FencedLog::default() });
 
         let report = ReplicaReport { generation: *label, is_lost: false, log };
         HostReport { standing: standing.clone(), replicas: [(instance(host), Ok(report))].into() }
     }
 
-    /// Delivers the next request of a founding to a host.
-    fn continue_founding(&mut self, number: usize, host: usize) {
+    /// Delivers the next request of a forced recovery to a host.
+    fn continue_forced_recovery(&mut self, number: usize, host: usize) {
         let Some(mut attempt) = self.attempts[number].take() else { return };
         let name = host.to_string();
-        let goes_on = if !attempt.founding.survivors().contains(&name) {
+        let goes_on = if !attempt.recovery.survivors().contains(&name) {
             true
         } else if let Some((choice, base)) = attempt.chosen.take() {
             self.create(&attempt, &choice, base, host);
             false
         } else {
-            attempt.answers.hosts.contains_key(&name) || self.seal(&mut attempt, host)
+            attempt.answers.hosts.contains_key(&name) || self.fence(&mut attempt, host)
         };
         self.attempts[number] = goes_on.then_some(attempt);
     }
 
-    /// Returns whether the founding goes on.
-    fn seal(&mut self, attempt: &mut Attempt, host: usize) -> bool {
+    /// Returns whether the forced recovery goes on.
+    fn fence(&mut self, attempt: &mut Attempt, host: usize) -> bool {
         let own = &mut self.hosts[host];
-        if own.standing.seal(attempt.founding.seal().clone(), self.rules).is_err() {
+        if own.standing.fence(attempt.recovery.fence().clone(), self.rules).is_err() {
             return false;
         }
 
-        own.label = own.standing.sealed_label(instance(host), own.label);
+        own.label = own.standing.fenced_label(instance(host), own.label);
         attempt.logs.insert(host, own.log.clone());
         attempt.answers.hosts.insert(host.to_string(), Ok(self.report(host, true)));
-        if attempt.answers.hosts.len() < attempt.founding.survivors().len() {
+        if attempt.answers.hosts.len() < attempt.recovery.survivors().len() {
             return true;
         }
 
-        match attempt.founding.choose(&attempt.answers) {
-            Ok(Progress::SealAgain) => attempt.answers.hosts.clear(),
+        match attempt.recovery.choose(&attempt.answers) {
+            Ok(Progress::FenceAgain) => attempt.answers.hosts.clear(),
             Ok(Progress::Chosen(mut choices)) => {
                 let choice = choices.remove(&ShardId(0)).unwrap();
                 let base = attempt.logs[&usize::try_from(choice.primary.0).unwrap()].clone();
@@ -302,9 +303,10 @@ impl World {
     }
 
     fn create(&mut self, attempt: &Attempt, choice: &Choice, base: Log, host: usize) {
-        let seal = attempt.founding.seal();
+        let fence = attempt.recovery.fence();
         let standing = &mut self.hosts[host].standing;
-        if standing.last_seal() != Some(seal) || standing.meet(seal.generation) != Meeting::Entered
+        if standing.last_fence() != Some(fence)
+            || standing.meet(fence.generation) != Meeting::Entered
         {
             return;
         }
@@ -314,21 +316,21 @@ impl World {
         let survivors = (0..self.hosts.len()).filter(|host| !attempt.lost.contains(host));
         let generation = Generation {
             lost: attempt.lost.clone(),
-            parent: Some((seal.parent, survivors.collect())),
+            parent: Some((fence.parent, survivors.collect())),
             ..Generation::new(base, primary, epoch)
         };
-        self.generations.insert(seal.generation, generation);
+        self.generations.insert(fence.generation, generation);
     }
 
     fn hear_of(&mut self, host: usize, from: usize) {
-        let founded = self.hosts[from].standing.latest_founded();
-        self.hosts[host].standing.meet(founded);
+        let started = self.hosts[from].standing.latest_started();
+        self.hosts[host].standing.meet(started);
     }
 
     /// Readmits a host, or else its replica.
     fn take_back(&mut self, host: usize) -> Result<(), String> {
         let standing = &mut self.hosts[host].standing;
-        let id = standing.latest_founded();
+        let id = standing.latest_started();
         if standing.readmit(id) {
             self.generations.get_mut(&id).unwrap().lost.remove(&host);
             return Ok(());
@@ -415,7 +417,7 @@ impl Generation {
     }
 }
 
-/// Returns the first violation in this many walks, and the most generations that one has founded.
+/// Returns the first violation in this many walks, and the most generations that one has started.
 fn explore(walks: u64, rules: Rules) -> (Option<String>, usize) {
     let mut most = 0;
     for seed in 0..walks {
@@ -429,7 +431,7 @@ fn explore(walks: u64, rules: Rules) -> (Option<String>, usize) {
 }
 
 #[test]
-fn no_survivor_loses_a_commit_however_foundings_are_interrupted_or_interleaved() {
+fn no_survivor_loses_a_commit_however_forced_recoveries_are_interrupted_or_interleaved() {
     let (violation, most_generations) = explore(5_000, Rules::all());
     assert_eq!(violation, None);
     assert!(most_generations > 3);
@@ -443,7 +445,7 @@ fn no_walk_of_many_breaks_a_promise_of_generations() {
 
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
-fn each_clause_of_a_founding_is_needed() {
+fn each_clause_of_a_forced_recovery_is_needed() {
     for rule in outrigger_replica::Rule::GENERATIONS {
         assert!(explore(100_000, Rules::without(rule)).0.is_some(), "{rule:?} is not missed");
     }

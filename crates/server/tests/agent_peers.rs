@@ -9,7 +9,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::Role;
 use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
-use outrigger_replica::generation::Seal;
+use outrigger_replica::generation::Fence;
 use outrigger_replica::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_testkit::eventually;
 use outrigger_wal::{Epoch, InstanceId};
@@ -162,16 +162,16 @@ fn a_new_generation_ends_a_forged_epoch() {
 
 #[test]
 #[ignore = "slow"]
-fn the_advice_for_a_sealed_host_is_to_repeat_the_founding() {
+fn the_advice_for_a_fenced_host_is_to_repeat_the_forced_recovery() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
     let AgentResponse::Inventory { standing, .. } = ask(&cluster, &AgentRequest::Inspect) else {
         panic!("no inventory");
     };
 
-    // The founding has got no further than this host.
+    // The forced recovery has got no further than this host.
     let parent = standing.generation();
-    let seal = Seal { parent, generation: parent.next_generation(1, 0), ..Seal::default() };
-    ask(&cluster, &AgentRequest::Seal(seal));
+    let fence = Fence { parent, generation: parent.next_generation(1, 0), ..Fence::default() };
+    ask(&cluster, &AgentRequest::Fence(fence));
 
     cluster.wait_for_state("-e", "repeat `outrigger standby activate --lost`");
     let report = cluster.ask("state -e").out;

@@ -135,9 +135,9 @@ fn an_engine_and_its_clients_go_on_in_a_new_generation() {
     cluster.kill_host(2);
     cluster.kill_host(3);
 
-    let found = "standby activate --cluster cluster.toml -a --lost sdw2,sdw3";
-    cluster.expect_refusal(found, "--begin-empty");
-    cluster.ask(&format!("{found} --begin-empty 1 --accept-data-loss")).ok();
+    let force = "standby activate --cluster cluster.toml -a --lost sdw2,sdw3";
+    cluster.expect_refusal(force, "--begin-empty");
+    cluster.ask(&format!("{force} --begin-empty 1 --accept-data-loss")).ok();
     assert_eq!([0, 1, 2].map(|shard| client.add(shard, 1)), [6, 1, 6]);
 
     cluster.start_agent(2);

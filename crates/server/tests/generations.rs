@@ -1,4 +1,4 @@
-//! Real processes found new generations: after a lost catalog, with a stale standby, on two hosts,
+//! Real processes start new generations: after a lost catalog, with a stale standby, on two hosts,
 //! and beside a lost host that has kept running.
 
 use outrigger_testkit::eventually;
@@ -6,7 +6,7 @@ use outrigger_testkit::eventually;
 use crate::support::hosts::{Hosts, PATIENT, STANDBY};
 
 const CATALOG_DIR: &str = "data/sdw1/coordinator";
-const FOUND: &str = "standby activate --cluster cluster.toml -a --timeout 60 --lost";
+const FORCE: &str = "standby activate --cluster cluster.toml -a --timeout 60 --lost";
 
 /// Returns the coordinator's pid file, which changes when its agent notices a start or an exit.
 fn coordinator_pid_file(cluster: &Hosts) -> Option<String> {
@@ -52,11 +52,11 @@ fn a_lost_catalog_is_replaced_and_no_acknowledged_row_is_lost() {
     // The command is killed while the coordinator is being created, with or without its catalog.
     lose_catalog(&cluster, "second-loss");
     let before = coordinator_pid_file(&cluster);
-    let begun = cluster.begin(FOUND);
+    let begun = cluster.begin(FORCE);
     eventually("the new coordinator is started", || coordinator_pid_file(&cluster) != before);
     drop(begun);
 
-    cluster.ask(FOUND).ok();
+    cluster.ask(FORCE).ok();
     cluster.write(24);
     recover_everything(&cluster);
     cluster.assert_all_rows();
@@ -77,9 +77,9 @@ fn the_best_log_wins_although_the_standby_and_its_host_are_stale() {
     cluster.ask("standby remove -a").ok();
 
     cluster.kill_host(1);
-    cluster.expect_refusal(FOUND, "sdw1");
-    cluster.expect_refusal(&format!("{FOUND} sdw1,sdw3"), "it answers");
-    cluster.ask(&format!("{FOUND} sdw1")).ok();
+    cluster.expect_refusal(FORCE, "sdw1");
+    cluster.expect_refusal(&format!("{FORCE} sdw1,sdw3"), "it answers");
+    cluster.ask(&format!("{FORCE} sdw1")).ok();
     cluster.assert_all_rows();
 }
 
@@ -103,7 +103,7 @@ fn on_two_hosts_only_the_loss_of_the_coordinators_takes_a_command() {
     cluster.ask_until_ok("start --host sdw1 -a");
 
     cluster.kill_host(1);
-    cluster.ask(&format!("{FOUND} sdw1")).ok();
+    cluster.ask(&format!("{FORCE} sdw1")).ok();
     cluster.write(24);
     cluster.start_agent(1);
     recover_everything(&cluster);
@@ -122,7 +122,7 @@ fn a_repaired_host_that_boots_before_it_sees_its_partner_acknowledges_nothing() 
     cluster.wait_for_primary(1, "sdw1");
     cluster.kill_host(1);
     cluster.start_agent(2);
-    cluster.ask(&format!("{FOUND} sdw1")).ok();
+    cluster.ask(&format!("{FORCE} sdw1")).ok();
     cluster.write(24);
 
     cluster.kill_host(2);
@@ -162,7 +162,7 @@ fn a_lost_host_that_has_kept_running_keeps_its_commits_apart() {
     cluster.ask("kv put apart old").ok();
     cluster.kill_host(1);
     cluster.start_agent(2);
-    cluster.ask(&format!("{FOUND} sdw1")).ok();
+    cluster.ask(&format!("{FORCE} sdw1")).ok();
     cluster.write(24);
 
     cluster.start_agent(1);

@@ -1,4 +1,4 @@
-//! `outrigger group` founds a group, shows it, switches it over, and replaces one of its nodes.
+//! `outrigger group` bootstraps a group, shows it, switches it over, and replaces one of its nodes.
 
 use outrigger_node::{Node, NodeConfig, StateMachine};
 use outrigger_testkit::eventually;
@@ -52,7 +52,7 @@ fn an_administrator_replaces_the_primary_of_a_group() {
     group(&["init"]).ok();
     wait_for_roles(["primary", "mirror", "witness"]);
     let again = group(&["init"]);
-    assert!(again.out.contains("was founded before"), "{}", again.out);
+    assert!(again.out.contains("was already bootstrapped"), "{}", again.out);
     assert_eq!(third.blocking().write(5), Ok(5));
 
     assert!(group(&["switchover", "--to", &peers[2]]).error(2).contains("no mirror"));

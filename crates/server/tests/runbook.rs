@@ -391,7 +391,7 @@ fn all_addresses_can_change() {
 #[ignore = "slow"]
 fn half_of_the_hosts_are_named_as_lost_and_return_all_the_same() {
     let mut cluster = Hosts::cluster(4, 4, &mirrored());
-    let mut book = situation("Found a new generation");
+    let mut book = situation("Force a recovery");
     cluster.kill_host(1);
     cluster.kill_host(3);
 

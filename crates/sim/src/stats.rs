@@ -103,7 +103,7 @@ counters! {
     deposed_configs [Shard] "messages of a deposed coordinator";
 
     takeovers [Group] "takeovers without an operator";
-    foundings [Group] "groups founded";
+    bootstraps [Group] "groups bootstrapped";
     added_nodes [Group] "nodes added";
     replaced_nodes [Group] "nodes replaced";
     moved_nodes [Group] "nodes moved";
@@ -124,14 +124,14 @@ counters! {
     emptied_nodes [Ordinary] "nodes restarted onto empty disks";
     isolated_nodes [Ordinary] "nodes without the network for a short time";
 
-    generations [Group Cluster] "generations founded";
-    interrupted_foundings [Group Cluster] "foundings of a generation that ended after a seal";
-    double_foundings [Group Cluster] "foundings begun while another one was under way";
-    two_host_generations [Cluster] "generations founded in a cluster of two hosts";
-    consents [Cluster] "foundings repeated with the consent to a known loss";
+    generations [Group Cluster] "generations started";
+    interrupted_forced_recoveries [Group Cluster] "forced recoveries that ended after a fence";
+    double_forced_recoveries [Group Cluster] "forced recoveries begun during another one";
+    two_host_generations [Cluster] "generations started in a cluster of two hosts";
+    consents [Cluster] "forced recoveries repeated with the consent to a known loss";
     emptied_shards [] "shards that have begun empty in a new generation";
-    abandoned_expansions [] "generations founded without the shard of an expansion";
-    seals [] "replicas sealed";
+    abandoned_expansions [] "generations started without the shard of an expansion";
+    fences [] "replicas fenced";
     lossy_generations [Group Cluster] "shards whose new generation lacks commits of lost hosts";
     running_lost_hosts [Group Cluster] "hosts that were named as lost, and kept running";
     reported_returns [Cluster] "answers of a lost host that were reported as its return";

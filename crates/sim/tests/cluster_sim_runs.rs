@@ -110,7 +110,7 @@ fn a_shard_that_has_begun_empty_converges_without_its_old_logs() {
     let mut stats = Stats::default();
     let plans = (0..).map(ClusterPlan::swarm).filter(|plan| plan.faults.lose_hosts > 0);
 
-    // These repeat an interrupted founding, or follow an accepted loss.
+    // These repeat an interrupted forced recovery, or follow an accepted loss.
     let rare = [417, 660, 1012].map(ClusterPlan::swarm);
     for mut plan in plans.take(12).chain(rare) {
         plan.faults.lose_hosts = 20;

@@ -1,6 +1,6 @@
 //! Id of a cluster or group, together with its generation.
 //!
-//! The survivors of a cluster that has lost its majority found a new generation. It is part of the
+//! The survivors of a cluster that has lost its majority start a new generation. It is part of the
 //! id, so every check that keeps two clusters apart keeps two generations apart as well.
 
 use std::fmt;
@@ -12,8 +12,8 @@ const ANY_GENERATION: u64 = u64::MAX;
 /// Id of one generation of a cluster or group.
 ///
 /// The low 64 bits name the cluster, and are random. The high 64 bits name the generation: zero for
-/// the first one, and then the second of its founding with a random number. The default value names
-/// no cluster.
+/// the first one, and then the second in which it started, with a random number. The default value
+/// names no cluster.
 ///
 /// ```
 /// use outrigger_wal::ClusterId;
@@ -41,12 +41,12 @@ impl ClusterId {
     }
 
     /// Returns the id of a generation that is later than this one, whatever the clock says. The
-    /// time only orders generations whose founders did not know of each other.
+    /// time only orders generations whose survivors did not know of each other.
     #[must_use]
     pub fn next_generation(self, unix_seconds: u64, nonce: u32) -> Self {
         let after_this = (self.generation() >> 32) + 1;
-        let founded_at = unix_seconds.max(after_this).min(u64::from(u32::MAX - 1));
-        self.with_generation(founded_at << 32 | u64::from(nonce))
+        let started_at = unix_seconds.max(after_this).min(u64::from(u32::MAX - 1));
+        self.with_generation(started_at << 32 | u64::from(nonce))
     }
 
     /// Returns whether this is a later generation of the same cluster.

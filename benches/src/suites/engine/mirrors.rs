@@ -62,7 +62,7 @@ impl Layout {
         }
     }
 
-    /// Founds a group, and waits until this process has its primary and all are in sync.
+    /// Bootstraps a group, and waits until this process has its primary and all are in sync.
     pub(super) fn start_nodes<S: StateStore + 'static>(
         &self,
         engine: Engine<S>,
@@ -75,7 +75,7 @@ impl Layout {
             if primary.try_primary().is_some() {
                 return primary.status().borrow().in_sync == Some(COPIES);
             }
-            // This is refused until the group is founded.
+            // This is refused until the group is bootstrapped.
             drop(primary.blocking().switch_over(&self.peers[0]));
             false
         })?;

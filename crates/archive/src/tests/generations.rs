@@ -1,4 +1,4 @@
-//! The archive of a cluster whose lost hosts keep running after a new generation was founded.
+//! The archive of a cluster whose lost hosts keep running after a new generation was started.
 
 use outrigger_wal::{ClusterId, LogId};
 

@@ -22,7 +22,7 @@ pub struct ClusterState {
     pub name: String,
     pub coordinator_epoch: u64,
     /// Whether an instance or an agent knows more than this coordinator's catalog. No configuration
-    /// changes then, until a new generation is founded.
+    /// changes then, until a new generation is started.
     pub is_outdated: bool,
     /// Whether the cluster should run.
     pub run_state: ClusterRunState,
@@ -58,10 +58,10 @@ pub struct HostState {
     pub agent_connected: bool,
     /// Why its agent refuses the orders of this coordinator, if it does.
     pub refusal: Option<String>,
-    /// Whether it was lost when this generation was founded, and now waits to be recovered.
+    /// Whether it was lost when this generation was started, and now waits to be recovered.
     pub has_returned: bool,
-    /// Whether it is sealed for a later generation, whose founding has not finished.
-    pub is_sealed: bool,
+    /// Whether it is fenced for a later generation by an unfinished forced recovery.
+    pub is_fenced: bool,
 }
 
 /// The state of an instance.

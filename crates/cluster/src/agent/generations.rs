@@ -1,10 +1,11 @@
 //! How an agent leaves one generation of its cluster and enters the next (S11).
 //!
-//! A survivor is sealed by the founding, and enters with the first orders of the new generation. Any
-//! other agent stands down as soon as it hears of that generation, until it is readmitted.
+//! A survivor is fenced by the forced recovery, and enters with the first orders of the new
+//! generation. Any other agent stands down as soon as it hears of that generation, until it is
+//! readmitted.
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Meeting, Seal, Standing};
+use outrigger_replica::generation::{Fence, Meeting, Standing};
 use outrigger_replica::voters::Acceptor;
 use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
@@ -54,7 +55,7 @@ impl Agent {
     /// Keeps a host with the only vote from starting any process until it hears from all other
     /// hosts, or an administrator starts its coordinator. Call it before [`Self::start`].
     ///
-    /// Such a host needs nobody's consent to serve, although a generation may have been founded
+    /// Such a host needs nobody's consent to serve, although a generation may have been started
     /// while it was off. What it has last recorded about the others proves nothing, because they may
     /// have returned since. A process that still runs shows that only the agent has restarted.
     pub fn require_witness(&mut self, vote: &Acceptor, is_running: impl Fn(Dbid) -> bool) {
@@ -72,39 +73,39 @@ impl Agent {
 
     pub(super) fn hear_witnesses(&mut self, standings: &[Standing], out: &mut Vec<AgentAction>) {
         for standing in standings {
-            self.hear_of(standing.latest_founded(), out);
+            self.hear_of(standing.latest_started(), out);
         }
 
         // Any silent host may have taken over, and those that answer may have been lost with this
-        // one. A host that was installed anew knows nothing, and a sealed one is about to take over.
+        // one. A host that was reinstalled knows nothing, and a fenced one is about to take over.
         let own = self.state.cluster();
         let vouching = standings.iter().filter(|other| {
             other.generation().is_same_cluster(own)
-                && other.last_seal().is_none_or(|seal| !seal.generation.is_later_than(own))
+                && other.last_fence().is_none_or(|fence| !fence.generation.is_later_than(own))
         });
         if vouching.count() >= self.awaited_witnesses {
             self.awaited_witnesses = 0;
         }
     }
 
-    /// Records a seal. The answer follows when all processes have exited and the logs are read.
-    pub(super) fn seal(&mut self, op: u64, seal: Seal, out: &mut Vec<AgentAction>) {
-        if let Err(error) = self.state.standing.seal(seal, self.rules) {
+    /// Records a fence. The answer follows when all processes have exited and the logs are read.
+    pub(super) fn fence(&mut self, op: u64, fence: Fence, out: &mut Vec<AgentAction>) {
+        if let Err(error) = self.state.standing.fence(fence, self.rules) {
             return deny(op, error.to_string(), out);
         }
 
-        self.seal_requests.push_back(op);
+        self.fence_requests.push_back(op);
         self.on_standing_changed(out);
     }
 
-    pub(super) fn finish_seal(&mut self, op: u64) {
-        if self.seal_requests.front() == Some(&op) {
-            self.seal_requests.pop_front();
-            self.is_sealing = false;
+    pub(super) fn finish_fence(&mut self, op: u64) {
+        if self.fence_requests.front() == Some(&op) {
+            self.fence_requests.pop_front();
+            self.is_fencing = false;
         }
     }
 
-    /// Stops all processes, and then serves the next request for a seal.
+    /// Stops all processes, and then serves the next request for a fence.
     pub(super) fn stand_down(&mut self, out: &mut Vec<AgentAction>) {
         for (dbid, local) in &mut self.processes {
             if local.process.is_running() && local.stop.is_none() {
@@ -114,32 +115,32 @@ impl Agent {
         }
 
         // ORDER: a log is read only after its process has exited, so that it acknowledges no more.
-        let skips_wait = self.state.standing.allows_replicas(self.rules) && !self.is_sealing;
+        let skips_wait = self.state.standing.allows_replicas(self.rules) && !self.is_fencing;
         if (self.is_at_rest() || skips_wait)
-            && let Some(&op) = self.seal_requests.front()
+            && let Some(&op) = self.fence_requests.front()
         {
-            self.is_sealing = true;
-            let sealed = Some(self.state.standing.clone());
-            out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), sealed });
+            self.is_fencing = true;
+            let fenced = Some(self.state.standing.clone());
+            out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), fenced });
         }
     }
 
     /// Handles orders of a generation that may be another one than the agent's. If it enters that
     /// generation, the caller saves the state together with the orders.
-    pub(super) fn meet(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
+    pub(super) fn meet(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
         let mut standing = self.state.standing.clone();
-        if standing.meet(founded) == Meeting::Entered && self.is_at_rest() {
+        if standing.meet(started) == Meeting::Entered && self.is_at_rest() {
             self.state.standing = standing;
             self.forget_old_generation(out);
         } else {
-            self.hear_of(founded, out);
+            self.hear_of(started, out);
         }
     }
 
-    /// Stands down for good if a generation was founded without this host.
-    fn hear_of(&mut self, founded: ClusterId, out: &mut Vec<AgentAction>) {
+    /// Stands down for good if a generation was started without this host.
+    fn hear_of(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
         let mut standing = self.state.standing.clone();
-        if standing.meet(founded) == Meeting::Superseded && standing != self.state.standing {
+        if standing.meet(started) == Meeting::Superseded && standing != self.state.standing {
             self.state.standing = standing;
             self.on_standing_changed(out);
         }
@@ -159,9 +160,9 @@ impl Agent {
     /// Checks that the agent works in the generation `cluster`.
     pub(super) fn check_generation(&self, cluster: ClusterId) -> Result<(), Denial> {
         let own = self.state.cluster();
-        let founded = self.state.standing.latest_founded();
-        if founded.is_later_than(cluster) {
-            let text = format!("generation {cluster} was replaced by {founded}");
+        let started = self.state.standing.latest_started();
+        if started.is_later_than(cluster) {
+            let text = format!("generation {cluster} was replaced by {started}");
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
         }
 
@@ -174,21 +175,21 @@ impl Agent {
 
     pub(super) fn check_active(&self) -> Result<(), Denial> {
         let standing = &self.state.standing;
-        let founded = standing.latest_founded();
-        let seal = standing.last_seal().filter(|seal| seal.generation.is_later_than(founded));
+        let started = standing.latest_started();
+        let fence = standing.last_fence().filter(|fence| fence.generation.is_later_than(started));
 
-        if let Some(seal) = seal {
+        if let Some(fence) = fence {
             let text = format!(
-                "this host is sealed for generation {}, whose founding has not finished; repeat \
+                "this host is fenced for generation {} by an unfinished forced recovery; repeat \
                  `outrigger standby activate --lost`",
-                seal.generation
+                fence.generation
             );
-            Err(Denial { reason: DenialReason::Sealed, text })
+            Err(Denial { reason: DenialReason::Fenced, text })
         } else if standing.is_active() {
             Ok(())
         } else {
             let text = format!(
-                "this host was lost when generation {founded} was founded, and runs nothing until \
+                "this host was lost when generation {started} was started, and runs nothing until \
                  `outrigger recover`"
             );
             Err(Denial { reason: DenialReason::Superseded, text })
@@ -197,7 +198,7 @@ impl Agent {
 
     /// Returns whether nothing runs, starts, or reads the data directories.
     fn is_at_rest(&self) -> bool {
-        !self.is_sealing
+        !self.is_fencing
             && self.processes.values().all(|local| !local.busy && !local.process.is_running())
     }
 
@@ -207,7 +208,8 @@ impl Agent {
     }
 
     /// Drops the orders of the old generation, whose numbers mean nothing in the new one. The
-    /// places of the replicas stay known, in case another founding follows before the next orders.
+    /// places of the replicas stay known, in case another forced recovery follows before the next
+    /// orders.
     fn forget_old_generation(&mut self, out: &mut Vec<AgentAction>) {
         let state = &mut self.state;
         state.specs.retain(|_, spec| spec.shard != CATALOG);
@@ -223,8 +225,8 @@ impl Agent {
 
         self.processes.clear();
         self.revision = self.revision.saturating_add(1);
-        for op in std::mem::take(&mut self.seal_requests) {
-            deny(op, "the generation was founded meanwhile", out);
+        for op in std::mem::take(&mut self.fence_requests) {
+            deny(op, "the generation was started meanwhile", out);
         }
     }
 }

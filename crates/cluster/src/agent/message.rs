@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
 use outrigger_net::rpc::{Call, Encoding, Service};
 use outrigger_net::{CodecError, ShardConfig, derive_encoding};
-use outrigger_replica::generation::{Seal, SealedLog, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, Standing};
 use outrigger_replica::{Denial, Identity};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -78,10 +78,10 @@ pub enum AgentRequest {
     /// Return the agent's persistent state, the contents of the instances' control files, and the
     /// checkpoint of a catalog. Nothing changes.
     Inspect,
-    /// Leave the present generation for one that is being founded (S11). The answer is that of
+    /// Leave the present generation for one that is being started (S11). The answer is that of
     /// [`Self::Inspect`] with the logs, once all processes have exited.
-    Seal(Seal),
-    /// Enter a generation that was founded without this host.
+    Fence(Fence),
+    /// Enter a generation that was started without this host.
     Readmit { cluster: ClusterId },
     /// Remove the data of all instances, none of which may run, and leave the cluster. The answer
     /// is [`AgentResponse::Wiped`].
@@ -231,8 +231,8 @@ pub struct ControlState {
     pub is_lost: bool,
     /// The last epoch and the end of its log at the moment, if a quick look finds them.
     pub end: Option<DurableMark>,
-    /// The log of a replica of data that is sealed into a new generation.
-    pub log: Option<SealedLog>,
+    /// The log of a replica of data that is fenced into a new generation.
+    pub log: Option<FencedLog>,
     /// The last checkpoint of a replica of the catalog. It is empty if it cannot be read.
     pub catalog_checkpoint: Bytes,
     /// The newest configuration that it has received.
@@ -320,7 +320,7 @@ pub enum AgentResponse {
         revision: u64,
         /// The cluster that claimed the agent; nil if none did yet.
         cluster: ClusterId,
-        /// Whether it works in that generation. It does not if it is sealed or was left out.
+        /// Whether it works in that generation. It does not if it is fenced or was left out.
         is_active: bool,
         /// The name of its host in the cluster.
         host: String,
@@ -359,7 +359,7 @@ impl Call for AgentRequest {
             | Self::CheckDataDirs
             | Self::LogEvent { .. }
             | Self::Certificate => Service::AgentOrders,
-            Self::SetRunning { .. } | Self::Seal(_) | Self::Wipe => Service::AgentAdmin,
+            Self::SetRunning { .. } | Self::Fence(_) | Self::Wipe => Service::AgentAdmin,
         }
     }
 }

@@ -11,7 +11,7 @@
 //!   responds (S0).
 //! - A specification is durable before it is carried out.
 //! - The agent never runs two processes in one data directory.
-//! - An agent that is sealed for a new generation, or left out of one, runs nothing (S11).
+//! - An agent that is fenced for a new generation, or left out of one, runs nothing (S11).
 //! - A host that has the only vote starts nothing after a boot until it has heard all others.
 //!
 //! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
@@ -164,8 +164,8 @@ pub enum AgentAction {
         /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
-        /// If present, no process runs. Seal the replicas of data by it, and read their logs too.
-        sealed: Option<Standing>,
+        /// If present, no process runs. Fence the replicas of data by it, and read their logs too.
+        fenced: Option<Standing>,
     },
     /// Send a response.
     Respond {
@@ -233,10 +233,10 @@ pub struct Agent {
     last_durable_save: u64,
     pending_responses: Vec<PendingResponse>,
     watchers: Vec<Watcher>,
-    /// The requests for a seal that have no answer yet, oldest first.
-    seal_requests: VecDeque<u64>,
-    /// Whether the driver is sealing the data directories for the oldest one.
-    is_sealing: bool,
+    /// The requests for a fence that have no answer yet, oldest first.
+    fence_requests: VecDeque<u64>,
+    /// Whether the driver is fencing the data directories for the oldest one.
+    is_fencing: bool,
     /// How many hosts must answer before anything starts. See [`Self::require_witness`].
     awaited_witnesses: usize,
     rules: Rules,
@@ -329,7 +329,7 @@ impl Agent {
                 response: AgentResponse::DataDirsChecked { unusable },
             }),
             AgentInput::DataDirsInspected { op, data } => {
-                self.finish_seal(op);
+                self.finish_fence(op);
                 out.push(AgentAction::Respond { op, response: self.inventory(data) })
             }
         }
@@ -364,7 +364,7 @@ impl Agent {
             } => {
                 let before = self.state.clone();
                 self.meet(cluster, out);
-                if let Err(denial) = self.fence(cluster, coordinator_epoch) {
+                if let Err(denial) = self.check_coordinator(cluster, coordinator_epoch) {
                     return deny(op, denial, out);
                 }
 
@@ -394,7 +394,7 @@ impl Agent {
             }
             AgentRequest::SetRunning { dbid, up } => self.set_running(op, dbid, up, out),
             AgentRequest::Restart { cluster, coordinator_epoch, dbid, pid } => {
-                if let Err(denial) = self.fence(cluster, coordinator_epoch) {
+                if let Err(denial) = self.check_coordinator(cluster, coordinator_epoch) {
                     return deny(op, denial, out);
                 }
 
@@ -412,9 +412,9 @@ impl Agent {
                 });
             }
             AgentRequest::Inspect => {
-                out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), sealed: None });
+                out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), fenced: None });
             }
-            AgentRequest::Seal(seal) => self.seal(op, seal, out),
+            AgentRequest::Fence(fence) => self.fence(op, fence, out),
             AgentRequest::Readmit { cluster } => self.readmit(op, cluster, out),
             AgentRequest::Watch { known_revision } => {
                 self.watchers.push(Watcher { op, known_revision });
@@ -522,7 +522,7 @@ impl Agent {
     }
 
     /// S0: refuses other clusters and generations, and coordinators of a lower epoch.
-    fn fence(&self, cluster: ClusterId, coordinator_epoch: u64) -> Result<(), Denial> {
+    fn check_coordinator(&self, cluster: ClusterId, coordinator_epoch: u64) -> Result<(), Denial> {
         let own = self.state.cluster();
         if own == ClusterId::default() {
             let text = "this agent belongs to no cluster yet; `outrigger init` claims it";

@@ -1,8 +1,8 @@
 //! Backup of the catalog that the coordinator leaves with every agent.
 //!
-//! It holds the catalog's rows without configurations and history. [`crate::founding`] takes hosts,
-//! locations, preferred roles, settings and the bucket map from it, and lets the logs decide the
-//! rest. [`crate::agent`] stores the backup.
+//! It holds the catalog's rows without configurations and history. [`crate::forced_recovery`] takes
+//! hosts, locations, preferred roles, settings and the bucket map from it, and lets the logs decide
+//! the rest. [`crate::agent`] stores the backup.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ pub struct CatalogBackup {
     pub coordinator: InstanceId,
     /// The catalog without shards and history.
     pub rows: CatalogState,
-    /// The shards that have never had a primary. A founding can do without a replica of these.
+    /// The shards that have never had a primary. A forced recovery can do without a replica of
+    /// these.
     pub unborn_shards: BTreeSet<ShardId>,
 }
 
@@ -49,7 +50,8 @@ impl CatalogBackup {
             ..CatalogState::default()
         };
 
-        // A founding would otherwise resume the expansion, and create the shards that it planned.
+        // A forced recovery would otherwise resume the expansion, and create the shards that it
+        // planned.
         if let Some(operation) = state.cancelled_expansion() {
             rows.operations.push(operation.clone());
             rows.last_operation = operation.id;

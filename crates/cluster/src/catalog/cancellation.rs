@@ -5,8 +5,9 @@
 //! refuses the cancellation, or the cancellation refuses that map. The service then drops its moves,
 //! and the shards that the map no longer names are removed.
 //!
-//! That argument needs the newest map. A founding takes its map from a backup, so an expansion that
-//! it has inherited cannot be cancelled. A cancellation that the backup records still holds.
+//! That argument needs the newest map. A forced recovery takes its map from a backup, so an
+//! expansion that it has inherited cannot be cancelled. A cancellation that the backup records
+//! still holds.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +66,7 @@ impl CatalogState {
         } else if has_moved {
             "rows have moved, and cannot move back"
         } else if self.has_inherited_expansion {
-            "rows may have moved before this generation was founded"
+            "rows may have moved before this generation was started"
         } else {
             return Ok(());
         };

@@ -1,7 +1,7 @@
 //! The last change of each shard's in-sync set, which the agents keep in their backups.
 //!
-//! It chooses no primary. The plan of a founding shows it, so that an administrator can tell a
-//! survivor that has every commit from one that has been out for a week.
+//! It chooses no primary. The plan of a forced recovery shows it, so that an administrator can tell
+//! a survivor that has every commit from one that has been out for a week.
 
 use std::collections::BTreeSet;
 

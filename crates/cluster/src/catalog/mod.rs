@@ -2,7 +2,7 @@
 //!
 //! It implements the whole contract of [`StateStore`]. A compare-and-swap is decided when its
 //! record is applied, in log order. Of two swaps against the same version exactly one wins, and
-//! every replay picks the same one. A checkpoint is the whole catalog, stored in two slots.
+//! every replay picks the same one. A checkpoint is the whole catalog, stored in two file slots.
 //!
 //! [`crate::coordinator`] decides who may request a change and whom to notify.
 
@@ -39,7 +39,8 @@ pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};
 pub use state::{CatalogError, CatalogState, ShardEntry};
 
-/// The only file of a snapshot: the first slot of a checkpoint, from which opening fills the other.
+/// The only file of a snapshot: the first file slot of a checkpoint, from which opening fills the
+/// other.
 const SNAPSHOT_FILE: &str = "catalog-0";
 
 /// Result of an applied record.
@@ -88,7 +89,7 @@ impl Catalog {
         Ok(Self { rules, checkpoint_file: Mutex::new(file), inner: RwLock::new(inner) })
     }
 
-    /// Returns slots that [open](Self::open) as the snapshot whose files these are.
+    /// Returns file slots that [open](Self::open) as the snapshot whose files these are.
     #[must_use]
     pub fn slots_from_files(files: &BTreeMap<String, Bytes>) -> MemorySlots {
         let slots = MemorySlots::default();
@@ -104,13 +105,14 @@ impl Catalog {
         reader(&self.inner.read_recursive().state)
     }
 
-    /// Reads the last checkpoint for a founding, with as much recent history as a record can hold.
-    /// Nothing is written, so another process may have the catalog open.
+    /// Reads the last checkpoint for a forced recovery, with as much recent history as a record can
+    /// hold. Nothing is written, so another process may have the catalog open.
     ///
     /// # Errors
     /// The checkpoint cannot be read, or is too large even without its history.
     pub fn read_checkpoint(slots: &mut dyn SlotStorage) -> Result<Bytes, ConfigError> {
-        // Opening repairs a slot that differs from the other one, which must happen only in a copy.
+        // Opening repairs a file slot that differs from the other one, which must happen only in a
+        // copy.
         let copy = MemorySlots::default();
         for slot in [0, 1] {
             copy.set(slot, slots.read(slot)?);

@@ -197,8 +197,9 @@ impl CatalogState {
         OperationId(self.last_operation.0.saturating_add(1))
     }
 
-    /// Gives an unfinished expansion its operation again. A founding keeps that only if it was
-    /// cancelled. Otherwise the rows go on moving, because the partition map alone decides that.
+    /// Gives an unfinished expansion its operation again. A forced recovery keeps that only if it
+    /// was cancelled. Otherwise the rows go on moving, because the partition map alone decides
+    /// that.
     pub(super) fn resume_expansion(&mut self, at: u64) {
         let Some(map) = &self.partition_map else { return };
         let is_finished =

@@ -114,7 +114,7 @@ pub enum Change {
     SetName(String),
     /// Starts or stops the cluster.
     SetRunState(ClusterRunState),
-    /// Restores the catalog of a founding as a whole, into an empty one.
+    /// Restores the catalog of a forced recovery as a whole, into an empty one.
     Restore {
         /// The catalog, encoded like the body of a checkpoint.
         body: Bytes,

@@ -154,7 +154,7 @@ pub struct CatalogState {
     /// Of the shards that have had a primary.
     pub in_sync_sets: BTreeMap<ShardId, InSyncSet>,
     /// The shards that have begun empty after the loss of all replicas, each with its new log. No
-    /// founding counts a replica with another log.
+    /// forced recovery counts a replica with another log.
     pub emptied_shards: BTreeMap<ShardId, LogId>,
     /// Hosts by name.
     pub hosts: BTreeMap<String, Host>,
@@ -180,8 +180,8 @@ pub struct CatalogState {
     pub operations: Vec<Operation>,
     /// The highest id that an operation has had.
     pub last_operation: OperationId,
-    /// Counts the changes of what a [`CatalogBackup`](super::CatalogBackup) holds, so that a founding
-    /// can tell which copy of that is the newest.
+    /// Counts the changes of what a [`CatalogBackup`](super::CatalogBackup) holds, so that a forced
+    /// recovery can tell which copy of that is the newest.
     pub revision: u64,
 }
 
@@ -397,8 +397,8 @@ impl CatalogState {
         Ok(())
     }
 
-    /// Restores the catalog of a founding completely or not at all. History rows without a time get
-    /// that of this record.
+    /// Restores the catalog of a forced recovery completely or not at all. History rows without a
+    /// time get that of this record.
     fn restore(&mut self, at: u64, body: &[u8]) -> Result<(), CatalogError> {
         let empty = self.shards.is_empty() && self.instances.is_empty() && self.hosts.is_empty();
         if !empty || self.run_state != ClusterRunState::Creating {

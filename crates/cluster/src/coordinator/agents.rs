@@ -46,10 +46,10 @@ struct Agent {
     last_refusal: Option<String>,
     /// Whether it has refused something since it last accepted specifications.
     is_refusing: bool,
-    /// Whether it has refused because this generation was founded without it.
+    /// Whether it has refused because this generation was started without it.
     has_returned: bool,
-    /// Whether it has refused because it is sealed for a later generation.
-    is_sealed: bool,
+    /// Whether it has refused because it is fenced for a later generation.
+    is_fenced: bool,
     /// The epoch of the coordinator that it follows, by its last status.
     followed_epoch: u64,
 }
@@ -122,7 +122,7 @@ impl Agents {
         agent.sent = None;
         agent.last_refusal = None;
         agent.has_returned = false;
-        agent.is_sealed = false;
+        agent.is_fenced = false;
         agent.followed_epoch = 0;
 
         agent.statuses.iter().flatten().map(|(_, status)| status.instance).collect()
@@ -138,7 +138,7 @@ impl Agents {
             sent.delivery = Delivery::Accepted;
             agent.is_refusing = false;
             agent.has_returned = false;
-            agent.is_sealed = false;
+            agent.is_fenced = false;
         }
     }
 
@@ -160,8 +160,8 @@ impl Agents {
         let agent = self.hosts.entry(host.to_owned()).or_default();
         match reason {
             DenialReason::Superseded => agent.has_returned = true,
-            DenialReason::Sealed => agent.is_sealed = true,
-            DenialReason::StaleEpoch => agent.is_sealed = false,
+            DenialReason::Fenced => agent.is_fenced = true,
+            DenialReason::StaleEpoch => agent.is_fenced = false,
             _ => {}
         }
         if agent.sent.as_ref().is_some_and(|sent| sent.delivery != Delivery::Accepted) {
@@ -201,8 +201,8 @@ impl Agents {
         self.hosts.get(host).is_some_and(|agent| agent.has_returned)
     }
 
-    pub(super) fn is_sealed(&self, host: &str) -> bool {
-        self.hosts.get(host).is_some_and(|agent| agent.is_sealed)
+    pub(super) fn is_fenced(&self, host: &str) -> bool {
+        self.hosts.get(host).is_some_and(|agent| agent.is_fenced)
     }
 
     /// Forgets the instances of an agent that does not work in this generation. Its specifications

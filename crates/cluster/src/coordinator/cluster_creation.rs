@@ -49,7 +49,7 @@ impl Coordinator {
         // The hosts have the data of the earlier generation.
         let cluster = self.catalog.identity().cluster;
         if cluster != cluster.first_generation() {
-            let text = "the founding of this generation was interrupted; repeat `outrigger standby \
+            let text = "the forced recovery was interrupted; repeat `outrigger standby \
                         activate --lost`";
             return self.deny(requester, text.to_owned(), out);
         }

@@ -33,7 +33,7 @@ impl Coordinator {
                 agent_connected: self.agents.is_connected(&host.name),
                 refusal: self.agents.refusal(&host.name, self.catalog.epoch_number()),
                 has_returned: self.agents.has_returned(&host.name),
-                is_sealed: self.agents.is_sealed(&host.name),
+                is_fenced: self.agents.is_fenced(&host.name),
             });
 
             let rows = state.instances.iter();
@@ -69,8 +69,8 @@ impl Coordinator {
 
         let mut routes = Routes { version, ..Routes::default() };
         self.catalog.read(|state| {
-            // New shards appear together, and only when restore points cover them. A founding may
-            // have lost the map that listed them, and must not hide their data.
+            // New shards appear together, and only when restore points cover them. A forced
+            // recovery may have lost the map that listed them, and must not hide their data.
             let Some(map) = &state.partition_map else { return };
             let is_shown = |shard: &_| map.shards.contains(shard) || state.has_inherited_expansion;
 

@@ -138,7 +138,7 @@ async fn abandon_rebuild_without_source(
     Ok(())
 }
 
-/// S11: brings a replica that was not sealed into the generation of its cluster.
+/// S11: brings a replica that was not fenced into the generation of its cluster.
 async fn admit(
     config: &InstanceConfig,
     tls: Option<&Tls>,

@@ -46,8 +46,8 @@ impl ClientId {
     /// no status.
     pub const NONE: Self = Self(0);
 
-    /// The ids of [follow marks](super::FOLLOW_MARKS). They have no sessions, and a server must
-    /// refuse clients that use them.
+    /// The ids of [follow marks](super::FOLLOW_MARKS). They have no client sessions, and a server
+    /// must refuse clients that use them.
     pub const RESERVED: std::ops::Range<Self> = {
         let prefix = u64::from_be_bytes(*b"\xFFfollow\0") as u128;
         Self(prefix << 64)..Self((prefix + 1) << 64)

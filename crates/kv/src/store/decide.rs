@@ -34,8 +34,8 @@ pub(crate) struct Change {
 /// the changes that take effect to `changes`.
 ///
 /// No put or delete has an effect if one of the named writes is already known, is older than what
-/// its session remembers, or belongs to a session that has ended. The other writes of the batch are
-/// then refused. Settlements are processed after the writes.
+/// its client session remembers, or belongs to a session that has ended. The other writes of the
+/// batch are then refused. Settlements are processed after the writes.
 ///
 /// # Errors
 /// Fails if a record cannot be decoded. Nothing is recorded or appended then.

@@ -36,7 +36,7 @@ const SEPARATE_BODY_BYTES: usize = 16 * 1024;
 /// A received frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Frame {
-    /// Cluster, shard, epoch and session.
+    /// Cluster, shard, epoch and stream session.
     pub envelope: Envelope,
     /// What the frame says, decoded and without its blocks.
     pub message: Message,

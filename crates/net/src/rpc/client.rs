@@ -3,7 +3,7 @@
 //! Addresses are reused, so a process serves nothing but discovery to a connection that does not
 //! name it. The first process that answers a client decides which cluster the client means. From
 //! then on, a process of another cluster refuses the client, whichever address it has taken. Such a
-//! client accepts every generation of its cluster, so that it outlives a founding.
+//! client accepts every generation of its cluster, so that it outlives a forced recovery.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

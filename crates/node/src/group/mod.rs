@@ -11,7 +11,8 @@
 //! - A write that was answered is durable on a majority of the members, and every later primary has
 //!   it.
 //! - At most one primary answers. An old one that was cut off can commit nothing.
-//! - A group is founded only on request, and has a random id. Nodes of other groups change nothing.
+//! - A group is bootstrapped only on request, and has a random id. Nodes of other groups change
+//!   nothing.
 //! - A primary that has exited, cannot work, or that a majority does not hear, is replaced by a
 //!   member.
 
@@ -202,7 +203,7 @@ impl<S: ReplicatedState> Node<S> {
         Ok(Self { shared, handle })
     }
 
-    /// Founds a new group of this node and its peers, and returns when this node is a member.
+    /// Bootstraps a new group of this node and its peers, and returns when this node is a member.
     ///
     /// Every peer has to answer, be empty, and have the same `peers`, `replicas`, `min_in_sync`,
     /// `segment_bytes`, `import` and `restore`. To begin with fewer nodes, name fewer and add the
@@ -210,7 +211,7 @@ impl<S: ReplicatedState> Node<S> {
     /// a group this does nothing.
     ///
     /// Do not call it at every start all the same. Nodes that have lost their disks look like new
-    /// ones, so they would found a second, empty group beside the survivors of the first.
+    /// ones, so they would bootstrap a second, empty group beside the survivors of the first.
     ///
     /// # Errors
     /// [`ErrorKind::Refused`] if a peer is not empty or has other settings, and
@@ -218,10 +219,10 @@ impl<S: ReplicatedState> Node<S> {
     /// [`NodeConfig::write_timeout`]. The time of a restore does not count.
     ///
     /// # Durability
-    /// Every peer has durably accepted this founding, and will accept no other.
+    /// Every peer has durably accepted this bootstrap, and will accept no other.
     ///
     /// # Cancel safety
-    /// If the future is dropped, a founding that has begun goes on.
+    /// If the future is dropped, a bootstrap that has begun goes on.
     pub async fn init(&self) -> Result<(), Error> {
         match self.shared.local.inbox.request(Request::Init).await {
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),

@@ -35,8 +35,8 @@ impl WriteOptions {
     /// later token.
     ///
     /// `session` must be unique; each of its commands needs another `sequence`, in ascending
-    /// order. The group remembers the latest 256 replies of the latest 4,096 sessions, so use one
-    /// for each client, not for each command. Writes of a session that has ended fail with
+    /// order. The group remembers the latest 256 replies of the latest 4,096 client sessions, so
+    /// use one for each client, not for each command. Writes of a session that has ended fail with
     /// [`SessionEnded`](crate::WriteError::SessionEnded), unless 262,144 others have ended since.
     pub const fn once(self, session: u128, sequence: u64) -> Self {
         Self { name: Some(WriteName { session, sequence }), ..self }

@@ -67,8 +67,8 @@ fn lowest(config: &ShardConfig, me: InstanceId, own_version: u32) -> Option<u32>
 #[cfg(test)]
 mod tests {
     use super::super::Description;
-    use super::super::founding::first_value;
-    use super::super::founding::tests::empty;
+    use super::super::bootstrap::first_value;
+    use super::super::bootstrap::tests::empty;
     use super::*;
 
     #[test]

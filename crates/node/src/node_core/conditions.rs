@@ -21,8 +21,8 @@ pub struct Waiting {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum WaitingFor {
-    /// The node is empty, and waits for a founding or for a group that expects it.
-    Founding,
+    /// The node is empty, and waits for a bootstrap or for a group that expects it.
+    Bootstrap,
     /// Other nodes do not answer, or cannot reach this one.
     Peers,
     /// No primary has recorded this node as a member yet.
@@ -30,7 +30,7 @@ pub enum WaitingFor {
     /// The node was removed from its group or named as lost, and takes part only if it is added
     /// again.
     Readmission,
-    /// The node is sealed for the next generation of its group, whose founding has not finished.
+    /// The node is fenced for the next generation of its group by an unfinished forced recovery.
     Generation,
     /// The node fetches the state from a primary or an archive, or waits for a primary that has it.
     State,
@@ -63,7 +63,7 @@ pub enum Staleness {
 /// a snapshot of the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Divergence {
+pub enum StateMismatch {
     /// It differs from the primary's, and no majority of the replicas agrees on one state. The node
     /// keeps serving, because either may be wrong.
     FromPrimary {
@@ -106,7 +106,7 @@ impl Display for Staleness {
     }
 }
 
-impl Display for Divergence {
+impl Display for StateMismatch {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let (at, other) = match self {
             Self::FromPrimary { at } => (at, "the primary's"),
@@ -143,7 +143,7 @@ impl Serialize for Staleness {
     }
 }
 
-impl Serialize for Divergence {
+impl Serialize for StateMismatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }

@@ -31,11 +31,11 @@ pub struct Description {
     pub(super) process: u128,
     /// `None` if the node is empty.
     pub(super) group: Option<u128>,
-    pub(super) terms: FoundingTerms,
+    pub(super) terms: BootstrapTerms,
     #[serde(default)]
     pub(super) command_version: u32,
-    /// Whether somebody is asking this node to found a group.
-    pub(super) wants_founding: bool,
+    /// Whether somebody is asking this node to bootstrap a group.
+    pub(super) wants_bootstrap: bool,
     /// Whether it reads the first state of a new group from an archive.
     pub(super) is_restoring: bool,
     /// Whether it is the primary. It may still wait for the replicas that its first commit needs.
@@ -84,7 +84,7 @@ pub(super) type Survey = BTreeMap<String, Description>;
 
 /// The settings in which all nodes of a new group have to agree.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FoundingTerms {
+pub struct BootstrapTerms {
     pub peers: Vec<String>,
     pub replicas: usize,
     pub min_in_sync: Option<u8>,
@@ -103,7 +103,7 @@ pub(super) struct VoteState {
     pub(super) accepted: RegisterValue,
 }
 
-impl FoundingTerms {
+impl BootstrapTerms {
     /// Returns what the administrator wants a pair to do when its mirror fails.
     #[must_use]
     pub fn pair_setting(&self) -> Option<MinInSync> {
@@ -148,15 +148,16 @@ impl NodeCore {
         let config = self.known_config();
         let primary = config.as_ref().and_then(|config| config.replica(config.primary));
 
-        let is_asked_to_found = self.requests.values().any(|it| matches!(it, Pending::Init { .. }));
+        let is_asked_to_bootstrap =
+            self.requests.values().any(|it| matches!(it, Pending::Init { .. }));
         let invited = self.requests.values().filter_map(|request| match request {
             Pending::Change(change) => change.invited().cloned(),
             _ => None,
         });
 
         let report = self.replica_report();
-        let sealed_end = report.iter().flatten().find_map(|it| Some(it.log.as_ref()?.history.end));
-        let holds_log = match replica.map(|replica| replica.position.end).or(sealed_end) {
+        let fenced_end = report.iter().flatten().find_map(|it| Some(it.log.as_ref()?.history.end));
+        let holds_log = match replica.map(|replica| replica.position.end).or(fenced_end) {
             Some(end) => end > Lsn::ZERO,
             None => {
                 self.newest_value().is_some_and(|it| it.config.kind(options.instance).is_some())
@@ -171,7 +172,7 @@ impl NodeCore {
             group: self.group().map(|group| group.0),
             terms: options.terms.clone(),
             command_version: options.command_version,
-            wants_founding: options.init || is_asked_to_found,
+            wants_bootstrap: options.init || is_asked_to_bootstrap,
             is_restoring: self.is_restoring(),
             is_primary: self.is_primary(),
             invited: invited.collect(),
@@ -184,7 +185,7 @@ impl NodeCore {
             client_address: options.client_address.clone(),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
             is_troubled: self.status.stale.is_some()
-                || self.status.diverged.is_some()
+                || self.status.state_mismatch.is_some()
                 || replica.is_some_and(|replica| {
                     replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional())
                         || replica.holdup.is_some()

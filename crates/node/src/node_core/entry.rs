@@ -1,11 +1,11 @@
-//! The phase of a node without a vote. It asks its peers until `founding` names a vote to create.
+//! The phase of a node without a vote. It asks its peers until `bootstrap` names a vote to create.
 
 use outrigger_replica::voters::Acceptor;
 
+use super::bootstrap::{EntryStep, entry_step, first_voter};
 use super::conditions::{Waiting, WaitingFor};
 use super::event::{Action, FileJob};
 use super::failure::Failure;
-use super::founding::{EntryStep, entry_step, first_voter};
 use super::tasks::{Answers, Task};
 use super::{NodeCore, Phase};
 use crate::error::{Error, ErrorKind};
@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind};
 #[derive(Default, Debug)]
 pub(super) struct Entry {
     first_state: FirstState,
-    /// Why no founding is possible, as of the last look at the peers.
+    /// Why no bootstrap is possible, as of the last look at the peers.
     pub(super) obstacle: Option<String>,
     is_peer_restoring: bool,
 }
@@ -32,7 +32,7 @@ impl NodeCore {
             return self.survey(Task::Phase);
         };
         let step = entry_step(&self.describe(), &others);
-        let Phase::Founding(entry) = &mut self.phase else { return };
+        let Phase::Bootstrap(entry) = &mut self.phase else { return };
 
         entry.is_peer_restoring = others.values().any(|node| node.is_restoring);
         entry.obstacle = match &step {
@@ -44,13 +44,13 @@ impl NodeCore {
         let voter = first_voter(self.options.instance);
         let vote = match step {
             EntryStep::Wait(reason) | EntryStep::Blocked(reason) => {
-                return self.wait(WaitingFor::Founding, reason);
+                return self.wait(WaitingFor::Bootstrap, reason);
             }
-            EntryStep::Found { .. } if entry.first_state != FirstState::Staged => {
+            EntryStep::Bootstrap { .. } if entry.first_state != FirstState::Staged => {
                 entry.first_state = FirstState::Staging;
                 return self.stage_first_state();
             }
-            EntryStep::Found { first } => Acceptor::create(draws.group, voter, first),
+            EntryStep::Bootstrap { first } => Acceptor::create(draws.group, voter, first),
             EntryStep::Accept { group, first } => Acceptor::create(group, voter, first),
             EntryStep::Join { group, accepted } => {
                 // The earlier reason may ask for this node to be added, which has now happened.
@@ -72,7 +72,7 @@ impl NodeCore {
     }
 
     pub(super) fn on_staged(&mut self) {
-        if let Phase::Founding(entry) = &mut self.phase {
+        if let Phase::Bootstrap(entry) = &mut self.phase {
             entry.first_state = FirstState::Staged;
         }
 
@@ -82,13 +82,13 @@ impl NodeCore {
 
     /// Returns whether this node reads the first state of its group.
     pub(super) fn is_restoring(&self) -> bool {
-        let Phase::Founding(entry) = &self.phase else { return false };
+        let Phase::Bootstrap(entry) = &self.phase else { return false };
         entry.first_state == FirstState::Staging && self.options.terms.restore.is_some()
     }
 
-    /// Returns whether the founding waits for a restore, here or on a peer.
+    /// Returns whether the bootstrap waits for a restore, here or on a peer.
     pub(super) fn awaits_restore(&self) -> bool {
-        let Phase::Founding(entry) = &self.phase else { return false };
+        let Phase::Bootstrap(entry) = &self.phase else { return false };
         entry.is_peer_restoring || self.is_restoring()
     }
 

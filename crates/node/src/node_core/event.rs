@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
-use outrigger_replica::generation::{ReplicaReport, Seal, Standing};
+use outrigger_replica::generation::{Fence, ReplicaReport, Standing};
 use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
 use outrigger_replica::{FailureCause, Holdup, HostFault, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::description::{Description, StateHash};
-use super::forcing::{ForceRequest, NewGeneration};
+use super::forced_recovery::{ForceRequest, NewGeneration};
 use super::tasks::QuestionId;
 use crate::error::Error;
 
@@ -123,7 +123,7 @@ pub enum FileJob {
     /// Fails with [`ErrorKind::OtherGeneration`](crate::ErrorKind::OtherGeneration) if the replica
     /// is not of the vote's generation.
     OpenReplica,
-    /// Save this standing, close the vote and the replica, and then seal and read the log.
+    /// Save this standing, close the vote and the replica, and then fence and read the log.
     StandDown(Standing),
     /// Bring the closed replica into the vote's generation, whose primary is at these addresses.
     Admit { from: Vec<String> },
@@ -164,16 +164,16 @@ pub enum Request {
     DescribeAt {
         address: String,
     },
-    /// Found a group, unless the node is a member of one.
+    /// Bootstrap a group, unless the node is a member of one.
     Init,
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
     /// Become the primary by a switchover.
     TakeOver,
-    /// Found the next generation of the group.
+    /// Force a recovery, which starts the next generation of the group.
     ForcePrimary(ForceRequest),
-    /// Leave the present generation for one that is being founded. The response is a description.
-    Seal(Seal),
+    /// Leave the present generation for one that is being started. The response is a description.
+    Fence(Fence),
     /// Switch over to a mirror, if the node is the primary.
     Leave,
     /// Shut the node down.

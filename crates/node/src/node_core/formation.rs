@@ -1,6 +1,6 @@
 //! When a node that has a vote may begin to act in its group.
 //!
-//! From then on it asks the voters, and may start an epoch. So it has to be sure that the founding
+//! From then on it asks the voters, and may start an epoch. So it has to be sure that the bootstrap
 //! is complete, and that it is not a copy of another node: it begins only once a node of its group
 //! has found this very process at its address, and at another address only on an administrator's
 //! word, because the silence of the original proves nothing. Nodes of other groups have no say in
@@ -54,12 +54,12 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
     let (Some(vote), Some(value)) = (&me.vote, newest_value(group())) else {
         return FormationStep::Wait("this node has no vote".to_owned());
     };
-    if me.accepted().is_some_and(|own| is_rolled_back_founder(&value, &own)) {
-        let founder = value.voters.iter().find_map(|(_, addresses)| addresses.first());
+    if me.accepted().is_some_and(|own| is_rolled_back_first_node(&value, &own)) {
+        let first_node = value.voters.iter().find_map(|(_, addresses)| addresses.first());
         return FormationStep::Contradict(format!(
             "{} runs on a disk from before this node was added, and lacks the later writes; stop \
              it, and start it again with an empty directory",
-            founder.map_or("another node", String::as_str)
+            first_node.map_or("another node", String::as_str)
         ));
     }
     let answers = |voter: VoterId| group().any(|node| node.voter() == Some(voter));
@@ -69,7 +69,7 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
         addresses.map(|address| absence(address, others)).collect::<Vec<_>>().join(", ")
     };
     if !group().any(Description::has_started) && !missing.is_empty() {
-        return FormationStep::Wait(format!("the founding is not complete: {}", explain()));
+        return FormationStep::Wait(format!("the bootstrap is not complete: {}", explain()));
     }
     let (as_voter, replica) =
         (value.voters.addresses(VoterId(vote.id)), value.config.replica(InstanceId(me.instance)));
@@ -92,8 +92,8 @@ pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
         **peer != me.address && !others.get(*peer).is_some_and(has_vote)
     };
     // The peers of a later generation still include those that were named as lost.
-    let is_founder = is_only_voter && me.group().is_some_and(|it| it == it.first_generation());
-    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_founder) {
+    let is_first_node = is_only_voter && me.group().is_some_and(|it| it == it.first_generation());
+    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_first_node) {
         return FormationStep::Wait(format!(
             "this node knows no other member, but its disk may be from before the group has grown, \
              and {}; if that is no member, remove it from the peers",
@@ -140,7 +140,7 @@ pub(super) fn is_recorded(
 /// Returns whether `other` proves that the only voter of `value` was rolled back to the time before
 /// its group grew, and has started an epoch there. A sole voter takes part in every change, so a
 /// new epoch of its own never has a lower version than a value of an earlier one.
-pub(super) fn is_rolled_back_founder(value: &RegisterValue, other: &RegisterValue) -> bool {
+pub(super) fn is_rolled_back_first_node(value: &RegisterValue, other: &RegisterValue) -> bool {
     value.voters.len() == 1
         && value.config.epoch.number > other.config.epoch.number
         && value.config.version < other.config.version
@@ -162,7 +162,7 @@ fn absence(address: &str, others: &Survey) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::founding::tests::{empty, first, member, survey};
+    use super::super::bootstrap::tests::{empty, first, member, survey};
     use super::*;
 
     /// Returns the step of a node that its group reaches, if anybody of the group answers.
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_starts_only_after_every_peer_has_accepted_the_founding() {
+    fn a_primary_starts_only_after_every_peer_has_accepted_the_bootstrap() {
         let [a, b, c] = ["a", "b", "c"].map(|address| member(address, 1, false));
         for last in [empty("c", 1), member("c", 2, false)] {
             assert!(matches!(step(&a, &survey([b.clone(), last])), FormationStep::Wait(_)));
@@ -241,18 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_from_before_the_growth_neither_starts_alone_nor_is_followed() {
+    fn a_first_node_from_before_the_growth_neither_starts_alone_nor_is_followed() {
         let waits = |step| matches!(step, FormationStep::Wait(_));
-        let mut founder = holding("a", 1, 1, 2);
-        assert!(waits(step(&founder, &survey([]))));
-        assert!(waits(step(&founder, &survey([empty("b", 2), member("c", 2, true)]))));
-        founder.terms.peers.truncate(1);
-        assert!(!waits(step(&founder, &survey([]))), "nothing tells it of the others");
+        let mut first_node = holding("a", 1, 1, 2);
+        assert!(waits(step(&first_node, &survey([]))));
+        assert!(waits(step(&first_node, &survey([empty("b", 2), member("c", 2, true)]))));
+        first_node.terms.peers.truncate(1);
+        assert!(!waits(step(&first_node, &survey([]))), "nothing tells it of the others");
 
         let (grown, other) = (holding("b", 3, 1, 9), holding("c", 3, 1, 9));
         let others = survey([holding("a", 1, 2, 3), other]);
         assert!(matches!(step(&grown, &others), FormationStep::Contradict(_)));
-        // The founder has restarted before it accepted the first value that names this node.
+        // The first node has restarted before it accepted the first value that names this node.
         let others = survey([holding("a", 1, 2, 3)]);
         assert!(matches!(step(&holding("b", 2, 1, 3), &others), FormationStep::Begin { .. }));
     }

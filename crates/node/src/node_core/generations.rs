@@ -1,6 +1,6 @@
 //! How a node leaves one generation of its group and enters the next (S11).
 //!
-//! A survivor is sealed by the founding, and enters as soon as it finds a node of the new
+//! A survivor is fenced by the forced recovery, and enters as soon as it finds a node of the new
 //! generation. Any other node stands down when it hears of that generation, and enters only when it
 //! is added again. Meanwhile its replica is closed, and its vote answers nobody.
 //!
@@ -9,15 +9,15 @@
 
 use std::time::Duration;
 
-use outrigger_replica::generation::{Meeting, ReplicaReport, Seal, Standing};
+use outrigger_replica::generation::{Fence, Meeting, ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_wal::ClusterId;
 
+use super::bootstrap::first_voter;
 use super::conditions::{Waiting, WaitingFor};
 use super::description::Description;
 use super::event::{Action, FileJob};
 use super::failure::Failure;
-use super::founding::first_voter;
 use super::moves::Moves;
 use super::tasks::{Answers, Task};
 use super::{Attempt, NodeCore, Phase};
@@ -50,16 +50,17 @@ pub fn standing_at_start(
 }
 
 impl NodeCore {
-    /// Records a seal. The description of the node has its log once that has been read.
+    /// Records a fence. The description of the node has its log once that has been read.
     ///
-    /// A founding may go on without a log only if that is corrupt, so any other error refuses it.
-    pub(super) fn seal(&mut self, seal: Seal) -> Result<(), String> {
+    /// A forced recovery may go on without a log only if that is corrupt, so any other error
+    /// refuses it.
+    pub(super) fn fence(&mut self, fence: Fence) -> Result<(), String> {
         if self.group().is_none() || !self.may_stand_down() {
             return Err("it is empty, has failed, or is entering another generation".to_owned());
         }
 
         let mut standing = self.standing.clone();
-        standing.seal(seal, self.options.rules).map_err(|error| error.to_string())?;
+        standing.fence(fence, self.options.rules).map_err(|error| error.to_string())?;
         if standing != self.standing {
             self.stand_down(standing);
         }
@@ -82,19 +83,19 @@ impl NodeCore {
             return;
         }
 
-        let founded = node.standing.latest_founded();
+        let started = node.standing.latest_started();
         let mut standing = self.standing.clone();
-        let meeting = standing.meet(founded);
+        let meeting = standing.meet(started);
         if meeting == Meeting::Superseded && standing != self.standing {
             return self.stand_down(standing);
         }
 
         let Phase::BetweenGenerations(Interim::Waiting(_)) = self.phase else { return };
-        let Some(value) = node.accepted().filter(|_| node.group() == Some(founded)) else { return };
+        let Some(value) = node.accepted().filter(|_| node.group() == Some(started)) else { return };
         if meeting == Meeting::Entered {
-            self.enter_generation(founded, first_voter(self.options.instance), value);
-        } else if node.invited.contains(&self.options.address) && standing.readmit(founded) {
-            self.enter_generation(founded, self.options.draws.voter, value);
+            self.enter_generation(started, first_voter(self.options.instance), value);
+        } else if node.invited.contains(&self.options.address) && standing.readmit(started) {
+            self.enter_generation(started, self.options.draws.voter, value);
         }
     }
 
@@ -111,7 +112,7 @@ impl NodeCore {
     }
 
     pub(super) fn stand_down(&mut self, standing: Standing) {
-        // Some corruption shows only when the log is replayed, which a seal does not do.
+        // Some corruption shows only when the log is replayed, which a fence does not do.
         let known = self.corruption().map(Err);
 
         self.end_session();
@@ -180,7 +181,8 @@ impl NodeCore {
         self.open(Attempt::Later);
     }
 
-    /// Returns what a founding has to know of the replica; `None` while that is being found out.
+    /// Returns what a forced recovery has to know of the replica; `None` while that is being found
+    /// out.
     pub(super) fn replica_report(&self) -> Option<Result<ReplicaReport, String>> {
         let generation = self.group()?;
         let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
@@ -213,19 +215,19 @@ impl NodeCore {
     }
 
     fn interim_reason(&self) -> Waiting {
-        let founded = self.standing.latest_founded();
-        match self.standing.last_seal().filter(|seal| seal.generation.is_later_than(founded)) {
-            Some(Seal { generation, .. }) => Waiting {
+        let started = self.standing.latest_started();
+        match self.standing.last_fence().filter(|fence| fence.generation.is_later_than(started)) {
+            Some(Fence { generation, .. }) => Waiting {
                 on: WaitingFor::Generation,
                 reason: format!(
-                    "this node is sealed for generation {generation}; if its founding was \
+                    "this node is fenced for generation {generation}; if the forced recovery was \
                      interrupted, force a primary again"
                 ),
             },
             None => Waiting {
                 on: WaitingFor::Readmission,
                 reason: format!(
-                    "generation {founded} was founded without this node, which takes part only if \
+                    "generation {started} was started without this node, which takes part only if \
                      it is added again"
                 ),
             },

@@ -14,7 +14,7 @@ use super::NodeCore;
 use super::description::{APPLIED_NEEDS_PAIR, Description};
 use super::event::{MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
-use super::formation::is_rolled_back_founder;
+use super::formation::is_rolled_back_first_node;
 use super::requests::Pending;
 use super::switchover::Urgency;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -123,7 +123,7 @@ impl NodeCore {
         {
             return Some(MemberStep::Refuse(APPLIED_NEEDS_PAIR));
         }
-        if node.accepted().is_some_and(|other| is_rolled_back_founder(value, &other)) {
+        if node.accepted().is_some_and(|other| is_rolled_back_first_node(value, &other)) {
             let reason = "the primary was rolled back, and has stopped serving";
             self.respond(id, Response::Refused(reason.to_owned()));
             self.fail(Failure::RolledBack { member: address });

@@ -8,7 +8,7 @@
 //! [`Outlook`] names.
 //!
 //! ```text
-//! Founding -> Opening -> Joining <-> Member -> Removed -> Joining
+//! Bootstrap -> Opening -> Joining <-> Member -> Removed -> Joining
 //!              ^   |        |          |
 //!              |   v        v          v
 //!              `-- Rebuilding <--------'          any phase -> Failed, Closed
@@ -16,18 +16,17 @@
 //! any phase -> BetweenGenerations -> Opening
 //! ```
 
+mod bootstrap;
+#[cfg(test)]
+mod bootstrap_model;
 mod command_version;
 mod conditions;
 mod description;
-mod divergence;
 mod entry;
 mod event;
 mod failure;
-mod forcing;
+mod forced_recovery;
 mod formation;
-mod founding;
-#[cfg(test)]
-mod founding_model;
 mod generations;
 mod health;
 mod joining;
@@ -37,6 +36,7 @@ mod readiness;
 mod rebuilding;
 mod requests;
 mod session;
+mod state_mismatch;
 mod status;
 mod store_watch;
 mod switchover;
@@ -54,7 +54,7 @@ use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
-use self::forcing::Forcing;
+use self::forced_recovery::RecoveryAttempt;
 use self::generations::Interim;
 use self::moves::Moves;
 use self::rebuilding::{FailedFetch, Rebuild};
@@ -64,17 +64,17 @@ use self::switchover::Departure;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
 
-pub use self::conditions::{Divergence, NotCompared, Staleness, Waiting, WaitingFor};
-pub use self::description::{Description, FoundingTerms, StateHash};
+#[cfg(test)]
+pub(crate) use self::bootstrap::{first_voter, tests::first};
+pub use self::conditions::{NotCompared, Staleness, StateMismatch, Waiting, WaitingFor};
+pub use self::description::{BootstrapTerms, Description, StateHash};
 pub(crate) use self::description::{SHARD, anybody_at, target};
 pub use self::event::{
     Action, FileJob, Input, MemberChange, Question, RebuildNeed, ReplicaOrder, ReplicaView,
     Request, RequestId, Response,
 };
 pub use self::failure::Failure;
-pub use self::forcing::{ForceRequest, NewGeneration};
-#[cfg(test)]
-pub(crate) use self::founding::{first_voter, tests::first};
+pub use self::forced_recovery::{ForceRequest, NewGeneration};
 pub use self::generations::standing_at_start;
 pub use self::readiness::Readiness;
 pub use self::session::set_group_times;
@@ -91,11 +91,11 @@ pub struct NodeOptions {
     pub instance: InstanceId,
     /// The group of the replica that the directory holds, if it holds one.
     pub replica_group: Option<ClusterId>,
-    pub terms: FoundingTerms,
+    pub terms: BootstrapTerms,
     pub command_version: u32,
     /// Whether a write is answered only when the mirror has applied it.
     pub waits_for_apply: bool,
-    /// Whether the node asks for a founding without a caller.
+    /// Whether the node asks for a bootstrap without a caller.
     pub init: bool,
     pub takeover: Duration,
     pub write_timeout: Duration,
@@ -104,12 +104,12 @@ pub struct NodeOptions {
     pub rules: Rules,
 }
 
-/// The random numbers that a node needs. They are drawn anew at each start.
+/// The random numbers that a node needs. They are drawn again at each start.
 #[derive(Clone, Copy, Debug)]
 pub struct Draws {
     /// Tells apart processes that run with copies of one directory, and seeds their elections.
     pub process: u128,
-    /// The id of the group that this node may found.
+    /// The id of the group that this node may bootstrap.
     pub group: ClusterId,
     /// The id of the vote with which it may join a group.
     pub voter: VoterId,
@@ -144,16 +144,16 @@ pub struct NodeCore {
     was_outvoted: bool,
     requests: BTreeMap<RequestId, Pending>,
     departure: Option<Departure>,
-    /// The last founding of a generation that this node has driven.
-    forcing: Option<Forcing>,
+    /// The last forced recovery that this node has driven.
+    forced_recovery: Option<RecoveryAttempt>,
     status: NodeStatus,
     actions: Vec<Action>,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// The node has no vote. It waits for a founding, or for a group that expects it.
-    Founding(Entry),
+    /// The node has no vote. It waits for a bootstrap, or for a group that expects it.
+    Bootstrap(Entry),
     /// The node has a vote, and its replica is being opened.
     Opening(Attempt),
     /// The replica is open, but no majority has confirmed that this node is a member.
@@ -163,7 +163,7 @@ enum Phase {
     Rebuilding(Rebuild),
     /// The group no longer names this node. It can be added again.
     Removed,
-    /// The node is sealed for a new generation, or was left out of one.
+    /// The node is fenced for a new generation, or was left out of one.
     BetweenGenerations(Interim),
     /// The node has failed, but does not say so before its vote is out of use. A program that exits
     /// on the news would otherwise vote again after its restart.
@@ -198,7 +198,7 @@ impl NodeCore {
             Phase::Opening(Attempt::First)
         } else {
             tasks.sleep_until(Task::Phase, now);
-            Phase::Founding(Entry::default())
+            Phase::Bootstrap(Entry::default())
         };
 
         let mut core = Self {
@@ -220,7 +220,7 @@ impl NodeCore {
             was_outvoted: false,
             requests: BTreeMap::new(),
             departure: None,
-            forcing: None,
+            forced_recovery: None,
             status: NodeStatus::default(),
             actions: Vec::new(),
         };
@@ -326,7 +326,7 @@ impl NodeCore {
     fn resume(&mut self, task: Task, answers: Option<Answers>) {
         match task {
             Task::Phase => match self.phase {
-                Phase::Founding(_) => self.continue_entry(answers),
+                Phase::Bootstrap(_) => self.continue_entry(answers),
                 Phase::Opening(_) => self.actions.push(Action::Files(FileJob::OpenReplica)),
                 Phase::Joining | Phase::Removed => self.continue_formation(answers),
                 Phase::Rebuilding(_) => self.continue_rebuild(answers),
@@ -335,7 +335,7 @@ impl NodeCore {
             },
             Task::Absentee => {}
             Task::Announcement => self.announce_command_version(answers),
-            Task::Forcing => self.continue_forcing(answers),
+            Task::ForcedRecovery => self.continue_forced_recovery(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),
             Task::Departure => self.continue_departure(answers),
@@ -358,8 +358,8 @@ impl NodeCore {
             (FileJob::Admit { .. }, Phase::Rebuilding(_), result) => self.on_admitted(result),
             (FileJob::StandDown(standing), _, Ok(())) => self.on_stood_down(standing),
             (FileJob::CloseReplica { .. }, Phase::Rebuilding(_), Ok(())) => self.on_closed(),
-            (FileJob::StageFirstState, Phase::Founding(_), Ok(())) => self.on_staged(),
-            (FileJob::CreateVote(_), Phase::Founding(_), Ok(())) => self.open(Attempt::First),
+            (FileJob::StageFirstState, Phase::Bootstrap(_), Ok(())) => self.on_staged(),
+            (FileJob::CreateVote(_), Phase::Bootstrap(_), Ok(())) => self.open(Attempt::First),
             (FileJob::CreateVote(_), Phase::BetweenGenerations(Interim::Entering), Ok(())) => {
                 self.on_entered();
             }
@@ -394,7 +394,7 @@ impl NodeCore {
             return;
         }
 
-        self.end_forcing(Response::InDoubt(failure.to_string()));
+        self.end_forced_recovery(Response::InDoubt(failure.to_string()));
         let (job, phase) = match failure {
             Failure::Copied => (FileJob::Withdraw, Phase::Withdrawing(failure)),
             Failure::RolledBack { .. } => (FileJob::DiscardVote, Phase::Withdrawing(failure)),

@@ -39,7 +39,7 @@ impl Moves {
 
 #[cfg(test)]
 mod tests {
-    use super::super::founding::tests::member;
+    use super::super::bootstrap::tests::member;
     use super::*;
 
     /// Returns where the vote of "b" is also asked, after it was seen at "new".

@@ -10,7 +10,7 @@ use outrigger_replica::voters::RegisterValue;
 use outrigger_replica::{Fitness, Role, StoreFault};
 use serde::{Deserialize, Serialize};
 
-use super::conditions::Divergence;
+use super::conditions::StateMismatch;
 use super::formation::is_recorded;
 use super::status::{NodeRole, NodeStatus};
 use super::{NodeCore, Phase};
@@ -93,7 +93,7 @@ impl NodeCore {
 
     /// Returns the readiness that goes with the other fields of `status`.
     pub(super) fn readiness(&self, status: &NodeStatus) -> Readiness {
-        let is_outvoted = matches!(status.diverged, Some(Divergence::FromMajority { .. }));
+        let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
         let is_corrupt = status.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
 
         if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {

@@ -18,7 +18,7 @@ use outrigger_net::RebuildRisk;
 use outrigger_replica::FailureCause;
 use outrigger_wal::Lsn;
 
-use super::conditions::{Divergence, Waiting, WaitingFor};
+use super::conditions::{StateMismatch, Waiting, WaitingFor};
 use super::description::Survey;
 use super::event::{Action, FileJob, RebuildNeed};
 use super::failure::Failure;
@@ -70,9 +70,9 @@ impl Rebuild {
         matches!(self.cause, Cause::Damaged(_) | Cause::Outvoted(_))
     }
 
-    pub(super) const fn divergence(&self) -> Option<Divergence> {
+    pub(super) const fn state_mismatch(&self) -> Option<StateMismatch> {
         match self.cause {
-            Cause::Outvoted(at) => Some(Divergence::FromMajority { at }),
+            Cause::Outvoted(at) => Some(StateMismatch::FromMajority { at }),
             _ => None,
         }
     }

@@ -28,8 +28,8 @@ impl NodeCore {
                 let response = Response::Description(Box::new(self.describe()));
                 self.actions.push(Action::Respond { id, response });
             }
-            Request::Seal(seal) => {
-                let response = match self.seal(seal) {
+            Request::Fence(fence) => {
+                let response = match self.fence(fence) {
                     Ok(()) => Response::Description(Box::new(self.describe())),
                     Err(reason) => Response::Refused(reason),
                 };
@@ -42,14 +42,14 @@ impl NodeCore {
             Request::Init => self.begin_init(id),
             Request::Change(change) => self.begin_change(id, change),
             Request::TakeOver => self.begin_succession(id),
-            Request::ForcePrimary(request) => self.begin_forcing(id, request),
+            Request::ForcePrimary(request) => self.begin_forced_recovery(id, request),
             Request::Leave => {
                 self.requests.insert(id, Pending::Leave);
                 self.begin_departure(Urgency::MustLeave);
             }
             Request::Close => {
                 self.requests.insert(id, Pending::Close);
-                self.end_forcing(Response::InDoubt("this node was shut down".to_owned()));
+                self.end_forced_recovery(Response::InDoubt("this node was shut down".to_owned()));
                 self.end_session();
                 self.enter(Phase::Closed);
                 self.actions.push(Action::Files(FileJob::Shut(id)));
@@ -136,8 +136,8 @@ impl NodeCore {
         let deadline = self.now.plus(self.options.write_timeout);
         self.requests.insert(id, Pending::Init { deadline });
 
-        // What prevented a founding before the request may have been removed since.
-        if let Phase::Founding(entry) = &mut self.phase {
+        // What prevented a bootstrap before the request may have been removed since.
+        if let Phase::Bootstrap(entry) = &mut self.phase {
             entry.obstacle = None;
             self.tasks.wake(Task::Phase);
         }
@@ -150,13 +150,14 @@ impl NodeCore {
         }
 
         let obstacle = match &self.phase {
-            Phase::Founding(entry) => entry.obstacle.clone(),
+            Phase::Bootstrap(entry) => entry.obstacle.clone(),
             Phase::Failed(failure) => Some(failure.to_string()),
             Phase::Closed => Some("this node was shut down".to_owned()),
             _ => None,
         };
         if let Some(reason) = obstacle {
-            return self.respond(id, Response::Refused(format!("no group was founded: {reason}")));
+            return self
+                .respond(id, Response::Refused(format!("no group was bootstrapped: {reason}")));
         }
 
         let awaits_restore = self.awaits_restore();
@@ -171,6 +172,6 @@ impl NodeCore {
         }
 
         let reason = self.waiting.as_ref().map_or("the nodes are still starting", |it| &it.reason);
-        self.respond(id, Response::InDoubt(format!("the founding has not finished: {reason}")));
+        self.respond(id, Response::InDoubt(format!("the bootstrap has not finished: {reason}")));
     }
 }

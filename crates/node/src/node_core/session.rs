@@ -13,11 +13,11 @@ use outrigger_replica::voters::{
 use outrigger_replica::{CoreOptions, HostFault, Role};
 use outrigger_wal::Micros;
 
-use super::divergence::Judgement;
 use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
+use super::state_mismatch::Judgement;
 use super::store_watch::StoreWatch;
 use super::tasks::Task;
 use super::timeouts::Timeouts;

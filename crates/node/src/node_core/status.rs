@@ -10,7 +10,7 @@ use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::{ClusterId, Lsn};
 use serde::{Deserialize, Serialize};
 
-use super::conditions::{Divergence, NotCompared, Staleness, Waiting, WaitingFor};
+use super::conditions::{NotCompared, Staleness, StateMismatch, Waiting, WaitingFor};
 use super::description::target;
 use super::failure::Failure;
 use super::formation::Membership;
@@ -34,7 +34,7 @@ pub struct NodeStatus {
     pub role: NodeRole,
     /// The random id of its group, with its generation; `None` while the node is empty.
     pub group: Option<ClusterId>,
-    /// What the node waits for before it can work: the founding of its group, a peer, the state of
+    /// What the node waits for before it can work: the bootstrap of its group, a peer, the state of
     /// its primary, or a replica with the commits that its own disk has lost.
     pub waiting: Option<Waiting>,
     /// The address of the primary, if this node knows it.
@@ -71,7 +71,7 @@ pub struct NodeStatus {
     /// call succeeds.
     pub store_fault: Option<StoreFault>,
     /// How this node's state differed from that of others at their latest comparison.
-    pub diverged: Option<Divergence>,
+    pub state_mismatch: Option<StateMismatch>,
     /// Set if the latest comparison could not check this node's state, because builds differed.
     pub not_compared: Option<NotCompared>,
     /// Why this node's state is not up to date, if that has lasted for 5 s, or for four times
@@ -140,7 +140,7 @@ impl NodeCore {
 
     pub(super) fn update_status(&mut self) {
         // A node that starts shows no configuration from its vote, because that may be very old.
-        let is_starting = matches!(self.phase, Phase::Founding(_) | Phase::Opening(_));
+        let is_starting = matches!(self.phase, Phase::Bootstrap(_) | Phase::Opening(_));
         let config = self.known_config().filter(|_| !is_starting || self.status.primary.is_some());
         let config = config.as_deref();
         let primary = config.and_then(|config| config.replica(config.primary)?.addresses.first());
@@ -175,9 +175,9 @@ impl NodeCore {
             disk_full: replica.and_then(|replica| replica.disk_full.clone()),
             not_compared: self.not_compared(),
             store_fault: replica.and_then(|replica| replica.store_fault.clone()),
-            diverged: match &self.phase {
-                Phase::Rebuilding(rebuild) => rebuild.divergence(),
-                _ => self.divergence(),
+            state_mismatch: match &self.phase {
+                Phase::Rebuilding(rebuild) => rebuild.state_mismatch(),
+                _ => self.state_mismatch(),
             },
             stale: self.session.as_ref().and_then(|session| session.health.staleness()),
             failed: match &self.phase {

@@ -25,7 +25,7 @@ pub(super) enum Task {
     Absentee,
     /// The request to record this node's version of the commands.
     Announcement,
-    Forcing,
+    ForcedRecovery,
     ClientAddress,
     Comparison,
     Departure,

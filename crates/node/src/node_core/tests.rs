@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, ReplicaKind};
-use outrigger_replica::generation::{ReplicaReport, SealedLog, Standing};
+use outrigger_replica::generation::{FencedLog, ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition, VoterChange, VoterId};
 use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
-use super::founding::tests::empty;
-use super::founding::{first_value, first_voter};
+use super::bootstrap::tests::empty;
+use super::bootstrap::{first_value, first_voter};
 use super::{
     Action, Attempt, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
     Question, Readiness, RebuildNeed, ReplicaView, Request, RequestId, Response,
@@ -35,8 +35,8 @@ struct Member {
     replica: ReplicaView,
     now: Micros,
     inputs: VecDeque<Input>,
-    /// What a seal finds in its log, or the kind of its error.
-    log: Result<SealedLog, ErrorKind>,
+    /// What a fence finds in its log, or the kind of its error.
+    log: Result<FencedLog, ErrorKind>,
     log_reads: usize,
     /// The generation in the control file of its replica.
     replica_generation: ClusterId,
@@ -95,7 +95,7 @@ impl Member {
             replica,
             now: Micros(0),
             inputs: VecDeque::new(),
-            log: Ok(SealedLog::default()),
+            log: Ok(FencedLog::default()),
             log_reads: 0,
             replica_generation: ClusterId(GROUP),
         };
@@ -145,11 +145,11 @@ impl Member {
 
     fn stand_down(&mut self, standing: Standing) {
         self.log_reads += 1;
-        let generation = standing.sealed_label(self.core.options.instance, self.replica_generation);
+        let generation = standing.fenced_label(self.core.options.instance, self.replica_generation);
         let report = match self.log.clone() {
             Ok(log) => {
-                let is_sealed = standing.last_seal().is_some_and(|it| it.generation == generation);
-                Ok(ReplicaReport { generation, is_lost: false, log: is_sealed.then_some(log) })
+                let is_fenced = standing.last_fence().is_some_and(|it| it.generation == generation);
+                Ok(ReplicaReport { generation, is_lost: false, log: is_fenced.then_some(log) })
             }
             Err(kind) => Err(Error::new(kind, "it cannot be read")),
         };
@@ -205,7 +205,7 @@ fn force(survivors: &mut [Member], nonce: u8) -> Result<RegisterValue, Response>
             }
         }
     }
-    panic!("the founding does not end");
+    panic!("the forced recovery does not end");
 }
 
 fn answer(member: &mut Member, question: &Question) -> Option<Response> {
@@ -331,7 +331,7 @@ fn a_primary_shows_its_own_client_address_only_while_it_serves() {
 }
 
 #[test]
-fn each_founding_tries_again_to_read_a_log_that_the_last_one_could_not() {
+fn each_forced_recovery_tries_again_to_read_a_log_that_the_last_one_could_not() {
     let mut survivors = [Member::open("c", value_with(3))];
     survivors[0].log = Err(ErrorKind::System);
 
@@ -343,7 +343,7 @@ fn each_founding_tries_again_to_read_a_log_that_the_last_one_could_not() {
 }
 
 #[test]
-fn a_founding_goes_on_without_a_log_only_if_that_is_corrupt() {
+fn a_forced_recovery_goes_on_without_a_log_only_if_that_is_corrupt() {
     for unreadable in 0..2 {
         let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(3)));
         survivors[unreadable].log = Err(ErrorKind::System);
@@ -369,7 +369,7 @@ fn a_replica_that_has_failed_as_corrupt_is_not_chosen_although_its_log_can_be_re
 #[test]
 fn a_generation_begins_above_an_epoch_that_a_survivor_has_only_heard_of() {
     let mut survivors = [Member::open("c", value_with(3))];
-    survivors[0].log = Ok(SealedLog { epoch: 3, coordinator_epoch: 7, ..SealedLog::default() });
+    survivors[0].log = Ok(FencedLog { epoch: 3, coordinator_epoch: 7, ..FencedLog::default() });
 
     assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
 }
@@ -377,7 +377,7 @@ fn a_generation_begins_above_an_epoch_that_a_survivor_has_only_heard_of() {
 #[test]
 fn a_generation_begins_above_the_numbers_that_a_witness_knows() {
     let mut survivors = ["b", "c"].map(|address| Member::open(address, value_with(2)));
-    survivors[1].log = Ok(SealedLog { epoch: 7, ..SealedLog::default() });
+    survivors[1].log = Ok(FencedLog { epoch: 7, ..FencedLog::default() });
 
     assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
 }

@@ -36,7 +36,7 @@ impl ApplyContext {
     /// If it is called outside `apply`. A test that calls `apply` itself needs [`Self::scope`].
     #[must_use]
     #[track_caller]
-    #[expect(clippy::expect_used, reason = "any other answer would let replicas diverge")]
+    #[expect(clippy::expect_used, reason = "any other answer would let the states differ")]
     pub fn current() -> Self {
         CURRENT
             .try_with(|context| *context)

@@ -28,7 +28,7 @@ pub(crate) enum MessageError {
 }
 
 /// Decodes a command or a reply, which must use all bytes. A replica that ignored a field that it
-/// does not know would silently diverge from those that apply it.
+/// does not know would silently differ from those that apply it.
 pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
     let (message, rest) = postcard::take_from_bytes(bytes)?;
     if !rest.is_empty() {

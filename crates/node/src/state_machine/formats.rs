@@ -74,7 +74,8 @@ fn with_checksum(file: &[u8]) -> Option<Bytes> {
 
 /// Returns an entry of each kind. Postcard stands in for the embedder's database.
 fn write_entries() -> Outcome<Bytes> {
-    // The sample has an ended session and a skipped record. Only a write makes an open one due.
+    // The sample has an ended client session and a skipped record. Only a write makes an open one
+    // due.
     let mut history: History = sample("history");
     let named_write = entry::encode(&sample("head"), &[])?;
     history.apply(&record(named_write.into()), |()| Ok(7_u8))?;

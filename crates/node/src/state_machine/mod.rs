@@ -40,7 +40,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
-pub(crate) use file_snapshot::DIVERGED_FILE;
+pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::copy_files;
 pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub use replies::Replies;

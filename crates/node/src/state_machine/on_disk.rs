@@ -235,7 +235,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             ));
         }
 
-        // The sessions of an earlier group name the LSNs of its log.
+        // The client sessions of an earlier group name the LSNs of its log.
         let mut transaction = machine.begin()?;
         for key in entries.keys() {
             M::set_node_entry(&mut transaction, key, None)?;

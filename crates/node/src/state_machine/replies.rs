@@ -44,7 +44,7 @@ pub(crate) enum WriteReply<R> {
     Reply(R),
     /// A named write that is too old: it may have taken effect before.
     Forgotten,
-    /// A named write whose session has ended: it may have taken effect before.
+    /// A named write whose client session has ended: it may have taken effect before.
     SessionEnded,
 }
 

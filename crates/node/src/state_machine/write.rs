@@ -28,12 +28,12 @@ pub enum WriteError {
         /// Why its outcome is not known.
         reason: String,
     },
-    /// The session of a named write has ended, because 4,096 others have written since its last
-    /// write. Repeating the write does not help, and whether an earlier attempt took effect can no
-    /// longer be told. The client has to begin a new session.
+    /// The client session of a named write has ended, because 4,096 others have written since its
+    /// last write. Repeating the write does not help, and whether an earlier attempt took effect
+    /// can no longer be told. The client has to begin a new session.
     #[error(
-        "the session has ended, and an earlier attempt of this write may have taken effect; begin \
-         a new session"
+        "the client session has ended, and an earlier attempt of this write may have taken effect; \
+         begin a new session"
     )]
     SessionEnded,
     /// The command cannot be encoded, or the primary cannot decode it. Nothing was written, and

@@ -29,7 +29,7 @@ pub(super) struct Group {
 /// The latest state, from the node that has answered first.
 pub(super) struct View {
     pub(super) node: String,
-    /// The group's name as a standby, and that of its slot.
+    /// The group's name as a standby, and that of its replication slot.
     pub(super) name: String,
     pub(super) state: State,
 }

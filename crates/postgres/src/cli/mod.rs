@@ -54,13 +54,13 @@ enum Verb {
     Unfence,
     /// Print the connection string with which a standby or pg_receivewal reads from the group
     Conninfo,
-    /// Found the group when all of its nodes run, and wait until it receives the log
+    /// Bootstrap the group when all of its nodes run, and wait until it receives the log
     Init {
         /// Begin by observing
         #[arg(long)]
         observe: bool,
     },
-    /// Receive the log without a slot, and neither delay nor release a commit
+    /// Receive the log without a replication slot, and neither delay nor release a commit
     Observe,
     /// Stop observing, and acknowledge commits
     Protect,

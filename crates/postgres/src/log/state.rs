@@ -24,9 +24,9 @@ use crate::rules::Rule;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Mode {
-    /// The group acknowledges nothing and uses no slot.
+    /// The group acknowledges nothing and uses no replication slot.
     Observe,
-    /// The group is a synchronous standby with a slot.
+    /// The group is a synchronous standby with a replication slot.
     Protect,
 }
 
@@ -97,7 +97,7 @@ pub(crate) enum Rehearsal {
 pub(crate) struct State {
     /// `None` until `init` has chosen one.
     pub(crate) mode: Option<Mode>,
-    /// The id of the group, which changes when the survivors of a lost majority found a generation.
+    /// The id of the group, which changes when the survivors of a lost majority start a generation.
     pub(crate) generation: u128,
     /// The latest outcome for each address of a server, since that was last the source.
     pub(crate) rehearsals: Arc<BTreeMap<String, Rehearsal>>,

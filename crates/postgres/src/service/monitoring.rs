@@ -104,7 +104,7 @@ async fn respond<F: Future<Output = Result<State>>>(
     Ok(())
 }
 
-/// The state is read anew for each request, because a node that is cut off would otherwise go on
+/// The state is read again for each request, because a node that is cut off would otherwise go on
 /// naming a fenced server. "No" differs from "ask another node", so that a proxy can do the latter.
 fn primary_page(server: &str, state: Result<State>) -> (StatusCode, String) {
     match state.as_ref().map(State::true_primary) {

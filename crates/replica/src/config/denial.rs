@@ -30,12 +30,12 @@ pub enum DenialReason {
     DataLoss,
     /// The agent belongs to no cluster yet, or was replaced.
     Unclaimed,
-    /// The sender's generation was founded without the receiver, which waits to be readmitted.
+    /// The sender's generation was started without the receiver, which waits to be readmitted.
     Superseded,
     /// The request needs a majority of the voters, and too few of them answer.
     NoMajority,
-    /// The receiver is sealed for a generation whose founding has not finished.
-    Sealed,
+    /// The receiver is fenced by a forced recovery that has not finished.
+    Fenced,
 }
 
 impl From<String> for Denial {

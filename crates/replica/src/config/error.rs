@@ -19,7 +19,7 @@ pub enum ConfigError {
         /// The operating system's message.
         cause: String,
     },
-    /// Both slots are corrupt.
+    /// Both file slots are corrupt.
     #[error("{place}: both slots are corrupt ({what})")]
     Corrupt {
         /// The two files.

@@ -67,7 +67,7 @@ pub enum RetainReason {
     Rebuild(InstanceId),
     /// The repair of corrupt log.
     Repair,
-    /// The archive. Its slot has the limits of a mirror's for bytes and free space.
+    /// The archive. Its replication slot has the limits of a mirror's for bytes and free space.
     Archive,
 }
 

@@ -107,7 +107,7 @@ impl ReplicaCore {
     pub(super) fn poll_retention(&mut self, out: &mut Vec<Action>) {
         let replicas_need = match (&self.phase, &self.config) {
             (Phase::Primary(primary), Some(config)) => {
-                // Most steps change no slot, and so need no new list.
+                // Most steps change no replication slot, and so need no new list.
                 let slots = || self.slots.needs(config, &primary.peers, &self.control);
                 if !slots().eq(self.control.slots.iter().copied()) {
                     self.control.slots = slots().collect();

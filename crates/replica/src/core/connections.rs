@@ -1,7 +1,7 @@
 //! Connections to other replicas: finds the part of the core that an event belongs to.
 //!
 //! S0: a higher epoch at a mirror ends the primary's own. S1: an acknowledgement counts only in its
-//! own session and epoch.
+//! own stream session and epoch.
 
 use bytes::Bytes;
 use outrigger_net::{
@@ -125,7 +125,7 @@ impl ReplicaCore {
         }
     }
 
-    /// S1: counts a message of a closed session and otherwise ignores it.
+    /// S1: counts a message of a closed stream session and otherwise ignores it.
     fn on_stale_message(&mut self, link: LinkId, message: &Message) {
         self.counters.refusals = self.counters.refusals.saturating_add(1);
         if !self.rules.enforces(Rule::S1Session)
@@ -168,7 +168,11 @@ impl ReplicaCore {
             return;
         }
         if is_checked && !is_current {
-            self.drop_connection(link, "the message belongs to another session or epoch", out);
+            self.drop_connection(
+                link,
+                "the message belongs to another stream session or epoch",
+                out,
+            );
             return;
         }
 

@@ -130,7 +130,7 @@ impl ReplicaCore {
                 out.push(self.reads.begin(purpose, file, at, needed_len, &mut self.ops));
             }
             (Err(_), Some(link)) => {
-                // The next session tells the replica that its log was recycled.
+                // The next stream session tells the replica that its log was recycled.
                 out.push(Action::Hangup(link));
                 self.on_closed(link);
             }

@@ -188,7 +188,7 @@ impl ReplicaCore {
 
         let is_stale = self.rules.enforces(Rule::S0Epoch) && envelope.epoch != stream.epoch();
         if envelope.session != stream.session() || is_stale {
-            let text = "the message belongs to another session or epoch".to_owned();
+            let text = "the message belongs to another stream session or epoch".to_owned();
             self.refuse_stream(RefusalReason::StaleEpoch, text, out);
             return;
         }

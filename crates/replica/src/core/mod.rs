@@ -577,7 +577,7 @@ impl ReplicaCore {
         self.poll_close(out);
     }
 
-    /// Returns whether writes are paused for a replica's slot, or for its store.
+    /// Returns whether writes are paused for a replica's replication slot, or for its store.
     ///
     /// A switchover still writes the records it has accepted. A new epoch still writes its first
     /// block: without it nothing is served, and the replica could not take a base backup.
@@ -596,7 +596,7 @@ impl ReplicaCore {
         is_replica_behind && has_epoch_begun && primary.switchover.is_none()
     }
 
-    /// Drops the slots that exceed their budget.
+    /// Drops the replication slots that exceed their budget.
     fn check_slots(&mut self, out: &mut Vec<Action>) {
         let Phase::Primary(primary) = &self.phase else { return };
         let Some(config) = &self.config else { return };

@@ -52,7 +52,7 @@ impl ReplicaCore {
     }
 
     /// Returns the first number drawn after [`ReplicaCore::set_random_state`] with these arguments.
-    /// A session id would be its upper half.
+    /// A stream session id would be its upper half.
     #[must_use]
     pub fn random_after(seed: u64, stream: u64) -> u128 {
         Self::generator(seed, stream).u128(..)
@@ -101,7 +101,7 @@ impl ReplicaCore {
         }
     }
 
-    /// Appends the ids of all open sessions to `into`.
+    /// Appends the ids of all open stream sessions to `into`.
     pub fn sessions(&self, into: &mut Vec<SessionId>) {
         if let Some(stream) = self.phase.stream() {
             into.push(stream.session());

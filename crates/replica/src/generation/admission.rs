@@ -1,7 +1,8 @@
-//! The return of a replica that was not sealed into the present generation.
+//! The return of a replica that was not fenced into the present generation.
 //!
 //! Its old generation may have gone on, with higher epochs than the new one has. If it took the new
-//! id first, a later founding would rank that log above the true ones. So it is truncated first.
+//! id first, a later forced recovery would rank that log above the true ones. So it is truncated
+//! first.
 
 use outrigger_net::{History, RebuildRisk, Verdict, compare_histories};
 use outrigger_wal::disk::{Disk, DiskExt};
@@ -9,7 +10,7 @@ use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 use serde::{Deserialize, Serialize};
 
-use super::sealed_log::{LogFilesError, read_history};
+use super::fenced_log::{LogFilesError, read_history};
 use crate::control::{ControlError, ControlFile, Identity, Truncation};
 use crate::core::BackupGrant;
 use crate::rules::{Rule, Rules};

@@ -1,13 +1,13 @@
-//! The reasons why a founding is refused.
+//! The reasons why a forced recovery is refused.
 
 use outrigger_wal::{ClusterId, ShardId};
 
-use super::founding::Absence;
+use super::forced_recovery::Absence;
 
-/// The reason why no generation is founded.
+/// The reason why no generation is started.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum FoundingError {
+pub enum ForcedRecoveryError {
     /// A host that is named as lost is no member, which suggests a typing error.
     #[error("{host} is named as lost, but is no member")]
     UnknownHost {
@@ -39,7 +39,7 @@ pub enum FoundingError {
         host: String,
         /// The generation that the host is in.
         found: ClusterId,
-        /// The generation that the founding continues.
+        /// The generation that the forced recovery continues.
         parent: ClusterId,
     },
     /// No survivor is left, because all members are named as lost.
@@ -55,7 +55,7 @@ pub enum FoundingError {
         /// The host of each replica, and why that replica does not count.
         absent: Vec<(String, Absence)>,
     },
-    /// A replica is missing after the seal, although the plan has counted on it.
+    /// A replica is missing after the fence, although the plan has counted on it.
     #[error(
         "the plan has counted on the replica{} on {host}, but {absence}; repeat the command, and \
          exclude that replica if it cannot be repaired",
@@ -71,9 +71,9 @@ pub enum FoundingError {
         /// Why the replica no longer counts.
         absence: Absence,
     },
-    /// A survivor does not hold the seal of this founding, so its logs may still grow.
-    #[error("{host} is not sealed for this founding; repeat the command")]
-    NotSealed {
+    /// A survivor does not hold the fence of this forced recovery, so its logs may still grow.
+    #[error("{host} is not fenced for this forced recovery; repeat the command")]
+    NotFenced {
         /// The name of that host.
         host: String,
     },

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::rules::{Rule, Rules};
 
-/// The order to leave one generation for a new one that is being founded.
+/// The order to leave one generation for a new one that is being started.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
-pub struct Seal {
+pub struct Fence {
     /// The generation whose logs the new one continues.
     pub parent: ClusterId,
-    /// The id of the generation that is being founded.
+    /// The id of the generation that is being started.
     pub generation: ClusterId,
     /// Replicas of the parent that stay out of the new generation.
     pub excluded: BTreeSet<InstanceId>,
@@ -27,43 +27,43 @@ pub struct Seal {
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 pub struct Standing {
     generation: ClusterId,
-    /// The seals since it entered its generation, oldest first. Each of these foundings may have
-    /// succeeded on another host.
-    seals: Vec<Seal>,
-    /// The latest generation that is known to have been founded without this host.
+    /// The fences since it entered its generation, oldest first. Each of these forced recoveries
+    /// may have succeeded on another host.
+    fences: Vec<Fence>,
+    /// The latest generation that is known to have been started without this host.
     superseded_by: Option<ClusterId>,
 }
 
 derive_encoding!(version 1 => Standing);
 
-/// What a host has made of a generation that was founded.
+/// What a host has made of a generation that was started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Meeting {
     /// The host works in that generation.
     Own,
-    /// The host was sealed for it, and has entered it now.
+    /// The host was fenced for it, and has entered it now.
     Entered,
-    /// It was founded without this host, which does no more work until it is readmitted.
+    /// It was started without this host, which does no more work until it is readmitted.
     Superseded,
     /// It is another cluster, or a generation that this host has left.
     Refused,
 }
 
-/// The reason why a host refuses a seal.
+/// The reason why a host refuses a fence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SealError {
-    /// The host is not in the generation that the seal ends.
+pub enum FenceError {
+    /// The host is not in the generation that the fence ends.
     #[error("it is of generation {found}, not of {parent}")]
     OtherGeneration {
         /// The generation that the host is in.
         found: ClusterId,
-        /// The generation that the founding continues.
+        /// The generation that the forced recovery continues.
         parent: ClusterId,
     },
-    /// The host knows of a later founding, which takes precedence.
-    #[error("another founding has begun since, of generation {later}")]
+    /// The host knows of a later forced recovery, which takes precedence.
+    #[error("another forced recovery has begun since, of generation {later}")]
     Overtaken {
-        /// The generation of that founding.
+        /// The generation of that forced recovery.
         later: ClusterId,
     },
 }
@@ -72,7 +72,7 @@ impl Standing {
     /// Returns the standing of a host that works in this generation.
     #[must_use]
     pub const fn new(generation: ClusterId) -> Self {
-        Self { generation, seals: Vec::new(), superseded_by: None }
+        Self { generation, fences: Vec::new(), superseded_by: None }
     }
 
     /// Returns the last generation that the host has entered.
@@ -81,102 +81,106 @@ impl Standing {
         self.generation
     }
 
-    /// Returns whether the host works in its generation: it is neither sealed nor superseded.
+    /// Returns whether the host works in its generation: it is neither fenced nor superseded.
     #[must_use]
     pub const fn is_active(&self) -> bool {
-        self.seals.is_empty() && self.superseded_by.is_none()
+        self.fences.is_empty() && self.superseded_by.is_none()
     }
 
     /// Returns whether the host's replicas may run.
     #[must_use]
     pub fn allows_replicas(&self, rules: Rules) -> bool {
-        self.is_active() || !rules.enforces(Rule::S11Seal)
+        self.is_active() || !rules.enforces(Rule::S11Fence)
     }
 
-    /// Returns the seal of the founding for which the host waits.
+    /// Returns the fence of the forced recovery for which the host waits.
     #[must_use]
-    pub fn last_seal(&self) -> Option<&Seal> {
-        self.seals.last()
+    pub fn last_fence(&self) -> Option<&Fence> {
+        self.fences.last()
     }
 
-    /// Returns the latest generation that the host knows to have been founded.
+    /// Returns the latest generation that the host knows to have been started.
     #[must_use]
-    pub fn latest_founded(&self) -> ClusterId {
+    pub fn latest_started(&self) -> ClusterId {
         self.superseded_by.unwrap_or(self.generation)
     }
 
-    /// Returns whether the host has entered this generation, or was sealed for it.
+    /// Returns whether the host has entered this generation, or was fenced for it.
     #[must_use]
     pub fn is_of(&self, generation: ClusterId) -> bool {
-        self.generation == generation || self.seals.iter().any(|seal| seal.generation == generation)
+        self.generation == generation
+            || self.fences.iter().any(|fence| fence.generation == generation)
     }
 
-    /// Returns the last generation that the host has entered or was sealed for.
+    /// Returns the last generation that the host has entered or was fenced for.
     pub(super) fn last_promised(&self) -> ClusterId {
-        self.last_seal().map_or(self.generation, |seal| seal.generation)
+        self.last_fence().map_or(self.generation, |fence| fence.generation)
     }
 
-    /// Records a seal. One for the same generation can only exclude more replicas, because it may be
-    /// an earlier one that has come late.
+    /// Records a fence. One for the same generation can only exclude more replicas, because it may
+    /// be an earlier one that has come late.
     ///
     /// # Errors
-    /// The host is not of the seal's parent, has a later seal, or knows that a later generation was
-    /// founded. Nothing has changed then.
-    pub fn seal(&mut self, mut seal: Seal, rules: Rules) -> Result<(), SealError> {
-        if !self.is_of(seal.parent) && rules.enforces(Rule::S11OneParent) {
-            return Err(SealError::OtherGeneration { found: self.generation, parent: seal.parent });
+    /// The host is not of the fence's parent, has a later fence, or knows that a later generation
+    /// was started. Nothing has changed then.
+    pub fn fence(&mut self, mut fence: Fence, rules: Rules) -> Result<(), FenceError> {
+        if !self.is_of(fence.parent) && rules.enforces(Rule::S11OneParent) {
+            return Err(FenceError::OtherGeneration {
+                found: self.generation,
+                parent: fence.parent,
+            });
         }
 
-        let later = self.last_promised().max(self.latest_founded());
-        let is_repeated = self.last_seal().is_some_and(|last| last.generation == seal.generation);
+        let later = self.last_promised().max(self.latest_started());
+        let is_repeated = self.last_fence().is_some_and(|last| last.generation == fence.generation);
         let is_current =
-            seal.generation.is_later_than(later) || (is_repeated && seal.generation == later);
+            fence.generation.is_later_than(later) || (is_repeated && fence.generation == later);
         if !is_current && rules.enforces(Rule::S11Order) {
-            return Err(SealError::Overtaken { later });
+            return Err(FenceError::Overtaken { later });
         }
 
-        if let Some(last) = self.seals.pop_if(|_| is_repeated) {
-            seal.excluded.extend(last.excluded);
+        if let Some(last) = self.fences.pop_if(|_| is_repeated) {
+            fence.excluded.extend(last.excluded);
         }
-        self.seals.push(seal);
+        self.fences.push(fence);
         Ok(())
     }
 
-    /// Takes note of a generation that was founded, as another host has told.
-    pub fn meet(&mut self, founded: ClusterId) -> Meeting {
-        if founded == self.generation && self.is_active() {
+    /// Takes note of a generation that was started, as another host has told.
+    pub fn meet(&mut self, started: ClusterId) -> Meeting {
+        if started == self.generation && self.is_active() {
             return Meeting::Own;
         }
-        if self.superseded_by.is_some_and(|latest| latest.is_later_than(founded)) {
+        if self.superseded_by.is_some_and(|latest| latest.is_later_than(started)) {
             return Meeting::Refused;
         }
 
-        if self.last_seal().is_some_and(|seal| seal.generation == founded) {
-            *self = Self::new(founded);
+        if self.last_fence().is_some_and(|fence| fence.generation == started) {
+            *self = Self::new(started);
             Meeting::Entered
-        } else if founded.is_later_than(self.last_promised()) {
-            self.superseded_by = Some(founded);
+        } else if started.is_later_than(self.last_promised()) {
+            self.superseded_by = Some(started);
             Meeting::Superseded
         } else {
             Meeting::Refused
         }
     }
 
-    /// Enters a generation that was founded without this host, because an administrator has asked
+    /// Enters a generation that was started without this host, because an administrator has asked
     /// for that. Returns whether it did. The host's replicas still have to be admitted one by one.
-    pub fn readmit(&mut self, founded: ClusterId) -> bool {
+    pub fn readmit(&mut self, started: ClusterId) -> bool {
         let may_enter =
-            self.superseded_by == Some(founded) && founded.is_later_than(self.last_promised());
+            self.superseded_by == Some(started) && started.is_later_than(self.last_promised());
         if may_enter {
-            *self = Self::new(founded);
+            *self = Self::new(started);
         }
         may_enter
     }
 
-    /// Returns the generation that a replica's log belongs to, for a founding from `parent`.
+    /// Returns the generation that a replica's log belongs to, for a forced recovery from `parent`.
     /// `label` is the id in its control file.
     ///
-    /// A replica does not run while its host is sealed. So a seal after `parent` has changed the
+    /// A replica does not run while its host is fenced. So a fence after `parent` has changed the
     /// id, but not the log.
     pub(super) fn origin(
         &self,
@@ -184,22 +188,22 @@ impl Standing {
         instance: InstanceId,
         label: ClusterId,
     ) -> ClusterId {
-        let of_parent = self.seals.iter().position(|seal| seal.generation == parent);
-        let since_parent = &self.seals[of_parent.map_or(0, |position| position + 1)..];
-        match since_parent.iter().find(|seal| seal.generation == label) {
-            Some(seal) => seal.adopted.get(&instance).copied().unwrap_or(parent),
+        let of_parent = self.fences.iter().position(|fence| fence.generation == parent);
+        let since_parent = &self.fences[of_parent.map_or(0, |position| position + 1)..];
+        match since_parent.iter().find(|fence| fence.generation == label) {
+            Some(fence) => fence.adopted.get(&instance).copied().unwrap_or(parent),
             None => label,
         }
     }
 
-    /// Returns the id that the last seal gives to a replica whose control file has `label`.
+    /// Returns the id that the last fence gives to a replica whose control file has `label`.
     #[must_use]
-    pub fn sealed_label(&self, instance: InstanceId, label: ClusterId) -> ClusterId {
-        let Some(seal) = self.last_seal() else { return label };
-        let origin = self.origin(seal.parent, instance, label);
+    pub fn fenced_label(&self, instance: InstanceId, label: ClusterId) -> ClusterId {
+        let Some(fence) = self.last_fence() else { return label };
+        let origin = self.origin(fence.parent, instance, label);
 
-        let is_wanted = origin == seal.parent || seal.adopted.get(&instance) == Some(&origin);
-        if is_wanted && !seal.excluded.contains(&instance) { seal.generation } else { origin }
+        let is_wanted = origin == fence.parent || fence.adopted.get(&instance) == Some(&origin);
+        if is_wanted && !fence.excluded.contains(&instance) { fence.generation } else { origin }
     }
 }
 
@@ -208,26 +212,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_takes_no_seal_for_a_generation_that_is_already_replaced() {
+    fn a_host_takes_no_fence_for_a_generation_that_is_already_replaced() {
         let parent = ClusterId(7);
-        let [slow, founded, next] = [1, 2, 3].map(|seconds| parent.next_generation(seconds, 0));
-        let seal = |generation| Seal {
+        let [slow, started, next] = [1, 2, 3].map(|seconds| parent.next_generation(seconds, 0));
+        let fence = |generation| Fence {
             parent,
             generation,
             excluded: BTreeSet::new(),
             adopted: BTreeMap::new(),
         };
-        let overtaken = Err(SealError::Overtaken { later: founded });
+        let overtaken = Err(FenceError::Overtaken { later: started });
 
-        for was_sealed in [false, true] {
+        for was_fenced in [false, true] {
             let mut standing = Standing::new(parent);
-            if was_sealed {
-                standing.seal(seal(slow), Rules::all()).unwrap();
+            if was_fenced {
+                standing.fence(fence(slow), Rules::all()).unwrap();
             }
 
-            assert_eq!(standing.meet(founded), Meeting::Superseded);
-            assert_eq!(standing.seal(seal(slow), Rules::all()), overtaken);
-            assert_eq!(standing.seal(seal(next), Rules::all()), Ok(()));
+            assert_eq!(standing.meet(started), Meeting::Superseded);
+            assert_eq!(standing.fence(fence(slow), Rules::all()), overtaken);
+            assert_eq!(standing.fence(fence(next), Rules::all()), Ok(()));
         }
     }
 }

@@ -52,7 +52,7 @@ pub trait StagedFiles: Send {
     fn finish(&mut self) -> Result<(), StoreError>;
 }
 
-/// Receives the chunks of one session, in order.
+/// Receives the chunks of one transfer session, in order.
 pub(super) struct FileReceiver {
     staged: Box<dyn StagedFiles>,
     session: u64,

@@ -1,8 +1,8 @@
 //! The replica that is rebuilt, as a state machine: it returns requests, handles responses, and
 //! works on the given storage. It uses no clock, no thread and no socket.
 //!
-//! If a session ends, the next one may have a snapshot at another LSN. Only the chunks that differ
-//! are then fetched again.
+//! If a transfer session ends, the next one may have a snapshot at another LSN. Only the chunks
+//! that differ are then fetched again.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub struct RebuildTarget {
     has_started: bool,
     pub(super) phase: Phase,
     pub(super) session: Option<SessionInfo>,
-    /// The files of that session, once all of them are listed.
+    /// The files of that transfer session, once all of them are listed.
     pub(super) files: Option<FileReceiver>,
     received_bytes: u64,
     not_before: Micros,

@@ -1,4 +1,5 @@
-//! Thread that monitors the disk space of log and store, and reports the slots as metrics.
+//! Thread that monitors the disk space of log and store, and reports the replication slots as
+//! metrics.
 //!
 //! It has its own thread because a hanging file system may never answer. It exits with the replica.
 

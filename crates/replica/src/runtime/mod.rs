@@ -323,7 +323,7 @@ impl Replica {
     }
 
     /// Runs `work` on the files of a stopped instance, such as a step of a
-    /// [founding](crate::generation). `_lock` must be that of `data_dir`.
+    /// [forced recovery](crate::generation). `_lock` must be that of `data_dir`.
     ///
     /// # Errors
     /// The directory holds no complete instance.

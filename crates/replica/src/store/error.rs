@@ -100,7 +100,7 @@ pub enum StoreError {
     /// were changed.
     #[error(
         "{path}: the database was not created by a node, so other replicas would lack its rows; \
-         move it away, and import it when you found the group"
+         move it away, and import it when you bootstrap the group"
     )]
     ForeignDatabase {
         /// Directory of the store.

@@ -1,8 +1,8 @@
 //! Durable acceptor: saves each change before it replies.
 //!
-//! A reply is sent only after both slots hold the new state. A voter whose file is lost or corrupt
-//! does not vote. After a failed write it answers nothing until it is reopened. The decisions are
-//! in [`Acceptor`](super::Acceptor).
+//! A reply is sent only after both file slots hold the new state. A voter whose file is lost or
+//! corrupt does not vote. After a failed write it answers nothing until it is reopened. The
+//! decisions are in [`Acceptor`](super::Acceptor).
 
 use outrigger_net::rpc::Encoding;
 use outrigger_wal::DurableMark;
@@ -13,7 +13,7 @@ use crate::config::ConfigError;
 use crate::config::dual_slot_file::{DualSlotFile, FileKind, SlotStorage};
 use crate::rules::Rules;
 
-/// The acceptor of one agent, stored in two slots in the agent's directory.
+/// The acceptor of one agent, stored in two file slots in the agent's directory.
 #[derive(Debug)]
 pub struct VoterFile {
     acceptor: Acceptor,

@@ -1,13 +1,15 @@
 //! `outrigger standby activate`.
 //!
 //! The activation is sent to the standby itself, because the coordinator may be gone. With `--lost`
-//! the command founds a new generation instead ([`super::founding`]).
+//! the command forces a recovery instead ([`super::forced_recovery`]).
 
 use std::time::Duration;
 
 use clap::Args;
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
-use outrigger_cluster::{AgentRequest, Dbid, FoundingOptions, Host, ProcessState, ask_coordinator};
+use outrigger_cluster::{
+    AgentRequest, Dbid, ForcedRecoveryOptions, Host, ProcessState, ask_coordinator,
+};
 use outrigger_replica::DenialReason;
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
@@ -25,7 +27,7 @@ pub(super) struct ActivateStandby {
     /// Address of the standby [default: the standby that the agents report]
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "lost")]
     standby: Option<String>,
-    /// Found a new generation without these hosts, which must be off; the list may be empty
+    /// Force a recovery without these hosts, which must be off; the list may be empty
     #[arg(long, value_name = "HOST[,HOST]", value_delimiter = ',', num_args = 0..=1)]
     lost: Option<Vec<String>>,
     /// Replicas whose logs must not count, such as one that has followed a copied machine
@@ -54,7 +56,7 @@ impl ActivateStandby {
         let agents = self.agents().await;
         let Some(lost) = self.lost else { return self.activate(agents).await };
 
-        let options = FoundingOptions {
+        let options = ForcedRecoveryOptions {
             agents,
             lost: lost.into_iter().filter(|host| !host.is_empty()).collect(),
             excluded: self.exclude.into_iter().map(Dbid).collect(),
@@ -63,7 +65,7 @@ impl ActivateStandby {
             accepts_data_loss: self.accept_data_loss,
             may_begin_empty: self.begin_empty.iter().map(|&shard| ShardId(shard.into())).collect(),
         };
-        super::founding::run(&self.client, self.confirm, options).await
+        super::forced_recovery::run(&self.client, self.confirm, options).await
     }
 
     /// Returns the agents that were named, or else those that the coordinators' addresses lead to.
@@ -105,9 +107,9 @@ impl ActivateStandby {
                         DenialReason::DataLoss | DenialReason::NoMajority
                     ) =>
                 {
-                    let found = survey.founding_command();
+                    let command = survey.forced_recovery_command();
                     return Err(Error::refused(format!(
-                        "{denial}; if the hosts that do not answer are off for good: {found}"
+                        "{denial}; if the hosts that do not answer are off for good: {command}"
                     )));
                 }
                 Ok(answer) => return Err(answer_error(answer)),

@@ -29,7 +29,7 @@ const SLOTS: &[Label] = columns!(
 );
 /// WarehousePG's name for the connection of every mirror.
 const WALRECEIVER: &str = "gp_walreceiver";
-/// WarehousePG's name for the slot of every primary.
+/// WarehousePG's name for the replication slot of every primary.
 const SLOT: &str = "internal_wal_replication_slot";
 
 #[derive(Debug, Args)]

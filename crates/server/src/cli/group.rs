@@ -41,7 +41,7 @@ pub(super) struct Group {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Found a group of running nodes with empty directories; once, when the group is new
+    /// Bootstrap a group of running nodes with empty directories; once, when the group is new
     Init,
     /// Show the role and the progress of each node, and what needs attention
     State,
@@ -89,14 +89,14 @@ impl Group {
         let done = match self.verb {
             Verb::State => return print_state(&state, self.json),
             Verb::Init => {
-                plan(format!("found a group of {}", self.peers.join(", ")))?;
+                plan(format!("bootstrap a group of {}", self.peers.join(", ")))?;
                 runtime.block_on(state.init(limit))?;
                 let group = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?.newest;
                 let id = group.group().unwrap_or_default();
                 let members = group.members.join(", ");
                 match state.newest.group() {
-                    None => format!("founded group {id} of {members}"),
-                    Some(_) => format!("group {id} of {members} was founded before"),
+                    None => format!("bootstrapped group {id} of {members}"),
+                    Some(_) => format!("group {id} of {members} was already bootstrapped"),
                 }
             }
             Verb::Switchover { to } => {
@@ -118,9 +118,9 @@ impl Group {
                 ));
             }
             Verb::ForcePrimary { lost, .. } => {
-                plan(format!("found a new generation of the group without [{}]", lost.join(", ")))?;
-                let founded = runtime.block_on(state.force_primary(&lost, limit))?;
-                describe_generation(&founded)
+                plan(format!("force a recovery of the group without [{}]", lost.join(", ")))?;
+                let generation = runtime.block_on(state.force_primary(&lost, limit))?;
+                describe_generation(&generation)
             }
             Verb::AddNode { address, witness, read_replica } => {
                 let kind = if witness {
@@ -205,7 +205,7 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
     };
 
     if state.newest.group().is_none() {
-        let advice = "if they are new, found a group with `outrigger group init`";
+        let advice = "if they are new, bootstrap a group with `outrigger group init`";
         warnings.push(format!("these nodes are empty; {advice}"));
     } else if emptied * 2 >= members.len() {
         warnings.push(format!(
@@ -252,7 +252,7 @@ fn problem(
 
     match report {
         Err(cause) if state.newest.group().is_none() => {
-            Some(format!("does not answer: {cause}; a founding needs every peer, so start it"))
+            Some(format!("does not answer: {cause}; a bootstrap needs every peer, so start it"))
         }
         Err(cause) => Some(format!(
             "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \

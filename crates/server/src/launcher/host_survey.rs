@@ -145,18 +145,19 @@ impl HostSurvey {
         })
     }
 
-    /// Returns whether a later generation than the host's was founded.
+    /// Returns whether a later generation than the host's was started.
     fn is_left_out(&self, host: &Host) -> bool {
         let Some(own) = self.standings.get(&host.name) else { return false };
-        self.standings.values().any(|other| other.latest_founded().is_later_than(own.generation()))
+        self.standings.values().any(|other| other.latest_started().is_later_than(own.generation()))
     }
 
     /// Returns whether the agent of this host starts nothing, and another one shows that it is right
-    /// to wait: a later generation was founded, or is being founded.
+    /// to wait: a later generation was started, or is being started.
     pub(crate) fn must_keep_waiting(&self, host: &Host) -> bool {
         let Some(own) = self.standings.get(&host.name) else { return false };
-        let mut seals = self.standings.values().filter_map(Standing::last_seal);
-        let is_being_replaced = seals.any(|seal| seal.generation.is_later_than(own.generation()));
+        let mut fences = self.standings.values().filter_map(Standing::last_fence);
+        let is_being_replaced =
+            fences.any(|fence| fence.generation.is_later_than(own.generation()));
         self.awaits_witness(host) && (is_being_replaced || self.is_left_out(host))
     }
 
@@ -181,8 +182,8 @@ impl HostSurvey {
         ))
     }
 
-    /// Returns the command that founds a generation without the hosts that do not answer.
-    pub(crate) fn founding_command(&self) -> String {
+    /// Returns the command that forces a recovery without the hosts that do not answer.
+    pub(crate) fn forced_recovery_command(&self) -> String {
         if self.hosts.is_empty() {
             return "`outrigger standby activate --lost HOST,... --cluster FILE.toml`".to_owned();
         }
@@ -226,9 +227,9 @@ impl HostSurvey {
             .collect();
         let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
 
-        let found = self.founding_command();
-        if self.standings.values().any(|standing| standing.last_seal().is_some()) {
-            return Some(format!("the founding of a new generation has not finished: {found}"));
+        let command = self.forced_recovery_command();
+        if self.standings.values().any(|standing| standing.last_fence().is_some()) {
+            return Some(format!("a forced recovery has not finished: {command}"));
         }
 
         if let Some(risk) = self.lone_start_risk() {
@@ -243,7 +244,7 @@ impl HostSurvey {
             return has_catalog.then(|| {
                 format!(
                     "no host with the catalog answers; start the agent of {names}, or if the \
-                     hosts are off for good: {found}"
+                     hosts are off for good: {command}"
                 )
             });
         };
@@ -255,7 +256,7 @@ impl HostSurvey {
         if lost > 0 && left <= all / 2 && !self.has_coordinator_exited() {
             return Some(format!(
                 "a coordinator needs {} of {all} voting agents, and has {left}; start the agents \
-                 of {names}, or if the hosts are off for good: {found}",
+                 of {names}, or if the hosts are off for good: {command}",
                 all / 2 + 1
             ));
         }

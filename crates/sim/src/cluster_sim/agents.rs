@@ -39,8 +39,8 @@ pub(super) struct Host {
     pub(super) has_booted_too_late: bool,
     /// The latest generation and the highest coordinator epoch in it that the agent has obeyed.
     pub(super) highest_obeyed: (ClusterId, u64),
-    /// The latest generation for which its replicas were sealed.
-    pub(super) latest_seal: ClusterId,
+    /// The latest generation for which its replicas were fenced.
+    pub(super) latest_fence: ClusterId,
     pending_requests: BTreeMap<u64, PendingRequest>,
     pub(super) agent_port_closed_until: Micros,
     pub(super) datagrams_closed_until: Micros,
@@ -67,14 +67,14 @@ struct PendingRequest {
     client: Option<Client>,
     /// The generation and the epoch of the coordinator, if the request is one of its orders.
     order: Option<(ClusterId, u64)>,
-    /// Whether the order is of a generation that was founded without this host.
+    /// Whether the order is of a generation that was started without this host.
     is_to_lost_host: bool,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Client {
     Coordinator(AgentClient),
-    Founding(Question),
+    ForcedRecovery(Question),
 }
 
 /// One connection of one coordinator to one start of an agent.
@@ -263,14 +263,14 @@ impl ClusterSim {
                 });
                 Some(AgentInput::DataDirsChecked { op, unusable: unusable.collect() })
             }
-            AgentAction::InspectDataDirs { op, specs, sealed } => {
-                if let Some(seal) = sealed.as_ref().and_then(|standing| standing.last_seal()) {
-                    self.check_seal(host, seal.generation);
+            AgentAction::InspectDataDirs { op, specs, fenced } => {
+                if let Some(fence) = fenced.as_ref().and_then(|standing| standing.last_fence()) {
+                    self.check_fence(host, fence.generation);
                 }
 
-                let delay = self.faults.micros(0..if sealed.is_some() { 200_000 } else { 1_000 });
+                let delay = self.faults.micros(0..if fenced.is_some() { 200_000 } else { 1_000 });
                 self.after_if_agent_runs(delay, host, move |world| {
-                    let data = world.inspect_data_dirs(host, &specs, sealed.as_ref());
+                    let data = world.inspect_data_dirs(host, &specs, fenced.as_ref());
                     world.step_agent(host, AgentInput::DataDirsInspected { op, data });
                 });
                 None
@@ -381,8 +381,10 @@ impl ClusterSim {
             Some(Client::Coordinator(client)) => {
                 self.deliver_agent_response(delay, host, client, response, pending.is_to_lost_host);
             }
-            Some(Client::Founding(question)) => {
-                self.after(delay, move |world| world.answer_founding(question, Ok(response)));
+            Some(Client::ForcedRecovery(question)) => {
+                self.after(delay, move |world| {
+                    world.answer_forced_recovery(question, Ok(response))
+                });
             }
             None => {}
         }

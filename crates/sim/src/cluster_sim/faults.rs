@@ -196,10 +196,10 @@ impl ClusterSim {
         });
     }
 
-    /// Lets the operator found a generation, if the faults last and the cluster exists.
+    /// Lets the operator force a recovery, if the faults last and the cluster exists.
     pub(super) fn want_generation(&mut self) {
         let is_created = self.shards[DATA_SHARDS.start].commits > 0;
-        self.control.founder.is_wanted |= is_created && !self.healed;
+        self.control.recovery_admin.is_wanted |= is_created && !self.healed;
     }
 
     fn block_outgoing(&mut self, host: usize, duration: Duration) {
@@ -255,7 +255,7 @@ impl ClusterSim {
 
     /// Plays a fixed scenario. The standby is isolated, a mirror dies and leaves the in-sync set,
     /// and the coordinator's host fails. The catalog of the standby still lists that mirror as in
-    /// sync, so the operator has to found a generation. Finally the primary dies.
+    /// sync, so the operator has to force a recovery. Finally the primary dies.
     ///
     /// In half of the runs the replicas on other hosts fall silent instead. Then none of them can
     /// tell the standby that its catalog is old.

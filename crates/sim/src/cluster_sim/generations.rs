@@ -1,7 +1,7 @@
-//! The administrator who founds a new generation, as the runbook says: name the hosts that do not
+//! The administrator who forces a recovery, as the runbook says: name the hosts that do not
 //! answer, and repeat the command until it succeeds.
 //!
-//! The production [`ClusterFounding`] decides. The command may die at any step, and a second one
+//! The production [`ClusterRecovery`] decides. The command may die at any step, and a second one
 //! may run at the same time. The named hosts may be off, or cut off and still serving.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use outrigger_cluster::admin::Request;
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, AgentState, Catalog, ClusterFounding, ClusterFoundingError,
-    ClusterRunState, ControlState, DataDirState, Dbid, FoundingAction, FoundingInput,
-    FoundingOptions, FoundingOutcome, FoundingPlan, Host, InstanceSpec,
+    AgentRequest, AgentResponse, AgentState, Catalog, ClusterRecovery, ClusterRecoveryError,
+    ClusterRunState, ControlState, DataDirState, Dbid, ForcedRecoveryAction, ForcedRecoveryInput,
+    ForcedRecoveryOptions, ForcedRecoveryOutcome, ForcedRecoveryPlan, Host, InstanceSpec,
 };
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::Standing;
@@ -25,14 +25,14 @@ use crate::world::{CLUSTER, Exit, instance};
 
 /// How long the command waits for agents, and for the new coordinator.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time in which a founding has to succeed once the faults have ended.
-const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time in which a forced recovery has to succeed once the faults have ended.
+const FORCED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without faults the first attempt may still meet an earlier one, or a host that is starting.
 const MAX_HEALTHY_ATTEMPTS: u32 = 3;
 
 #[derive(Default)]
-pub(super) struct Founder {
-    /// Whether it has decided on a founding that has not succeeded yet.
+pub(super) struct RecoveryAdmin {
+    /// Whether it has decided on a forced recovery that has not succeeded yet.
     pub(super) is_wanted: bool,
     /// Whether the last attempt was refused because a shard has no replica left.
     is_impossible: bool,
@@ -45,13 +45,13 @@ pub(super) struct Founder {
 }
 
 struct Command {
-    founding: ClusterFounding,
-    options: FoundingOptions,
+    recovery: ClusterRecovery,
+    options: ForcedRecoveryOptions,
     /// The host on which it was typed.
     host: usize,
     lost: BTreeSet<usize>,
-    plan: Option<Box<FoundingPlan>>,
-    /// The generation that its seal continues.
+    plan: Option<Box<ForcedRecoveryPlan>>,
+    /// The generation that its fence continues.
     parent: ClusterId,
     /// Counts its steps, so that a late answer belongs to none.
     step: u64,
@@ -66,12 +66,12 @@ pub(super) struct Question {
     index: usize,
 }
 
-/// Returns whether a generation was founded without a host, which knows of no later one.
+/// Returns whether a generation was started without a host, which knows of no later one.
 pub(super) fn was_left_out(standing: &Standing, generation: ClusterId) -> bool {
-    let is_sealed = standing.last_seal().is_some_and(|seal| seal.generation >= generation);
+    let is_fenced = standing.last_fence().is_some_and(|fence| fence.generation >= generation);
     generation.is_later_than(standing.generation())
-        && !standing.latest_founded().is_later_than(generation)
-        && !is_sealed
+        && !standing.latest_started().is_later_than(generation)
+        && !is_fenced
 }
 
 impl ClusterSim {
@@ -89,41 +89,42 @@ impl ClusterSim {
         }
     }
 
-    /// Checks that a host whose logs are about to be read can keep its promise to that founding.
-    pub(super) fn check_seal(&mut self, host: usize, generation: ClusterId) {
+    /// Checks that a host whose logs are about to be read can keep its promise to that forced
+    /// recovery.
+    pub(super) fn check_fence(&mut self, host: usize, generation: ClusterId) {
         if let Some(node) = self.nodes_on(host).into_iter().find(|node| self.is_up(*node)) {
-            self.record_violation(format!("n{node} is sealed while its process runs"));
+            self.record_violation(format!("n{node} is fenced while its process runs"));
         }
 
-        let latest = std::mem::replace(&mut self.control.hosts[host].latest_seal, generation);
+        let latest = std::mem::replace(&mut self.control.hosts[host].latest_fence, generation);
         if latest.is_later_than(generation) {
-            self.record_violation(format!("h{host} is sealed for {generation} after {latest}"));
+            self.record_violation(format!("h{host} is fenced for {generation} after {latest}"));
         }
     }
 
-    /// Begins or repeats a founding if one is due. Returns whether one is wanted.
+    /// Begins or repeats a forced recovery if one is due. Returns whether one is wanted.
     pub(super) fn continue_generation(&mut self) -> bool {
-        let is_unfinished = self.is_founding_unfinished();
-        let founder = &mut self.control.founder;
-        let is_under_way = !founder.commands.is_empty();
-        founder.is_wanted |= is_unfinished && !is_under_way;
-        if !founder.is_wanted || self.now < founder.next_attempt {
-            return founder.is_wanted;
+        let is_unfinished = self.is_forced_recovery_unfinished();
+        let admin = &mut self.control.recovery_admin;
+        let is_under_way = !admin.commands.is_empty();
+        admin.is_wanted |= is_unfinished && !is_under_way;
+        if !admin.is_wanted || self.now < admin.next_attempt {
+            return admin.is_wanted;
         }
 
         if !is_under_way || self.happens(200) {
-            self.stats.double_foundings += u64::from(is_under_way);
-            self.begin_founding();
+            self.stats.double_forced_recoveries += u64::from(is_under_way);
+            self.begin_forced_recovery();
         }
         true
     }
 
-    /// Returns whether a host is sealed, or a coordinator waits for the catalog of its generation.
-    fn is_founding_unfinished(&self) -> bool {
+    /// Returns whether a host is fenced, or a coordinator waits for the catalog of its generation.
+    fn is_forced_recovery_unfinished(&self) -> bool {
         let latest = self.latest_generation();
-        let is_sealed = |host: usize| {
+        let is_fenced = |host: usize| {
             let standing = self.standing_of(host);
-            standing.last_seal().is_some_and(|seal| seal.generation.is_later_than(latest))
+            standing.last_fence().is_some_and(|fence| fence.generation.is_later_than(latest))
         };
 
         let has_catalog = DATA_SHARDS.into_iter().any(|it| self.shards[it].generation == latest);
@@ -131,7 +132,7 @@ impl ClusterSim {
         let is_empty =
             catalog.is_some_and(|it| it.read(|state| state.run_state == ClusterRunState::Creating));
         let mut living = (0..self.host_count).filter(|host| self.control.hosts[*host].is_up);
-        living.any(is_sealed) || (latest != CLUSTER && (is_empty || !has_catalog))
+        living.any(is_fenced) || (latest != CLUSTER && (is_empty || !has_catalog))
     }
 
     pub(super) fn latest_generation(&self) -> ClusterId {
@@ -155,7 +156,7 @@ impl ClusterSim {
 
     /// Types the command on a host with a replica of the catalog, because only those two can have
     /// the coordinator here.
-    fn begin_founding(&mut self) {
+    fn begin_forced_recovery(&mut self) {
         let answers = |from: usize, host: usize| {
             self.control.hosts[host].agent.is_some()
                 && self.can_reach_agent(from, host)
@@ -173,7 +174,7 @@ impl ClusterSim {
         };
         let choices: Vec<_> = seats.into_iter().filter_map(survivors_of).collect();
         let Some((host, survivors)) = self.faults.pick(&choices).cloned() else {
-            self.control.founder.is_impossible = true;
+            self.control.recovery_admin.is_impossible = true;
             return;
         };
 
@@ -186,7 +187,7 @@ impl ClusterSim {
         }
 
         let mut agents = self.cluster_spec().hosts;
-        if !self.control.founder.names_all_agents {
+        if !self.control.recovery_admin.names_all_agents {
             agents = vec![agents.swap_remove(host)];
         }
 
@@ -196,19 +197,19 @@ impl ClusterSim {
             excluded.extend(self.shards[DATA_SHARDS.start].nodes.clone().map(dbid));
         }
 
-        let options = FoundingOptions {
+        let options = ForcedRecoveryOptions {
             excluded,
             agents,
             lost: lost.iter().copied().map(host_name).collect(),
             host: Some(host_name(host)),
-            ..FoundingOptions::default()
+            ..ForcedRecoveryOptions::default()
         };
-        self.trace(|| format!("the operator founds a generation on h{host}, without {lost:?}"));
+        self.trace(|| format!("the operator forces a recovery on h{host}, without {lost:?}"));
 
-        let (founding, action) = self.new_founding(options.clone());
+        let (recovery, action) = self.new_forced_recovery(options.clone());
         let id = self.control.new_id();
         let command = Command {
-            founding,
+            recovery,
             options,
             host,
             lost,
@@ -217,118 +218,127 @@ impl ClusterSim {
             step: 0,
             answers: Vec::new(),
         };
-        let founder = &mut self.control.founder;
-        founder.commands.insert(id, command);
-        founder.healthy_attempts += u32::from(self.healed);
-        self.perform_founding_action(id, action);
+        let admin = &mut self.control.recovery_admin;
+        admin.commands.insert(id, command);
+        admin.healthy_attempts += u32::from(self.healed);
+        self.perform_forced_recovery_action(id, action);
     }
 
-    fn new_founding(&mut self, options: FoundingOptions) -> (ClusterFounding, FoundingAction) {
+    fn new_forced_recovery(
+        &mut self,
+        options: ForcedRecoveryOptions,
+    ) -> (ClusterRecovery, ForcedRecoveryAction) {
         // The clock of an administrator may be wrong.
         let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
-        ClusterFounding::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules)
+        ClusterRecovery::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules)
     }
 
     /// Types a command again, with the options that its refusal has named.
-    fn consent_to(&mut self, id: u64, plan: &FoundingPlan) {
-        let Some(mut command) = self.control.founder.commands.remove(&id) else { return };
+    fn consent_to(&mut self, id: u64, plan: &ForcedRecoveryPlan) {
+        let Some(mut command) = self.control.recovery_admin.commands.remove(&id) else { return };
         if command.plan.is_some() {
-            self.record_violation("a founding asks for consent after its seal");
+            self.record_violation("a forced recovery asks for consent after its fence");
         }
 
         self.stats.consents += 1;
         command.options.accepts_data_loss |= plan.has_stale_content();
         command.options.may_begin_empty.extend(plan.emptied());
-        let (founding, action) = self.new_founding(command.options.clone());
-        self.control.founder.commands.insert(id, Command { founding, ..command });
-        self.perform_founding_action(id, action);
+        let (recovery, action) = self.new_forced_recovery(command.options.clone());
+        self.control.recovery_admin.commands.insert(id, Command { recovery, ..command });
+        self.perform_forced_recovery_action(id, action);
     }
 
-    fn step_founding(&mut self, id: u64, input: FoundingInput) {
-        let dies = self.happens(self.control.plan.faults.kill_founding);
-        let Some(command) = self.control.founder.commands.get_mut(&id) else { return };
+    fn step_forced_recovery(&mut self, id: u64, input: ForcedRecoveryInput) {
+        let dies = self.happens(self.control.plan.faults.kill_forced_recovery);
+        let Some(command) = self.control.recovery_admin.commands.get_mut(&id) else { return };
         if dies {
-            return self.end_founding(id, "it is killed");
+            return self.end_forced_recovery(id, "it is killed");
         }
 
-        match command.founding.step(input) {
-            Ok(action) => self.perform_founding_action(id, action),
-            Err(ClusterFoundingError::NeedsConsent(plan)) => self.consent_to(id, &plan),
+        match command.recovery.step(input) {
+            Ok(action) => self.perform_forced_recovery_action(id, action),
+            Err(ClusterRecoveryError::NeedsConsent(plan)) => self.consent_to(id, &plan),
             Err(error) => {
-                self.control.founder.is_impossible = self.is_hopeless(id, &error);
-                self.control.founder.names_all_agents |=
-                    matches!(error, ClusterFoundingError::NoBackup { .. });
-                self.end_founding(id, &error.to_string());
+                self.control.recovery_admin.is_impossible = self.is_hopeless(id, &error);
+                self.control.recovery_admin.names_all_agents |=
+                    matches!(error, ClusterRecoveryError::NoBackup { .. });
+                self.end_forced_recovery(id, &error.to_string());
             }
         }
     }
 
     /// Returns whether a refusal is right, because no survivor has the files of some shard.
-    fn is_hopeless(&self, id: u64, error: &ClusterFoundingError) -> bool {
-        let lost = &self.control.founder.commands[&id].lost;
+    fn is_hopeless(&self, id: u64, error: &ClusterRecoveryError) -> bool {
+        let lost = &self.control.recovery_admin.commands[&id].lost;
         let is_gone = |shard: ShardId| {
             let mut nodes = (0..self.nodes.len()).filter(|node| self.shard_of(*node).id == shard);
             nodes.all(|node| lost.contains(&self.nodes[node].host) || !self.has_files(node))
         };
 
         match error {
-            ClusterFoundingError::NoPlace { shard } => is_gone(*shard),
+            ClusterRecoveryError::NoPlace { shard } => is_gone(*shard),
             // An agent gets the layout with the order to create its first replica.
-            ClusterFoundingError::NoBackup { .. } | ClusterFoundingError::Incomplete => {
+            ClusterRecoveryError::NoBackup { .. } | ClusterRecoveryError::Incomplete => {
                 self.shards[DATA_SHARDS].iter().all(|shard| is_gone(shard.id))
             }
             _ => false,
         }
     }
 
-    fn end_founding(&mut self, id: u64, reason: &str) {
-        self.trace(|| format!("the founding ends: {reason}"));
-        let founder = &mut self.control.founder;
-        let has_sealed = founder.commands.remove(&id).is_some_and(|it| it.plan.is_some());
-        founder.next_attempt = self.now.plus(Duration::from_millis(300));
-        self.stats.interrupted_foundings += u64::from(has_sealed);
+    fn end_forced_recovery(&mut self, id: u64, reason: &str) {
+        self.trace(|| format!("the forced recovery ends: {reason}"));
+        let admin = &mut self.control.recovery_admin;
+        let has_fenced = admin.commands.remove(&id).is_some_and(|it| it.plan.is_some());
+        admin.next_attempt = self.now.plus(Duration::from_millis(300));
+        self.stats.interrupted_forced_recoveries += u64::from(has_fenced);
 
         // Nothing has changed, so the cluster may have come back by itself.
-        if !has_sealed && !self.healed {
-            self.control.founder.is_wanted = false;
+        if !has_fenced && !self.healed {
+            self.control.recovery_admin.is_wanted = false;
         }
     }
 
-    fn perform_founding_action(&mut self, id: u64, action: FoundingAction) {
+    fn perform_forced_recovery_action(&mut self, id: u64, action: ForcedRecoveryAction) {
         match action {
-            FoundingAction::AskAgents { hosts, request } => self.ask_agents(id, &hosts, &request),
-            FoundingAction::ReadArchive(_) => self.record_violation("the cluster has no archive"),
-            FoundingAction::Confirm(plan) => {
+            ForcedRecoveryAction::AskAgents { hosts, request } => {
+                self.ask_agents(id, &hosts, &request)
+            }
+            ForcedRecoveryAction::ReadArchive(_) => {
+                self.record_violation("the cluster has no archive")
+            }
+            ForcedRecoveryAction::Confirm(plan) => {
                 // Nodes are bound to their hosts here, so no shard can begin on another one.
                 let mut replicas = plan.empty_replicas.iter();
                 if let Some(row) = replicas.find(|row| self.node_of(row.instance).is_none()) {
-                    let error = ClusterFoundingError::NoPlace { shard: row.shard };
-                    self.control.founder.is_impossible = self.is_hopeless(id, &error);
-                    return self.end_founding(id, &error.to_string());
+                    let error = ClusterRecoveryError::NoPlace { shard: row.shard };
+                    self.control.recovery_admin.is_impossible = self.is_hopeless(id, &error);
+                    return self.end_forced_recovery(id, &error.to_string());
                 }
 
                 self.trace(|| format!("the operator confirms {plan:?}"));
-                if let Some(command) = self.control.founder.commands.get_mut(&id) {
+                if let Some(command) = self.control.recovery_admin.commands.get_mut(&id) {
                     command.plan = Some(plan);
                 }
 
                 let delay = self.faults.micros(1_000..800_000);
-                self.after(delay, move |world| world.step_founding(id, FoundingInput::Confirmed));
+                self.after(delay, move |world| {
+                    world.step_forced_recovery(id, ForcedRecoveryInput::Confirmed)
+                });
             }
-            FoundingAction::Restore { request, outcome } => {
-                self.on_generation_founded(id, &outcome);
+            ForcedRecoveryAction::Restore { request, outcome } => {
+                self.on_generation_started(id, &outcome);
                 self.restore_catalog(id, request, self.now.plus(STEP_TIMEOUT));
             }
         }
     }
 
     fn ask_agents(&mut self, id: u64, hosts: &[Host], request: &AgentRequest) {
-        let Some(command) = self.control.founder.commands.get_mut(&id) else { return };
+        let Some(command) = self.control.recovery_admin.commands.get_mut(&id) else { return };
         command.step += 1;
         command.answers = vec![None; hosts.len()];
         let Command { host: from, step, .. } = *command;
-        if let AgentRequest::Seal(seal) = request {
-            command.parent = seal.parent;
+        if let AgentRequest::Fence(fence) = request {
+            command.parent = fence.parent;
         }
 
         for (index, host) in hosts.iter().enumerate() {
@@ -344,37 +354,41 @@ impl ClusterSim {
             let delay = self.network.delay();
             self.after(delay, move |world| {
                 if world.can_reach_agent(from, host) && world.control.hosts[host].agent.is_some() {
-                    world.handle_agent_request(host, Some(Client::Founding(question)), request);
+                    world.handle_agent_request(
+                        host,
+                        Some(Client::ForcedRecovery(question)),
+                        request,
+                    );
                 } else {
-                    world.answer_founding(question, Err("it cannot be reached".to_owned()));
+                    world.answer_forced_recovery(question, Err("it cannot be reached".to_owned()));
                 }
             });
 
             self.after(STEP_TIMEOUT, move |world| {
-                world.answer_founding(question, Err("it does not answer".to_owned()));
+                world.answer_forced_recovery(question, Err("it does not answer".to_owned()));
             });
         }
     }
 
-    pub(super) fn answer_founding(
+    pub(super) fn answer_forced_recovery(
         &mut self,
         question: Question,
         answer: Result<AgentResponse, String>,
     ) {
-        let command = self.control.founder.commands.get_mut(&question.command);
+        let command = self.control.recovery_admin.commands.get_mut(&question.command);
         let Some(command) = command.filter(|command| command.step == question.step) else { return };
         let Some(slot @ None) = command.answers.get_mut(question.index) else { return };
 
         *slot = Some(answer);
         if command.answers.iter().all(Option::is_some) {
             let answers = std::mem::take(&mut command.answers).into_iter().flatten().collect();
-            self.step_founding(question.command, FoundingInput::Answers(answers));
+            self.step_forced_recovery(question.command, ForcedRecoveryInput::Answers(answers));
         }
     }
 
     /// Tells the checkers of the shards, and checks that the plan has named every possible loss.
-    fn on_generation_founded(&mut self, id: u64, outcome: &FoundingOutcome) {
-        let command = self.control.founder.commands.get(&id);
+    fn on_generation_started(&mut self, id: u64, outcome: &ForcedRecoveryOutcome) {
+        let command = self.control.recovery_admin.commands.get(&id);
         let Some(Command { lost, plan: Some(plan), parent, .. }) = command else { return };
         let parent = *parent;
         let lost = lost.clone();
@@ -413,7 +427,7 @@ impl ClusterSim {
 
             self.stats.emptied_shards += u64::from(plan.emptied().contains(&shard_id));
             let lossy_before = self.stats.lossy_generations;
-            self.found_generation(number, plan.generation, config, &survivors);
+            self.start_generation(number, plan.generation, config, &survivors);
             if self.stats.lossy_generations > lossy_before
                 && !plan.at_risk.contains_key(&shard_id)
                 && self.stats.restored_replicas + self.stats.losses == 0
@@ -425,7 +439,8 @@ impl ClusterSim {
 
     /// Gives the new coordinator its catalog as soon as it serves.
     fn restore_catalog(&mut self, id: u64, request: Request, until: Micros) {
-        let Some(Command { plan: Some(plan), .. }) = self.control.founder.commands.get(&id) else {
+        let Some(Command { plan: Some(plan), .. }) = self.control.recovery_admin.commands.get(&id)
+        else {
             return;
         };
 
@@ -434,11 +449,11 @@ impl ClusterSim {
         let catalog = serving.and_then(|node| self.nodes[node].store.catalog());
         match catalog.map(|catalog| catalog.read(|state| state.run_state.is_running())) {
             Some(true) => {
-                self.control.founder.commands.remove(&id);
-                self.control.founder.is_wanted = false;
+                self.control.recovery_admin.commands.remove(&id);
+                self.control.recovery_admin.is_wanted = false;
                 return;
             }
-            _ if self.now >= until => return self.end_founding(id, "no coordinator serves"),
+            _ if self.now >= until => return self.end_forced_recovery(id, "no coordinator serves"),
             Some(false) => self.send_admin_request(&request, RequestKind::Other),
             None => {}
         }
@@ -447,49 +462,49 @@ impl ClusterSim {
         self.after(delay, move |world| world.restore_catalog(id, request, until));
     }
 
-    /// Waits until no founding is left to do. Returns `false` if none is possible.
+    /// Waits until no forced recovery is left to do. Returns `false` if none is possible.
     pub(super) fn finish_generations(&mut self) -> bool {
         let is_settled = |world: &Self| {
-            let founder = &world.control.founder;
-            !founder.is_wanted && founder.commands.is_empty() && !world.is_founding_unfinished()
+            let admin = &world.control.recovery_admin;
+            !admin.is_wanted && admin.commands.is_empty() && !world.is_forced_recovery_unfinished()
         };
         if is_settled(self) {
             return true;
         }
 
         // Hosts and their agents start within this time.
-        self.control.founder.next_attempt = self.now.plus(Duration::from_secs(2));
+        self.control.recovery_admin.next_attempt = self.now.plus(Duration::from_secs(2));
         self.run_for(Duration::from_secs(2));
 
-        let deadline = self.now.plus(FOUNDING_TIMEOUT);
-        self.control.founder.healthy_attempts = 0;
-        self.control.founder.is_impossible = false;
+        let deadline = self.now.plus(FORCED_RECOVERY_TIMEOUT);
+        self.control.recovery_admin.healthy_attempts = 0;
+        self.control.recovery_admin.is_impossible = false;
         while !is_settled(self) && self.violation.is_none() {
-            let Founder { is_impossible, healthy_attempts, .. } = self.control.founder;
+            let RecoveryAdmin { is_impossible, healthy_attempts, .. } = self.control.recovery_admin;
             if is_impossible {
                 return false;
             }
             if healthy_attempts > MAX_HEALTHY_ATTEMPTS || self.now > deadline {
-                self.record_violation("no generation is founded, although the faults have ended");
+                self.record_violation("no generation is started, although the faults have ended");
             }
             self.run_for(Duration::from_millis(100));
         }
         true
     }
 
-    /// Reads the directories of a host as its agent does, and seals them if a standing says so.
+    /// Reads the directories of a host as its agent does, and fences them if a standing says so.
     pub(super) fn inspect_data_dirs(
         &mut self,
         host: usize,
         specs: &[(Dbid, InstanceSpec)],
-        sealed: Option<&Standing>,
+        fenced: Option<&Standing>,
     ) -> Vec<(Dbid, DataDirState)> {
         let mut nodes = self.nodes_on(host);
         nodes.retain(|node| specs.iter().any(|(wanted, _)| *wanted == dbid(*node)));
-        nodes.into_iter().map(|node| (dbid(node), self.inspect_data_dir(node, sealed))).collect()
+        nodes.into_iter().map(|node| (dbid(node), self.inspect_data_dir(node, fenced))).collect()
     }
 
-    fn inspect_data_dir(&mut self, node: usize, sealed: Option<&Standing>) -> DataDirState {
+    fn inspect_data_dir(&mut self, node: usize, fenced: Option<&Standing>) -> DataDirState {
         if self.control.instances[node].is_partly_rebuilt {
             return DataDirState::Unreadable { reason: "it is only partly rebuilt".to_owned() };
         }
@@ -508,7 +523,7 @@ impl ClusterSim {
             last_upload: None,
         };
 
-        match (sealed, self.nodes[node].store.catalog_slots()) {
+        match (fenced, self.nodes[node].store.catalog_slots()) {
             (_, Some(mut slots)) => {
                 state.catalog_checkpoint = Catalog::read_checkpoint(&mut slots).unwrap_or_default();
             }
@@ -516,7 +531,7 @@ impl ClusterSim {
             (Some(_), _) if self.is_up(node) => {
                 return DataDirState::Unreadable { reason: "it is locked".to_owned() };
             }
-            (Some(standing), None) => match self.seal_files(node, standing) {
+            (Some(standing), None) => match self.fence_files(node, standing) {
                 Ok(report) => {
                     self.move_to_parent(node, standing, report.generation);
                     state.identity.cluster = report.generation;
@@ -528,17 +543,18 @@ impl ClusterSim {
         DataDirState::Replica(Box::new(state))
     }
 
-    /// Lets the parent of a founding judge a replica that it has inherited, but never started.
-    /// `label` is the id that the seal has left in its control file.
+    /// Lets the parent of a forced recovery judge a replica that it has inherited, but never
+    /// started. `label` is the id that the fence has left in its control file.
     fn move_to_parent(&mut self, node: usize, standing: &Standing, label: ClusterId) {
-        let Some(seal) = standing.last_seal() else { return };
-        let is_of_parent = label == seal.generation && !seal.adopted.contains_key(&instance(node));
+        let Some(fence) = standing.last_fence() else { return };
+        let is_of_parent =
+            label == fence.generation && !fence.adopted.contains_key(&instance(node));
 
-        // The checker does not know a generation whose founding was interrupted.
-        let is_known = self.has_shard(seal.parent, self.nodes[node].shard);
-        if is_of_parent && is_known && seal.parent.is_later_than(self.nodes[node].identity.cluster)
+        // The checker does not know a generation whose forced recovery was interrupted.
+        let is_known = self.has_shard(fence.parent, self.nodes[node].shard);
+        if is_of_parent && is_known && fence.parent.is_later_than(self.nodes[node].identity.cluster)
         {
-            self.move_to_generation(node, seal.parent);
+            self.move_to_generation(node, fence.parent);
         }
     }
 
@@ -558,7 +574,7 @@ impl ClusterSim {
             return Err(Exit::Killed);
         }
 
-        // A founding that follows at once may find logs of two generations.
+        // A forced recovery that follows at once may find logs of two generations.
         if self.happens(300) {
             self.want_generation();
         }

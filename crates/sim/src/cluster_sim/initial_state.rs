@@ -11,7 +11,7 @@ use outrigger_wal::ShardId;
 
 use super::agents::{Host, agent_address, host_name};
 use super::faults::StaleStandby;
-use super::generations::Founder;
+use super::generations::RecoveryAdmin;
 use super::instances::{Instance, dbid};
 use super::operator::Operator;
 use super::rows::key_value_store;
@@ -30,7 +30,7 @@ impl ClusterSim {
             hosts: (0..hosts).map(|_| Host::new()).collect(),
             instances: Vec::new(),
             operator: Operator::default(),
-            founder: Founder::default(),
+            recovery_admin: RecoveryAdmin::default(),
             catalog_ends: BTreeMap::new(),
             epoch_owners: BTreeMap::new(),
             stale_standby: StaleStandby::Waiting,

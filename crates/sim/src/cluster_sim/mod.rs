@@ -33,7 +33,7 @@ use outrigger_wal::{ClusterId, Lsn};
 
 use self::agents::Host;
 use self::faults::StaleStandby;
-use self::generations::Founder;
+use self::generations::RecoveryAdmin;
 use self::instances::Instance;
 use self::operator::Operator;
 pub use self::plan::{Bug, ClusterFaults, ClusterPlan};
@@ -67,7 +67,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
 
     world.heal();
     if !world.finish_generations() {
-        world.record_violation("no generation can be founded, although all hosts run");
+        world.record_violation("no generation can be started, although all hosts run");
     }
 
     world.converge();
@@ -85,7 +85,7 @@ struct Cluster {
     /// The instance of each node, by the node's number.
     instances: Vec<Instance>,
     operator: Operator,
-    founder: Founder,
+    recovery_admin: RecoveryAdmin,
     /// By generation: the highest applied LSN of any catalog replica.
     catalog_ends: BTreeMap<ClusterId, Lsn>,
     /// By generation and coordinator epoch: the node that appended records in it.

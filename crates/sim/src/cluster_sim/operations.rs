@@ -88,7 +88,7 @@ impl ClusterSim {
         let mut configs = shard.history.iter();
         let is_replaced = configs.any(|recorded| recorded.config.is_member(instance(SPARE_NODE)));
 
-        // A founding keeps a removal that the earlier generation has begun.
+        // A forced recovery keeps a removal that the earlier generation has begun.
         let was_listed = shard.history.iter().any(|it| it.config.replica(instance(node)).is_some());
         if shard.config.is_member(instance(node))
             || !(is_replaced || node == SPARE_NODE || !was_listed)

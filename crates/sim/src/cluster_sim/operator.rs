@@ -127,8 +127,8 @@ impl ClusterSim {
                 self.accept_certain_losses();
             }
 
-            // A move whose old mirror has become primary asks for a switchover. After a founding,
-            // any of the three replicas may be the one that waits.
+            // A move whose old mirror has become primary asks for a switchover. After a forced
+            // recovery, any of the three replicas may be the one that waits.
             let stuck = self.shards.iter().find(|shard| {
                 let config = &shard.config;
                 let mut displaced = shard.nodes.clone().map(|it| config.displaced_by(instance(it)));
@@ -369,7 +369,7 @@ impl ClusterSim {
         self.stats.stale_coordinators += u64::from(reason == DenialReason::DataLoss);
 
         let is_advised = matches!(reason, DenialReason::DataLoss | DenialReason::NoMajority);
-        if is_advised && self.happens(self.control.plan.faults.found_generation) {
+        if is_advised && self.happens(self.control.plan.faults.force_recovery) {
             self.want_generation();
         }
     }

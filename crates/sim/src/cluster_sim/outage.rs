@@ -1,5 +1,5 @@
 //! The phase in which one host of a cluster stays dead, the disk of a voter may be slow, and the
-//! rest must commit. If that takes a new generation, the operator founds one.
+//! rest must commit. If that takes a new generation, the operator starts one.
 
 use std::time::Duration;
 
@@ -33,10 +33,11 @@ impl ClusterSim {
         self.cut_host_power(host, Duration::ZERO);
         self.heal();
 
-        // A founding that is under way may leave the cluster without the dead host, or depend on it.
+        // A forced recovery that is under way may leave the cluster without the dead host, or
+        // depend on it.
         let mut can_go_on = self.finish_generations();
         if can_go_on && !self.can_have_coordinator() {
-            self.control.founder.is_wanted = true;
+            self.control.recovery_admin.is_wanted = true;
             can_go_on = self.finish_generations();
         }
 

@@ -93,11 +93,11 @@ pub struct ClusterFaults {
     pub duplicate_process: u32,
     /// Takes the snapshot of an agent or a replica, or restores it.
     pub snapshot: u32,
-    /// Takes some hosts from the others, who then found a generation.
+    /// Takes some hosts from the others, who then start a generation.
     pub lose_hosts: u32,
-    /// Kills the command that founds a generation, drawn at each of its steps.
-    pub kill_founding: u32,
-    /// Excludes all replicas of a shard, so that it begins empty; drawn at each founding.
+    /// Kills the command that forces a recovery, drawn at each of its steps.
+    pub kill_forced_recovery: u32,
+    /// Excludes all replicas of a shard, so that it begins empty; drawn at each forced recovery.
     pub exclude_shard: u32,
 
     // The operator draws the rest at each of its checks.
@@ -105,8 +105,8 @@ pub struct ClusterFaults {
     pub admin_requests: u32,
     /// Activates the standby although the coordinator is healthy.
     pub activate_standby: u32,
-    /// Founds a generation, drawn whenever an activation is refused.
-    pub found_generation: u32,
+    /// Forces a recovery, drawn whenever an activation is refused.
+    pub force_recovery: u32,
     /// Accepts a loss while a replica with all commits is unavailable (S10).
     pub accept_loss: u32,
     /// Gives a host a vote, or takes it.
@@ -171,7 +171,7 @@ impl ClusterPlan {
                 kill_rebuild: rng.rate(600, 200..800),
                 kill_agent_saving: rng.rate(250, 5..40),
                 late_order: rng.rate(500, 20..300),
-                kill_founding: rng.rate(500, 30..200),
+                kill_forced_recovery: rng.rate(500, 30..200),
                 exclude_shard: if seed % 4 == 3 { 400 } else { 0 },
                 ..ClusterFaults::default()
             },
@@ -195,7 +195,7 @@ impl ClusterPlan {
 
         // The scenarios have no periodic faults, which would end them early.
         if rng.chance_per_mille(70) {
-            plan.faults.found_generation = 1_000;
+            plan.faults.force_recovery = 1_000;
             plan.faults.admin_requests = 30;
             plan.auto_rejoin_millis = None;
             plan.takeover_millis = None;
@@ -267,7 +267,7 @@ impl ClusterPlan {
             lose_hosts: rng.rate(200, 4..20),
             admin_requests: rng.rate(600, 10..60),
             activate_standby: rng.rate(400, 3..20),
-            found_generation: rng.rate(300, 200..900),
+            force_recovery: rng.rate(300, 200..900),
             accept_loss: rng.rate(400, 100..700),
             move_vote: rng.rate(300, 100..500),
             rename_host: if self.world.seed % 8 == 5 { 30 } else { 0 },

@@ -106,7 +106,7 @@ impl ClusterSim {
             other.promised() == current.promised() && other.accepted() == current.accepted()
         };
 
-        // An agent that forgets a seal counts as a lost host, which is another fault.
+        // An agent that forgets a fence counts as a lost host, which is another fault.
         let standing = self.standing_of(*host);
         let is_same_generation = standing.is_active() && standing.generation() == vote.cluster();
         is_same_generation
@@ -185,9 +185,10 @@ impl ClusterSim {
             })
             .any(|floor| floor.epoch == shadow.epoch && floor.lsn > shadow.durable);
 
-        // An accepted loss or a founding gives up the commits or the floors that this relies on.
+        // An accepted loss or a forced recovery gives up the commits or the floors that this relies
+        // on.
         let may_lose = faults.accept_loss > 0
-            || faults.found_generation > 0
+            || faults.force_recovery > 0
             || faults.lose_hosts > 0
             || self.control.plan.hides_expansion;
         if may_lose || !is_below_floor || shard.config.members().count() < 2 {

@@ -90,7 +90,7 @@ impl ClusterSim {
         }
     }
 
-    /// Lets a started agent with a vote find out whether a generation was founded without it.
+    /// Lets a started agent with a vote find out whether a generation was started without it.
     fn ask_witnesses(&mut self, host: usize) {
         let Host { agent: Some(agent), voter: Some(voter), .. } = &self.control.hosts[host] else {
             return;

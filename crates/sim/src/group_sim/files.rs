@@ -94,7 +94,7 @@ impl GroupSim {
         self.control.nodes[node].standing = None;
 
         if self.shards[0].history.is_empty() {
-            self.stats.foundings += 1;
+            self.stats.bootstraps += 1;
             self.record_config(0, first.epoch.number, first);
         }
         self.on_vote_used(node, Ok(()));
@@ -109,18 +109,19 @@ impl GroupSim {
 
         let report = match self.control.nodes[node].damage {
             Some(Damage::Unreadable(kind)) => Err(Error::new(kind, "simulated damage")),
-            _ => self.seal_files(node, &standing).map_err(Error::from),
+            _ => self.fence_files(node, &standing).map_err(Error::from),
         };
 
-        // A log that the founding has read once stays promised, even if a second seal excludes it.
-        let read = &self.nodes[node].sealed_logs;
+        // A log that the forced recovery has read once stays promised, even if a second fence
+        // excludes it.
+        let read = &self.nodes[node].fenced_logs;
         let is_read = report.is_ok()
-            && standing.last_seal().is_some_and(|seal| read.contains_key(&seal.generation));
-        let sealed = &mut self.control.founder.sealed;
-        sealed.remove(&node);
-        sealed.extend(is_read.then_some(node));
+            && standing.last_fence().is_some_and(|fence| read.contains_key(&fence.generation));
+        let fenced = &mut self.control.recovery_admin.fenced;
+        fenced.remove(&node);
+        fenced.extend(is_read.then_some(node));
         self.step_node(node, Input::LogRead(report));
-        self.interrupt_founding(node);
+        self.interrupt_forced_recovery(node);
     }
 
     fn admit(&mut self, node: usize, from: &[String]) -> Result<(), Error> {

@@ -16,24 +16,24 @@ use super::questions::Caller;
 use super::{Group, GroupSim};
 use crate::world::{CLUSTER, ControlPlane, NodeState, instance};
 
-/// How long the administrator waits for an answer, or lets a node stay sealed.
+/// How long the administrator waits for an answer, or lets a node stay fenced.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The time in which a founding has to succeed once the faults have ended.
-const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time in which a forced recovery has to succeed once the faults have ended.
+const FORCED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Without faults the first attempt may still meet an earlier one, or a node that is starting.
 const MAX_HEALTHY_ATTEMPTS: u32 = 3;
 
 #[derive(Default)]
-pub(super) struct Founder {
-    /// Whether it has decided on a founding that has not succeeded yet.
+pub(super) struct RecoveryAdmin {
+    /// Whether it has decided on a forced recovery that has not succeeded yet.
     pub(super) is_wanted: bool,
     /// The nonce of the request that it waits for, and until when.
     asked: Option<(u128, Micros)>,
     next_attempt: Micros,
     healthy_attempts: u32,
-    /// The nodes whose logs were read for the last seal that they got.
-    pub(super) sealed: BTreeSet<usize>,
-    sealed_since: Option<Micros>,
+    /// The nodes whose logs were read for the last fence that they got.
+    pub(super) fenced: BTreeSet<usize>,
+    fenced_since: Option<Micros>,
     /// The returning nodes that have kept their files, and are to be removed.
     given_up: BTreeSet<usize>,
     /// The lost nodes that were taken back as witnesses, with their old files.
@@ -55,10 +55,10 @@ impl GroupSim {
         }
 
         let delay = self.faults.micros(0..1_500_000);
-        self.after(delay, |world| world.control.founder.is_wanted |= !world.healed);
+        self.after(delay, |world| world.control.recovery_admin.is_wanted |= !world.healed);
     }
 
-    /// Cuts one mirror off from a group that has converged, and founds a generation on it while the
+    /// Cuts one mirror off from a group that has converged, and starts a generation on it while the
     /// others go on committing. They must keep those commits when they return.
     ///
     /// In some runs a primary that was just deposed survives too. Its log may be the longer one,
@@ -79,7 +79,8 @@ impl GroupSim {
 
         let duration = self.faults.micros(3_000_000..5_000_000);
         if let Some(deposed) = deposed {
-            // The founding comes before the two can hold an election, which would level their logs.
+            // The forced recovery comes before the two can hold an election, which would level
+            // their logs.
             self.cut_off(&[survivor, deposed], duration);
             self.slow_down_voter(deposed, Duration::from_millis(800), duration / 2);
         } else {
@@ -123,22 +124,23 @@ impl GroupSim {
         }
     }
 
-    /// Begins or repeats a founding if one is due. Returns whether one is wanted.
+    /// Begins or repeats a forced recovery if one is due. Returns whether one is wanted.
     pub(super) fn continue_generation(&mut self) -> bool {
-        let is_sealed =
+        let is_fenced =
             self.present_nodes().any(|node| self.waits_for(node, WaitingFor::Generation));
         let now = self.now;
-        let founder = &mut self.control.founder;
-        founder.sealed_since = is_sealed.then(|| founder.sealed_since.unwrap_or(now));
-        founder.is_wanted |= founder.sealed_since.is_some_and(|since| now.since(since) > PATIENCE);
-        founder.asked.take_if(|(_, until)| *until < now);
+        let admin = &mut self.control.recovery_admin;
+        admin.fenced_since = is_fenced.then(|| admin.fenced_since.unwrap_or(now));
+        admin.is_wanted |= admin.fenced_since.is_some_and(|since| now.since(since) > PATIENCE);
+        admin.asked.take_if(|(_, until)| *until < now);
 
-        let is_under_way = founder.asked.is_some();
-        if !founder.is_wanted || now < founder.next_attempt {
-            return founder.is_wanted;
+        let is_under_way = admin.asked.is_some();
+        if !admin.is_wanted || now < admin.next_attempt {
+            return admin.is_wanted;
         }
 
-        // A second founding ends the first, so it has to be rare for any to succeed under faults.
+        // A second forced recovery ends the first, so it has to be rare for any to succeed under
+        // faults.
         if is_under_way && !self.happens(100) {
             return true;
         }
@@ -156,7 +158,7 @@ impl GroupSim {
                 && (world.generation_of(node) == Some(latest) || !has_latest)
         });
         if let Some(node) = node {
-            self.stats.double_foundings += u64::from(is_under_way);
+            self.stats.double_forced_recoveries += u64::from(is_under_way);
             self.force_primary(node);
         }
         true
@@ -182,69 +184,69 @@ impl GroupSim {
         lost.retain(|address| !survives(address));
 
         let nonce = self.rng.u128();
-        let founder = &mut self.control.founder;
-        founder.asked = Some((nonce, self.now.plus(PATIENCE)));
-        founder.healthy_attempts += u32::from(self.healed);
+        let admin = &mut self.control.recovery_admin;
+        admin.asked = Some((nonce, self.now.plus(PATIENCE)));
+        admin.healthy_attempts += u32::from(self.healed);
         self.control.change = None;
 
         // The clock of an administrator may be wrong.
         let unix_seconds = self.now.0 / 1_000_000 + self.faults.below(3);
         let request = ForceRequest { lost, unix_seconds, nonce };
-        self.request(node, Request::ForcePrimary(request), Caller::Founder(nonce));
+        self.request(node, Request::ForcePrimary(request), Caller::RecoveryAdmin(nonce));
     }
 
-    /// Sometimes kills a node soon after its seal. A founding is so short that the faults which
-    /// come at random times seldom hit one.
-    pub(super) fn interrupt_founding(&mut self, sealed: usize) {
-        let Some(id) = self.running(sealed) else { return };
+    /// Sometimes kills a node soon after its fence. A forced recovery is so short that the faults
+    /// which come at random times seldom hit one.
+    pub(super) fn interrupt_forced_recovery(&mut self, fenced: usize) {
+        let Some(id) = self.running(fenced) else { return };
         if self.happens(400) {
             let delay = self.faults.micros(0..30_000);
             self.after_in_node(delay, id, move |world| {
                 if !world.healed {
-                    world.kill(sealed);
+                    world.kill(fenced);
                 }
             });
         }
     }
 
     pub(super) fn on_force_answered(&mut self, nonce: u128, response: Option<Response>) {
-        self.trace(|| format!("a node answers the founding: {response:?}"));
-        let founder = &mut self.control.founder;
-        if founder.asked.take_if(|(asked, _)| *asked == nonce).is_none() {
+        self.trace(|| format!("a node answers the forced recovery: {response:?}"));
+        let admin = &mut self.control.recovery_admin;
+        if admin.asked.take_if(|(asked, _)| *asked == nonce).is_none() {
             return;
         }
 
-        founder.next_attempt = self.now.plus(Duration::from_millis(300));
+        admin.next_attempt = self.now.plus(Duration::from_millis(300));
         match response {
-            Some(Response::Forced(_)) => founder.is_wanted = false,
+            Some(Response::Forced(_)) => admin.is_wanted = false,
             Some(Response::Refused(_)) => {}
-            _ => self.stats.interrupted_foundings += 1,
+            _ => self.stats.interrupted_forced_recoveries += 1,
         }
     }
 
-    /// Notes a new vote, which founds its generation if it is the first one.
-    pub(super) fn on_vote_created(&mut self, founder: usize, vote: &Acceptor) {
+    /// Notes a new vote, which starts its generation if it is the first one.
+    pub(super) fn on_vote_created(&mut self, voter: usize, vote: &Acceptor) {
         let generation = vote.cluster();
         if self.shard_in(0, generation).generation == generation {
             return;
         }
 
-        let was_sealed = |node: &usize| {
+        let was_fenced = |node: &usize| {
             let standing = self.control.nodes[*node].standing.as_ref();
             standing.is_some_and(|standing| standing.is_of(generation))
         };
-        let survivors = self.present_nodes().filter(was_sealed);
+        let survivors = self.present_nodes().filter(was_fenced);
         let survivors: Vec<_> =
-            survivors.filter(|node| self.control.founder.sealed.contains(node)).collect();
+            survivors.filter(|node| self.control.recovery_admin.fenced.contains(node)).collect();
 
         let is_running_lost = |node: &usize| {
-            self.core(*node).is_some() && self.generation_of(*node) == self.generation_of(founder)
+            self.core(*node).is_some() && self.generation_of(*node) == self.generation_of(voter)
         };
         self.stats.running_lost_hosts +=
             self.present_nodes().filter(is_running_lost).count() as u64;
         self.stats.generations += 1;
         self.control.change = None;
-        self.found_generation(0, generation, vote.accepted().config.clone(), &survivors);
+        self.start_generation(0, generation, vote.accepted().config.clone(), &survivors);
     }
 
     /// Returns the removal of a node that was given up, or else the addition of one that the latest
@@ -252,7 +254,7 @@ impl GroupSim {
     pub(super) fn next_return(&self) -> Option<MemberChange> {
         let members = self.newest_value(self.present_nodes()).map(RegisterValue::members)?;
         let is_listed = |node: &&usize| members.contains(&self.control.nodes[**node].address);
-        if let Some(&node) = self.control.founder.given_up.iter().find(is_listed) {
+        if let Some(&node) = self.control.recovery_admin.given_up.iter().find(is_listed) {
             return Some(MemberChange::Remove { node });
         }
 
@@ -264,7 +266,7 @@ impl GroupSim {
 
         let lacks_replica = |node: &usize| {
             self.healed
-                && self.control.founder.returned_witnesses.contains(node)
+                && self.control.recovery_admin.returned_witnesses.contains(node)
                 && self.shards[0].config.replica(instance(*node)).is_none()
         };
 
@@ -277,41 +279,42 @@ impl GroupSim {
     pub(super) fn on_only_copy(&mut self, node: usize) {
         self.kill(node);
         self.nodes[node].state = NodeState::Absent;
-        self.control.founder.given_up.insert(node);
+        self.control.recovery_admin.given_up.insert(node);
         self.control.change = Some(MemberChange::Remove { node });
     }
 
-    /// Ends the faults, and founds generations until the group has enough members to go on.
+    /// Ends the faults, and starts generations until the group has enough members to go on.
     pub(super) fn finish_generations(&mut self) {
         let is_settled = |world: &Self| {
-            let founder = &world.control.founder;
-            !founder.is_wanted && founder.asked.is_none() && founder.sealed_since.is_none()
+            let admin = &world.control.recovery_admin;
+            !admin.is_wanted && admin.asked.is_none() && admin.fenced_since.is_none()
         };
-        if is_settled(self) && self.stats.seals == 0 {
+        if is_settled(self) && self.stats.fences == 0 {
             return;
         }
 
         // Nodes start, and failed ones are restarted, within this time.
         self.heal();
-        self.control.founder.next_attempt = self.now.plus(Duration::from_secs(1));
+        self.control.recovery_admin.next_attempt = self.now.plus(Duration::from_secs(1));
         self.run_for(Duration::from_secs(1));
 
-        self.control.founder.healthy_attempts = 0;
-        self.control.founder.is_wanted |=
+        self.control.recovery_admin.healthy_attempts = 0;
+        self.control.recovery_admin.is_wanted |=
             !self.has_live_majority() || !Group::must_progress(self, 0);
-        self.run_while(FOUNDING_TIMEOUT, |world| {
+        self.run_while(FORCED_RECOVERY_TIMEOUT, |world| {
             !is_settled(world) && world.has_readable_replica()
         });
 
-        let attempts = self.control.founder.healthy_attempts;
+        let attempts = self.control.recovery_admin.healthy_attempts;
         if self.has_readable_replica() && (!is_settled(self) || attempts > MAX_HEALTHY_ATTEMPTS) {
             self.record_violation(format!(
-                "{attempts} attempts found no generation, without faults"
+                "{attempts} attempts started no generation, without faults"
             ));
         }
     }
 
-    /// Returns whether a member of the latest generation has files that a founding can go on with.
+    /// Returns whether a member of the latest generation has files that a forced recovery can go on
+    /// with.
     pub(super) fn has_readable_replica(&self) -> bool {
         let config = self.newest_config();
         self.present_nodes().any(|node| {

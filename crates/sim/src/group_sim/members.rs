@@ -1,4 +1,4 @@
-//! The administrator of a group, who founds it and then changes its members, one at a time.
+//! The administrator of a group, who bootstraps it and then changes its members, one at a time.
 //!
 //! The administrator only starts nodes and makes requests. A node that replaces a member or has
 //! moved asks the primary by itself.
@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_node::node_core::{self, FoundingTerms, Request};
+use outrigger_node::node_core::{self, BootstrapTerms, Request};
 use outrigger_replica::Role;
 use outrigger_replica::voters::{MemberKind, MemberStep, NodeIdentity, admit_member};
 
@@ -38,7 +38,7 @@ pub(super) enum MemberChange {
 impl GroupSim {
     pub(super) fn administer(&mut self) {
         self.after(Duration::from_millis(50), Self::administer);
-        if !self.is_founded() {
+        if !self.is_bootstrapped() {
             let node = self.random_node();
             return self.ask_as_administrator(node, Request::Init);
         }
@@ -51,7 +51,7 @@ impl GroupSim {
             self.control.change = self.next_return();
             if let Some(MemberChange::Add { node, kind }) = &mut self.control.change
                 && self.faults.chance_per_mille(200)
-                && self.control.founder.returned_witnesses.insert(*node)
+                && self.control.recovery_admin.returned_witnesses.insert(*node)
             {
                 *kind = MemberKind::Witness;
             }
@@ -189,9 +189,9 @@ impl GroupSim {
 
         let is_learning =
             matches!(config.kind(identity.instance), Some(ReplicaKind::Learner { .. }));
-        let terms = FoundingTerms {
+        let terms = BootstrapTerms {
             min_in_sync: self.control.plan.min_in_sync,
-            ..FoundingTerms::default()
+            ..BootstrapTerms::default()
         };
         Some(
             admit_member(&value, &identity, added, terms.pair_setting()) == MemberStep::Done

@@ -2,8 +2,8 @@
 //! no coordinator.
 //!
 //! Each node is the production `NodeCore` with the production voter. A run starts with empty nodes,
-//! so they found their group under faults too. Only I/O is simulated: the questions between nodes,
-//! and the work on their files.
+//! so they bootstrap their group under faults too. Only I/O is simulated: the questions between
+//! nodes, and the work on their files.
 
 mod damage;
 mod distant_failover;
@@ -21,13 +21,13 @@ mod slow_stores;
 use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
-use outrigger_node::Divergence;
+use outrigger_node::StateMismatch;
 use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request, set_group_times};
 use outrigger_replica::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
 use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
 use outrigger_wal::{ClusterId, Lsn};
 
-use self::generations::Founder;
+use self::generations::RecoveryAdmin;
 use self::members::MemberChange;
 use self::process::{GroupNode, THREAD_HOP};
 use self::questions::Caller;
@@ -39,8 +39,8 @@ use crate::world::{
 
 pub(crate) use self::ordinary::run_ordinary;
 
-/// The time in which nodes have to found their group once the faults have ended.
-const FOUNDING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which nodes have to bootstrap their group once the faults have ended.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of nodes that can be added to a group in one run.
 const SPARE_NODES: usize = 3;
 
@@ -60,7 +60,7 @@ pub(crate) struct GroupPlan {
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct NodesPlan {
     /// The number of nodes at the beginning. [`Plan::replicas`] of them hold the data.
-    founders: usize,
+    initial_members: usize,
     /// The number of empty nodes that can be started later.
     spares: usize,
     min_in_sync: Option<u8>,
@@ -76,11 +76,11 @@ pub(crate) struct NodesPlan {
     vote_error_per_mille: u32,
     /// That the state or the log of a node is damaged, for each tick.
     damage_per_mille: u32,
-    /// That some nodes are lost and the others found a generation, for each tick.
+    /// That some nodes are lost and the others start a generation, for each tick.
     loss_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
     has_rollback: bool,
-    /// Whether one node founds a generation beside the running others at the end of the run.
+    /// Whether one node starts a generation beside the running others at the end of the run.
     has_split: bool,
     /// Whether each start of a node is an upgrade or a rollback of its program.
     has_upgrades: bool,
@@ -102,24 +102,24 @@ impl GroupPlan {
             world.core.slots.max_bytes = 0;
         }
 
-        let founders = [3, 3, 3, 4, 5][rng.index(5)];
+        let initial_members = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
         let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
 
-        world.replicas = world.replicas.min(founders);
+        world.replicas = world.replicas.min(initial_members);
         let mut min_in_sync = Some(match world.min_in_sync {
             MinInSync::One => 1,
             MinInSync::Two => 2,
         });
         if rng.fork("floor").chance_per_mille(600) {
-            world.replicas = founders;
+            world.replicas = initial_members;
             min_in_sync = None;
         }
 
         let change_per_mille = [0, 30, 100, 400][rng.index(4)];
         let nodes = NodesPlan {
-            founders,
+            initial_members,
             spares: if change_per_mille > 0 { SPARE_NODES } else { 0 },
             min_in_sync,
             takeover,
@@ -150,14 +150,14 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     }
 
     world.run_with_faults(Duration::from_millis(20));
-    world.finish_founding();
+    world.finish_bootstrap();
     world.finish_generations();
     let primary = world.node_of(world.newest_config().primary);
     world.survive_dead_nodes(primary, GroupSim::has_live_majority);
     world.heal();
     world.converge();
     if !Group::must_converge(&world) {
-        world.control.founder.is_wanted = true;
+        world.control.recovery_admin.is_wanted = true;
         world.finish_generations();
         world.converge();
     }
@@ -193,7 +193,7 @@ struct Group {
     /// The nodes that were ever part of the group.
     nodes: Vec<GroupNode>,
     change: Option<MemberChange>,
-    founder: Founder,
+    recovery_admin: RecoveryAdmin,
     plan: NodesPlan,
     /// Stands for the LSN of the latest comparison of the states.
     compared_at: Lsn,
@@ -217,7 +217,7 @@ impl ControlPlane for Group {
         if world.happens(world.plan.faults.switchover) {
             world.switch_over();
         }
-        if world.is_founded() && world.happens(world.control.plan.loss_per_mille) {
+        if world.is_bootstrapped() && world.happens(world.control.plan.loss_per_mille) {
             world.lose_nodes();
         }
         world.inject_damage();
@@ -327,10 +327,11 @@ impl Voters for Group {
 impl GroupSim {
     /// Creates empty nodes. The spare ones are absent.
     fn new(GroupPlan { world, nodes: plan }: GroupPlan) -> Self {
-        let all_nodes = plan.founders + plan.spares;
-        let nodes = (0..plan.founders).map(|node| GroupNode::empty(first_address(node))).collect();
-        let founder = Founder::default();
-        let group = Group { nodes, change: None, founder, plan, compared_at: Lsn::ZERO };
+        let all_nodes = plan.initial_members + plan.spares;
+        let nodes =
+            (0..plan.initial_members).map(|node| GroupNode::empty(first_address(node))).collect();
+        let recovery_admin = RecoveryAdmin::default();
+        let group = Group { nodes, change: None, recovery_admin, plan, compared_at: Lsn::ZERO };
 
         let mut world = Self::empty(world, all_nodes + 1, group);
         world.add_shard(SHARD, 0..all_nodes);
@@ -340,21 +341,21 @@ impl GroupSim {
             let in_sync = false;
             world.create_files(node, in_sync);
         }
-        for spare in &mut world.nodes[plan.founders..] {
+        for spare in &mut world.nodes[plan.initial_members..] {
             spare.state = NodeState::Absent;
         }
         world
     }
 
-    /// Ends the faults if they have prevented the founding, which needs every node.
-    fn finish_founding(&mut self) {
-        if self.is_founded() {
+    /// Ends the faults if they have prevented the bootstrap, which needs every node.
+    fn finish_bootstrap(&mut self) {
+        if self.is_bootstrapped() {
             return;
         }
 
         self.heal();
-        if !self.run_while(FOUNDING_TIMEOUT, |world| !world.is_founded()) {
-            self.record_violation("the nodes do not found their group");
+        if !self.run_while(BOOTSTRAP_TIMEOUT, |world| !world.is_bootstrapped()) {
+            self.record_violation("the nodes do not bootstrap their group");
         }
     }
 
@@ -407,18 +408,18 @@ impl GroupSim {
         let replicas = replicas.filter_map(|replica| self.node_of(replica.instance));
         let lowest_version = replicas.map(|it| self.control.nodes[it].command_version).min();
 
-        let is_outvoted = matches!(status.diverged, Some(Divergence::FromMajority { .. }));
+        let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
         let is_well = (status.readiness.is_ready() || is_outvoted)
             && (status.command_version == lowest_version || !self.control.plan.has_upgrades)
             && status.waiting.is_none()
             && status.stale.is_none()
             && status.failed.is_none()
-            && (status.diverged.is_none() || self.has_damaged_node());
+            && (status.state_mismatch.is_none() || self.has_damaged_node());
         (!is_well).then(|| format!("n{node} shows {status:?}"))
     }
 
     /// Returns whether a primary has started.
-    fn is_founded(&self) -> bool {
+    fn is_bootstrapped(&self) -> bool {
         self.shards[0].config.epoch.number > 0
     }
 

@@ -82,8 +82,8 @@ impl GroupPlan {
         let events = OrdinaryEvent::of_seed(seed).into_iter();
         let rollouts = events.filter(|it| *it == OrdinaryEvent::RollingRestart(Disks::Empty));
         let nodes = NodesPlan {
-            founders: nodes.founders,
-            spares: rollouts.count() * (nodes.founders + 1) + 2,
+            initial_members: nodes.initial_members,
+            spares: rollouts.count() * (nodes.initial_members + 1) + 2,
             min_in_sync: nodes.min_in_sync,
             takeover,
             transfer_time: rng.micros(0..3_000_000),
@@ -100,7 +100,7 @@ pub(crate) fn run_ordinary(plan: GroupPlan) -> Outcome {
     let mut world = GroupSim::new(plan);
     world.start_all();
     world.administer();
-    world.finish_founding();
+    world.finish_bootstrap();
     world.start_clients();
     if world.faults.chance_per_mille(250) {
         let node = world.start_empty_node(first_address(world.control.nodes.len()));

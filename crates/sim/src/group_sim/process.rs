@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use outrigger_node::node_core::{
-    Action, Draws, FileJob, FoundingTerms, Input, NodeCore, NodeOptions, QuestionId, RebuildNeed,
+    Action, BootstrapTerms, Draws, FileJob, Input, NodeCore, NodeOptions, QuestionId, RebuildNeed,
     ReplicaOrder, ReplicaView, RequestId, standing_at_start,
 };
 use outrigger_node::{Error, ErrorKind, Failure};
@@ -287,7 +287,7 @@ impl GroupSim {
 
         // The administrator keeps the peers up to date, which each node reads at its start.
         let nodes = &self.control.nodes;
-        let terms = FoundingTerms {
+        let terms = BootstrapTerms {
             peers: self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
             replicas: self.plan.replicas,
             min_in_sync: self.control.plan.min_in_sync,

@@ -22,10 +22,10 @@ pub(super) enum Caller {
         from: NodeId,
         question: QuestionId,
     },
-    /// The administrator, who founds the group and changes its members.
+    /// The administrator, who bootstraps the group and changes its members.
     Administrator,
-    /// The administrator, who founds a generation with a request of this nonce.
-    Founder(u128),
+    /// The administrator, who forces a recovery with a request of this nonce.
+    RecoveryAdmin(u128),
     /// Somebody who does not care about the response.
     Bystander,
     /// The embedder, who shuts the node down after this request.
@@ -80,7 +80,7 @@ impl GroupSim {
                 self.answer_after(delay, from, question, response);
             }
             Caller::Administrator => self.trace(|| format!("n{node} responds: {response:?}")),
-            Caller::Founder(nonce) => self.on_force_answered(nonce, response),
+            Caller::RecoveryAdmin(nonce) => self.on_force_answered(nonce, response),
             Caller::Embedder => {
                 let Some(id) = self.running(node) else { return };
                 self.after_in_node(Duration::ZERO, id, move |world| {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use outrigger_net::ShardConfig;
 use outrigger_replica::Identity;
 use outrigger_replica::generation::{
-    AdmissionError, LogFilesError, PrimaryHistory, ReplicaReport, Standing, admit_log, seal_log,
+    AdmissionError, LogFilesError, PrimaryHistory, ReplicaReport, Standing, admit_log, fence_log,
 };
 use outrigger_wal::disk::FileId;
 use outrigger_wal::{ClusterId, Lsn, PAGE_BYTES};
@@ -31,10 +31,10 @@ pub(super) struct Inheritance {
 }
 
 impl Node {
-    /// Returns the generation and the log that this survivor brings into a founding.
+    /// Returns the generation and the log that this survivor brings into a forced recovery.
     fn log_before(&self, heir: ClusterId) -> (ClusterId, &Shadow) {
-        match self.sealed_logs.get(&heir) {
-            // A later founding has overtaken this one, and keeps what was committed since.
+        match self.fenced_logs.get(&heir) {
+            // A later forced recovery has overtaken this one, and keeps what was committed since.
             Some((parent, log)) if self.identity.cluster.is_later_than(heir) => (*parent, log),
             _ => (self.identity.cluster, &self.shadow),
         }
@@ -58,29 +58,29 @@ impl<C: ControlPlane> World<C> {
 
     /// Returns the id in the control file of a node, if that can be read.
     pub(crate) fn label_of(&self, node: usize) -> Option<ClusterId> {
-        if self.stats.seals == 0 {
+        if self.stats.fences == 0 {
             return Some(CLUSTER);
         }
         self.nodes[node].read_control().map(|control| control.identity.cluster)
     }
 
-    /// Seals the files of a stopped replica, as its host does.
-    pub(crate) fn seal_files(
+    /// Fences the files of a stopped replica, as its host does.
+    pub(crate) fn fence_files(
         &mut self,
         node: usize,
         standing: &Standing,
     ) -> Result<ReplicaReport, LogFilesError> {
-        self.stats.seals += 1;
+        self.stats.fences += 1;
         let rules = self.plan.rules;
-        let report = self.with_files(node, |disk| seal_log(disk, standing, rules));
-        self.trace(|| format!("n{node} is sealed: {report:?}"));
+        let report = self.with_files(node, |disk| fence_log(disk, standing, rules));
+        self.trace(|| format!("n{node} is fenced: {report:?}"));
 
         // As at a start, the log may end in a write that the process never saw completed.
         if let Ok(ReplicaReport { generation, log: Some(log), .. }) = &report {
-            let sealed = &mut self.nodes[node];
-            sealed.shadow.add_boundary(log.history.end, log.history.hash);
-            let parent = standing.last_seal().map_or(*generation, |seal| seal.parent);
-            sealed.sealed_logs.insert(*generation, (parent, sealed.shadow.clone()));
+            let fenced = &mut self.nodes[node];
+            fenced.shadow.add_boundary(log.history.end, log.history.hash);
+            let parent = standing.last_fence().map_or(*generation, |fence| fence.parent);
+            fenced.fenced_logs.insert(*generation, (parent, fenced.shadow.clone()));
         }
         report
     }
@@ -177,7 +177,7 @@ impl<C: ControlPlane> World<C> {
 
     /// Notes that a generation begins with this configuration. `survivors` are the replicas whose
     /// commits it has to keep.
-    pub(crate) fn found_generation(
+    pub(crate) fn start_generation(
         &mut self,
         shard: usize,
         generation: ClusterId,
@@ -186,16 +186,16 @@ impl<C: ControlPlane> World<C> {
     ) {
         let Some(primary) = self.node_of(config.primary) else { return };
         let (parent, log) = self.nodes[primary].log_before(generation);
-        let sealed = self.nodes[primary].sealed_logs.get(&generation);
+        let fenced = self.nodes[primary].fenced_logs.get(&generation);
         let mut chosen = match config.epoch.number {
             // The shard begins empty, and its primary sets any old files aside.
             0 => Shadow::default(),
-            _ => sealed.map_or(log, |(_, log)| log).clone(),
+            _ => fenced.map_or(log, |(_, log)| log).clone(),
         };
         let end = config.replica(config.primary).map_or(Lsn::ZERO, |it| it.durable.lsn);
         chosen.truncate(end);
 
-        // The seal syncs what a killed process has only written.
+        // The fence syncs what a killed process has only written.
         chosen.durable = end;
         self.trace(|| format!("generation {generation} goes on with the log of n{primary}"));
 

@@ -112,9 +112,9 @@ pub(crate) struct Node {
     pub(crate) clock: NodeClock,
     pub(crate) store: Store,
     pub(crate) shadow: Shadow,
-    /// The parent of each founding, and the log that its seal has read. The disk may lose some of
-    /// that afterwards.
-    pub(crate) sealed_logs: BTreeMap<ClusterId, (ClusterId, Shadow)>,
+    /// The parent of each forced recovery, and the log that its fence has read. The disk may lose
+    /// some of that afterwards.
+    pub(crate) fenced_logs: BTreeMap<ClusterId, (ClusterId, Shadow)>,
     /// Whether its disk has ever gone back to an earlier state.
     pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
@@ -164,7 +164,7 @@ impl Node {
             clock: NodeClock::default(),
             store: Store::for_rows(LibraryRows::default()),
             shadow: Shadow::default(),
-            sealed_logs: BTreeMap::new(),
+            fenced_logs: BTreeMap::new(),
             was_rolled_back: false,
             life: 0,
             state: NodeState::Down,

@@ -224,7 +224,7 @@ impl<C: ControlPlane> World<C> {
             }
         }
 
-        // What a generation has lost at its beginning is settled at its founding.
+        // What a generation has lost at its beginning is settled by the forced recovery.
         if let Some(loss) = config.accepted_loss
             && config.accepted_loss != before.accepted_loss
             && !before.replicas.is_empty()
@@ -248,7 +248,8 @@ impl<C: ControlPlane> World<C> {
 
         let generation = self.nodes[node].identity.cluster;
         for other in self.shard_of(node).nodes.clone().filter(|other| *other != node) {
-            // A survivor has the id of the generation from its seal on, even if it has not run since.
+            // A survivor has the id of the generation from its fence on, even if it has not run
+            // since.
             let is_kin = self.nodes[other].identity.cluster == generation
                 || self.label_of(other) == Some(generation);
             self.nodes[other].shadow.holds_lost_commits |= is_kin;

@@ -1,10 +1,10 @@
 //! The steps of an expansion that create its shards, and remove them if it is cancelled.
 //!
-//! A founding takes the layout from the backups of the surviving agents (S11). If none of them
-//! listed a shard that already has rows, the plan would not warn of their loss, and their buckets
-//! would have no owner, because the old owner's log has released them. So the new instances are
-//! recorded first, and their shards only once the hosts of the other shards have stored that. Every
-//! founding needs some of those hosts.
+//! A forced recovery takes the layout from the backups of the surviving agents (S11). If none of
+//! them listed a shard that already has rows, the plan would not warn of their loss, and their
+//! buckets would have no owner, because the old owner's log has released them. So the new instances
+//! are recorded first, and their shards only once the hosts of the other shards have stored that.
+//! Every forced recovery needs some of those hosts.
 
 use std::collections::BTreeSet;
 

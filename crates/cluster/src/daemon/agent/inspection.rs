@@ -1,7 +1,7 @@
 //! Inspection of the data directories on a host.
 //!
 //! Control files and the checkpoint of a catalog are read whether the instances run or not, and
-//! nothing is locked or written for that. Only a seal changes the directories, after all processes
+//! nothing is locked or written for that. Only a fence changes the directories, after all processes
 //! have exited.
 
 use std::fs::File;
@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_node::{Error, directory_entries, is_without_data, replica_error, seal_replica};
+use outrigger_node::{Error, directory_entries, fence_replica, is_without_data, replica_error};
 use outrigger_replica::generation::Standing;
 use outrigger_replica::{ControlFile, DataPart, Identity, Replica, check_volumes};
 use outrigger_wal::disk::{Dir, FileId};
@@ -23,8 +23,8 @@ use crate::catalog::tables::Dbid;
 use crate::daemon::coordinator::catalog_slots;
 use crate::placement::CATALOG;
 
-/// Both slots may be read in the middle of a write, one after the other. That is rare, and does not
-/// happen this often in a row.
+/// Both file slots may be read in the middle of a write, one after the other. That is rare, and
+/// does not happen this often in a row.
 const MAX_ATTEMPTS: usize = 5;
 /// How far the end of a log is searched for, so that a busy replica does not delay the answer.
 const MAX_TAIL_BYTES: u64 = 16 << 20;
@@ -33,8 +33,8 @@ pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState
     specs.iter().map(|(dbid, spec)| (*dbid, inspect_dir(Path::new(&spec.data_dir)))).collect()
 }
 
-/// S11: seals the replicas of data, and reads their logs.
-pub(super) fn seal(
+/// S11: fences the replicas of data, and reads their logs.
+pub(super) fn fence(
     specs: &[(Dbid, InstanceSpec)],
     standing: &Standing,
 ) -> Vec<(Dbid, DataDirState)> {
@@ -43,7 +43,7 @@ pub(super) fn seal(
         if let DataDirState::Replica(control) = state
             && control.identity.instance == spec.instance
             && control.identity.shard != CATALOG
-            && let Err(error) = seal_dir(Path::new(&spec.data_dir), standing, control)
+            && let Err(error) = fence_dir(Path::new(&spec.data_dir), standing, control)
         {
             *state = DataDirState::Unreadable { reason: error.to_string() };
         }
@@ -51,9 +51,9 @@ pub(super) fn seal(
     data
 }
 
-fn seal_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
+fn fence_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
     let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-    let report = seal_replica(dir, &lock, standing)?;
+    let report = fence_replica(dir, &lock, standing)?;
     control.identity.cluster = report.generation;
     control.log = report.log;
     Ok(())
@@ -114,7 +114,7 @@ fn read_control(dir: &Path) -> Result<ControlFile, String> {
 }
 
 fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
-    // A founding takes the layout from the agents' backups if no checkpoint can be read.
+    // A forced recovery takes the layout from the agents' backups if no checkpoint can be read.
     let catalog_checkpoint = if control.identity.shard == CATALOG {
         Catalog::read_checkpoint(&mut catalog_slots(dir)).unwrap_or_default()
     } else {

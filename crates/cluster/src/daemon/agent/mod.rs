@@ -297,7 +297,7 @@ impl AgentLoop {
             AgentRequest::Wipe => {
                 self.wipe().unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
             }
-            AgentRequest::Seal(_) | AgentRequest::Readmit { .. }
+            AgentRequest::Fence(_) | AgentRequest::Readmit { .. }
                 if self.machine.stays_out().is_some() =>
             {
                 AgentResponse::Denied(self.machine.stays_out().unwrap_or_default().into())
@@ -398,16 +398,16 @@ impl AgentLoop {
                     self.agent
                         .step(AgentInput::DataDirsChecked { op, unusable }, &mut next_actions);
                 }
-                AgentAction::InspectDataDirs { op, specs, sealed: Some(standing) } => {
+                AgentAction::InspectDataDirs { op, specs, fenced: Some(standing) } => {
                     // Recovering the logs may take long, and the agent must answer meanwhile.
                     let events = self.events.clone();
                     tokio::task::spawn_blocking(move || {
-                        let data = inspection::seal(&specs, &standing);
-                        let sealed = AgentInput::DataDirsInspected { op, data };
-                        drop(events.send(AgentEvent::Agent(sealed)));
+                        let data = inspection::fence(&specs, &standing);
+                        let fenced = AgentInput::DataDirsInspected { op, data };
+                        drop(events.send(AgentEvent::Agent(fenced)));
                     });
                 }
-                AgentAction::InspectDataDirs { op, specs, sealed: None } => {
+                AgentAction::InspectDataDirs { op, specs, fenced: None } => {
                     let data = inspection::inspect(&specs);
                     self.agent.step(AgentInput::DataDirsInspected { op, data }, &mut next_actions);
                 }

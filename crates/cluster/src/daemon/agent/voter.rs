@@ -2,7 +2,7 @@
 //!
 //! An agent cannot tell whether it was rolled back to a disk snapshot. So at each start it asks the
 //! other voters, and adopts what they hold. Requests for its vote wait until then. The same
-//! answers tell a host that returns whether a generation was founded without it (S11).
+//! answers tell a host that returns whether a generation was started without it (S11).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -204,8 +204,8 @@ pub fn run_coordinator(
     Ok(stop)
 }
 
-/// Lets a standby write a checkpoint of each revision. The plan of a founding reads only that, and
-/// would otherwise learn what the standby knows when the seal has stopped the survivors.
+/// Lets a standby write a checkpoint of each revision. The plan of a forced recovery reads only
+/// that, and would otherwise learn what the standby knows when the fence has stopped the survivors.
 async fn checkpoint_revisions(replica: Replica, catalog: Arc<Catalog>) -> Infallible {
     let mut last_revision = 0;
     loop {

@@ -149,7 +149,7 @@ fn a_migration_ends_in_a_generation_whose_map_is_older_than_the_logs() {
                 world.settle_shards();
             }
 
-            world.found_generation(lost_steps);
+            world.start_generation(lost_steps);
             world.run_to_completion(STEPS);
             world.check();
         }
@@ -270,7 +270,7 @@ fn writes_wait_for_the_plan_of_an_inherited_expansion_only_if_rows_have_moved() 
             world.run_to_completion(STEPS);
         }
 
-        world.found_on_maps(1);
+        world.start_generation_on_maps(1);
         world.accept_loss(0, stale);
         for _ in 0..20 {
             world.step_migration();
@@ -286,7 +286,7 @@ fn writes_wait_for_the_plan_of_an_inherited_expansion_only_if_rows_have_moved() 
 }
 
 #[test]
-fn no_row_has_two_writers_after_a_founding_on_stale_logs() {
+fn no_row_has_two_writers_after_a_forced_recovery_on_stale_logs() {
     for lost_steps in [0, 2, usize::MAX] {
         for stale_shards in [&[0][..], &[0, 2]] {
             let mut world = World::new(1, 24);
@@ -294,7 +294,7 @@ fn no_row_has_two_writers_after_a_founding_on_stale_logs() {
             world.begin_expansion();
             world.run_to_completion(STEPS);
 
-            world.found_generation(lost_steps);
+            world.start_generation(lost_steps);
             for (shard, state) in states.into_iter().enumerate() {
                 if stale_shards.contains(&shard) {
                     world.accept_loss(shard, state);

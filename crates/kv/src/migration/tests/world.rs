@@ -584,14 +584,14 @@ impl World {
         shard.end = Lsn(shard.end.0 + 1_000);
     }
 
-    /// Founds a new generation whose map lacks up to `lost_steps`, but still has the moves planned.
-    pub(crate) fn found_generation(&mut self, lost_steps: usize) {
-        self.found_on_maps(self.maps.len().saturating_sub(lost_steps).max(2));
+    /// Starts a new generation whose map lacks up to `lost_steps`, but still has the moves planned.
+    pub(crate) fn start_generation(&mut self, lost_steps: usize) {
+        self.start_generation_on_maps(self.maps.len().saturating_sub(lost_steps).max(2));
     }
 
-    /// Founds a new generation that has heard of the first `kept` maps. Nothing of the old
+    /// Starts a new generation that has heard of the first `kept` maps. Nothing of the old
     /// generation reaches a shard any more.
-    pub(crate) fn found_on_maps(&mut self, kept: usize) {
+    pub(crate) fn start_generation_on_maps(&mut self, kept: usize) {
         self.settle_shards();
         self.requests.clear();
         self.zombies.clear();
@@ -635,13 +635,13 @@ impl World {
             }
         }
 
-        self.found_generation(lost_steps);
+        self.start_generation(lost_steps);
         self.accept_loss(at, MemoryStore::default());
     }
 
     /// Lets the disks of a shard forget every commit, so that nobody knows of a loss.
     pub(crate) fn lose_commits(&mut self, at: usize) {
-        self.found_generation(0);
+        self.start_generation(0);
         self.accept_loss(at, MemoryStore::default());
         for shard in &mut self.shards {
             shard.recheck_epoch = 0;

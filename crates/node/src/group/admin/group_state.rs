@@ -137,7 +137,7 @@ impl GroupState {
         mirrors.min_by_key(|node| std::cmp::Reverse(node.applied)).map(|node| node.address.as_str())
     }
 
-    /// Founds the next generation without the nodes in `lost`, as
+    /// Forces a recovery without the nodes in `lost`, as
     /// [`Node::force_primary`](crate::Node::force_primary) does. `limit` is the time to wait for
     /// it, after which it goes on without this call.
     ///
@@ -156,7 +156,7 @@ impl GroupState {
         let request = NodeRequest::ForcePrimary(force_request(lost)?);
         let asked = self.ask_until_answered(&node, &request, limit);
         let Ok(answer) = tokio::time::timeout(limit, asked).await else {
-            let text = format!("the founding has not finished within {limit:?}");
+            let text = format!("the forced recovery has not finished within {limit:?}");
             return Err(Error::new(ErrorKind::Timeout, text).with_advice(
                 "it goes on once every survivor has closed its replica; see `outrigger group \
                  state`, and if a node's `apply` hangs, restart that node and repeat this",
@@ -165,8 +165,8 @@ impl GroupState {
         force_outcome(answer.unwrap_or_else(NodeResponse::InDoubt))
     }
 
-    /// Founds a group, as [`Node::init`](crate::Node::init) does. `limit` is the time for
-    /// which the node may be unreachable; the nodes limit the time of the founding themselves.
+    /// Bootstraps a group, as [`Node::init`](crate::Node::init) does. `limit` is the time for
+    /// which the node may be unreachable; the nodes limit the time of the bootstrap themselves.
     ///
     /// # Errors
     /// A peer does not answer, is not empty, or has other settings.
@@ -175,7 +175,7 @@ impl GroupState {
         // The empty node may have lost its disk, and not know the rest of its group as peers.
         if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
             return Err(Error::refused(format!(
-                "{} is empty, but {} belongs to group {group}, so no group was founded",
+                "{} is empty, but {} belongs to group {group}, so no group was bootstrapped",
                 empty.address, self.newest.address
             )));
         }

@@ -128,8 +128,9 @@ impl<S: ReplicatedState> Node<S> {
         outcome(&node, ask_within(local.tls(), &node, &request, local.config.write_timeout).await)
     }
 
-    /// Founds the next generation of the group without the nodes at the addresses in `lost`. Use it
-    /// when a majority is lost for good. Any survivor accepts it, also a witness.
+    /// Forces a recovery: starts the next generation of the group without the nodes at the
+    /// addresses in `lost`. Use it when a majority is lost for good. Any survivor accepts it, also
+    /// a witness.
     ///
     /// Every other member has to answer. The survivors close their replicas, and the one with the
     /// best log becomes the primary. A write is lost only if every replica that has acknowledged it
@@ -142,15 +143,15 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// - [`ErrorKind::Refused`] if a member neither answers nor is named, a named one answers, or no
     ///   survivor holds the data. Nothing has changed then.
-    /// - [`ErrorKind::Timeout`] if the founding was interrupted. The survivors may then be sealed,
-    ///   and serve nothing until a repeated call succeeds.
+    /// - [`ErrorKind::Timeout`] if the forced recovery was interrupted. The survivors may then be
+    ///   fenced, and serve nothing until a repeated call succeeds.
     ///
     /// # Durability
     /// Writes need only the new primary's disk, until another replica has caught up.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the founding goes on. It waits for as long as a survivor takes to
-    /// close its replica, which includes a call of `apply` that is running.
+    /// If the future is dropped, the forced recovery goes on. It waits for as long as a survivor
+    /// takes to close its replica, which includes a call of `apply` that is running.
     pub async fn force_primary(
         &self,
         lost: impl IntoIterator<Item = impl Into<String>>,
@@ -172,13 +173,14 @@ pub(crate) fn force_request(
 
 pub(crate) fn force_outcome(response: NodeResponse) -> Result<NewGeneration, Error> {
     let reason = match response {
-        NodeResponse::Forced(founded) => return Ok(founded),
+        NodeResponse::Forced(generation) => return Ok(generation),
         NodeResponse::Refused(reason) => return Err(Error::refused(reason)),
         NodeResponse::InDoubt(reason) => reason,
         _ => "the node sent an unexpected answer".to_owned(),
     };
 
-    let error = Error::new(ErrorKind::Timeout, format!("the founding has not finished: {reason}"));
+    let error =
+        Error::new(ErrorKind::Timeout, format!("the forced recovery has not finished: {reason}"));
     Err(error.with_advice("the group may be down until this has been repeated with success"))
 }
 

@@ -51,7 +51,7 @@ pub struct NodeReport {
     /// Whether it is the primary, even if it cannot commit yet.
     pub is_primary: bool,
     /// Why it or its store fails, why it cannot write or archive, or that its state is stale or has
-    /// diverged.
+    /// a state mismatch.
     pub trouble: Option<String>,
     /// What it waits for before it can work.
     pub waiting: Option<String>,
@@ -169,8 +169,8 @@ fn trouble(node: &NodeStatus) -> Option<String> {
     if let Some(fault) = &node.store_fault {
         return Some(fault.to_string());
     }
-    if let Some(divergence) = node.diverged {
-        return Some(divergence.to_string());
+    if let Some(state_mismatch) = node.state_mismatch {
+        return Some(state_mismatch.to_string());
     }
 
     // What a node waits for explains better why it is stale.

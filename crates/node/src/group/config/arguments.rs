@@ -18,7 +18,7 @@ struct Arguments {
     /// The addresses of all nodes, in the same order on each
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
     peers: Vec<String>,
-    /// Found a new group with these peers, which must all be empty; give it once, to one node
+    /// Bootstrap a new group with these peers, which must all be empty; give it once, to one node
     #[arg(long)]
     init: bool,
     /// Existing data on the first peer, which a new group begins with; give it to all nodes
@@ -69,8 +69,8 @@ impl NodeConfig {
         };
         let starts = [1, 2, 3].map(start).join("\n");
         let help = format!(
-            "Three nodes on this machine, each in a terminal of its own. The last option founds \
-             their group,\nso leave it out after the first start:\n{starts} --init"
+            "Three nodes on this machine, each in a terminal of its own. The last option \
+             bootstraps their group,\nso leave it out after the first start:\n{starts} --init"
         );
         let matches = Arguments::command().after_help(help).get_matches();
         let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
-use crate::node_core::FoundingTerms;
+use crate::node_core::BootstrapTerms;
 use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::entry::MAX_HEAD_BYTES;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
@@ -49,17 +49,17 @@ pub struct NodeConfig {
     /// nodes survive the loss of one. A node that is added later needs its own address and
     /// that of one running node.
     pub peers: Vec<String>,
-    /// Whether this node founds a group with its peers as soon as all of them answer and are empty,
-    /// as [`Node::init`](super::Node::init) does. A member of a group ignores it.
+    /// Whether this node bootstraps a group with its peers as soon as all of them answer and are
+    /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
     ///
-    /// Set it for the first start only. If it stays, nodes that have lost their disks found a
+    /// Set it for the first start only. If it stays, nodes that have lost their disks bootstrap a
     /// second, empty group beside the survivors of the first. Default `false`.
     #[serde(default)]
     pub init: bool,
     /// Existing data that a new group begins with: the directory of a closed database for a state
     /// on disk, or a file with a state in memory as CBOR. All nodes need the same value, but only
-    /// the first peer needs the data. It is copied when the group is founded, and ignored from then
-    /// on. Default: the empty state.
+    /// the first peer needs the data. It is copied when the group is bootstrapped, and ignored from
+    /// then on. Default: the empty state.
     #[serde(default)]
     pub import: Option<PathBuf>,
     /// The address to listen on. Default: `address`.
@@ -71,7 +71,7 @@ pub struct NodeConfig {
     pub replicas: Option<usize>,
     /// What a group with two replicas does while one of them is down: with 1 the other one answers
     /// writes alone, and with 2 they wait. More replicas always commit on a majority. A group
-    /// records this at its founding, and when a witness is added or the last one is removed.
+    /// records this at bootstrap, and when a witness is added or the last one is removed.
     ///
     /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose answered writes.
     #[serde(default)]
@@ -136,7 +136,7 @@ pub struct NodeConfig {
     pub sync_level: SyncLevel,
     /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of
     /// them, and a command has to fit into a quarter of one. All nodes need the same value, which
-    /// cannot change after the founding. Default 4 MiB.
+    /// cannot change after the bootstrap. Default 4 MiB.
     #[serde(default = "segment_bytes")]
     pub segment_bytes: u64,
     /// The options of the sockets that carry the log.
@@ -165,7 +165,7 @@ pub struct NodeConfig {
     #[cfg(feature = "archive")]
     pub archive_keep_snapshots: usize,
     /// The first state of a new group, the same on each node. It is read when the group is
-    /// founded, and ignored from then on. Default: the empty state.
+    /// bootstrapped, and ignored from then on. Default: the empty state.
     #[cfg(feature = "archive")]
     pub restore: Option<super::Restore>,
 }
@@ -360,10 +360,10 @@ impl NodeConfig {
         self.listen.as_ref().unwrap_or(&self.address)
     }
 
-    pub(super) fn founding_terms(&self) -> FoundingTerms {
+    pub(super) fn bootstrap_terms(&self) -> BootstrapTerms {
         let import = self.import.as_ref().map(|it| xxh3_64(it.as_os_str().as_encoded_bytes()));
         let restore = super::storage::archive::restore_hash(self).or(import);
-        FoundingTerms {
+        BootstrapTerms {
             peers: self.peers.clone(),
             replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),
             min_in_sync: self.min_in_sync,

@@ -44,7 +44,7 @@ impl Inbox {
     }
 }
 
-/// Tells the core when a caller leaves, because one that has gone must not cause a founding later.
+/// Tells the core when a caller leaves, because one that has gone must not cause a bootstrap later.
 struct Waiter<'a> {
     inbox: &'a Inbox,
     unanswered: Option<RequestId>,

@@ -237,8 +237,10 @@ fn log_changes(before: &NodeStatus, after: &NodeStatus) {
     if let Some(reason) = after.stale.filter(|_| after.stale != before.stale) {
         tracing::warn!(%reason, "the state of this node is not up to date");
     }
-    if let Some(reason) = after.diverged.filter(|_| after.diverged != before.diverged) {
-        tracing::error!(%reason, "this replica has diverged");
+    if let Some(reason) =
+        after.state_mismatch.filter(|_| after.state_mismatch != before.state_mismatch)
+    {
+        tracing::error!(%reason, "this replica has a state mismatch");
     }
 
     if let (None, Some(lead)) = (before.time_ahead, after.time_ahead) {

@@ -101,7 +101,7 @@ impl<S: ReplicatedState> Shared<S> {
             client_address: config.client_address.clone(),
             instance: self.local.instance,
             replica_group: self.local.group(),
-            terms: config.founding_terms(),
+            terms: config.bootstrap_terms(),
             command_version: config.command_version,
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
@@ -135,8 +135,8 @@ impl<S: ReplicatedState> Shared<S> {
                 })
             }
             FileJob::UpholdState { at } => {
-                let divergence = Arc::clone(&self.running()?.member.divergence);
-                blocking_task(move || divergence.update(|findings| findings.uphold(at))).await;
+                let state_mismatch = Arc::clone(&self.running()?.member.state_mismatch);
+                blocking_task(move || state_mismatch.update(|findings| findings.uphold(at))).await;
                 self.local.inbox.send(Input::ReplicaChanged);
                 Ok(())
             }
@@ -225,19 +225,19 @@ impl<S: ReplicatedState> Shared<S> {
         // ORDER: the log is read only when the replica acknowledges no more, even after a restart.
         Arc::clone(&self).close_replica(None).await?;
         let inbox = self.local.inbox.clone();
-        let report = blocking_task(move || self.seal_replica(&standing)).await;
+        let report = blocking_task(move || self.fence_replica(&standing)).await;
         inbox.send(Input::LogRead(report));
         Ok(())
     }
 
-    fn seal_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
+    fn fence_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
         let dir = &self.local.config.data_dir;
         let lock = DirLock::acquire(dir)?;
         rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
 
         // The best log is of no use beside a state that does not open.
         drop(Running::<S>::open_store(&dir.join("store"), &self.options)?);
-        generation::seal_replica(dir, &lock, standing)
+        generation::fence_replica(dir, &lock, standing)
     }
 
     async fn admit(self: Arc<Self>, primary: Vec<String>) -> Result<(), Error> {
@@ -380,7 +380,7 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
 
 fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: Option<Lsn>) {
     if let Some(at) = outvoted_at {
-        running.member.divergence.update(|findings| findings.mark_outvoted(at));
+        running.member.state_mismatch.update(|findings| findings.mark_outvoted(at));
     }
 
     // A replica gives up its port before its last checkpoint, and the vote is out of reach until

@@ -12,7 +12,7 @@ use outrigger_replica::{
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
-use super::state_mismatch_file::{DivergenceFile, Findings};
+use super::state_mismatch_file::{Findings, StateMismatchFile};
 use crate::error::{Error, ErrorKind};
 use crate::group::control::inbox::Inbox;
 use crate::group::local_node::LocalNode;
@@ -25,7 +25,7 @@ pub(crate) struct Member {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) host: ReplicaHost,
     config_store: Arc<CoreAsConfigStore>,
-    pub(crate) divergence: Arc<DivergenceFile>,
+    pub(crate) state_mismatch: Arc<StateMismatchFile>,
     /// Returns the time of the latest command, while the store is open.
     latest_time: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
 }
@@ -42,12 +42,12 @@ impl Member {
             inbox: local.inbox.clone(),
             sink: Mutex::default(),
         });
-        let divergence = Arc::new(DivergenceFile::open(&locked.store_dir()));
+        let state_mismatch = Arc::new(StateMismatchFile::open(&locked.store_dir()));
         let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
 
         let store = Arc::downgrade(store);
         let latest_time = Box::new(move || Some(S::replies(&*store.upgrade()?).latest_time()));
-        let member = Arc::new(Self { local, host, config_store, divergence, latest_time });
+        let member = Arc::new(Self { local, host, config_store, state_mismatch, latest_time });
         member.local.set_member(Arc::downgrade(&member));
         Ok(member)
     }
@@ -73,7 +73,7 @@ impl Member {
     /// Returns what the replica shows, and why it has failed if it has.
     pub(crate) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
-        let Findings { round, build, differs_at, .. } = self.divergence.findings();
+        let Findings { round, build, differs_at, .. } = self.state_mismatch.findings();
         let lead =
             (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
 
@@ -142,7 +142,7 @@ impl Member {
     /// stays open.
     pub(crate) fn close(&self) -> Result<(), Error> {
         self.local.set_member(Weak::new());
-        self.divergence.close();
+        self.state_mismatch.close();
         self.host.close()
     }
 }
@@ -150,7 +150,7 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         // ORDER: before the host unlocks the directory.
-        self.divergence.close();
+        self.state_mismatch.close();
     }
 }
 

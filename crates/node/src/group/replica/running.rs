@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::member::Member;
-use super::state_mismatch_file::DivergenceFile;
+use super::state_mismatch_file::StateMismatchFile;
 use crate::error::{Error, ErrorKind};
 use crate::group::local_node::LocalNode;
 use crate::group::rpc::forwarded_write::Forwarding;
@@ -19,7 +19,7 @@ use crate::group::rpc::protocol::NodeResponse;
 use crate::group::rpc::requests::{NodeRequests, NodeService};
 use crate::handle::OpenState;
 use crate::host::LockedReplica;
-use crate::node_core::Divergence;
+use crate::node_core::StateMismatch;
 use crate::state_machine::encoding::encode_message;
 use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, Write, write};
 use crate::state_machine::{ReplicatedState, WriteName};
@@ -62,10 +62,10 @@ impl<S: ReplicatedState> Running<S> {
     /// Opens a store, unless a majority has outvoted its state.
     pub(crate) fn open_store(dir: &Path, options: &Arc<S::Options>) -> Result<S::Store, Error> {
         let store = S::open_store(dir, options).map_err(|error| Error::at(dir, error))?;
-        match DivergenceFile::open(dir).findings().outvoted_at() {
+        match StateMismatchFile::open(dir).findings().outvoted_at() {
             Some(at) => {
-                let divergence = Divergence::FromMajority { at };
-                Err(Error::at(dir, Error::new(ErrorKind::CorruptState, divergence)))
+                let state_mismatch = StateMismatch::FromMajority { at };
+                Err(Error::at(dir, Error::new(ErrorKind::CorruptState, state_mismatch)))
             }
             None => Ok(store),
         }

@@ -25,15 +25,15 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 pub(crate) fn watch(member: &Arc<Member>, tasks: &Handle) {
     let inbox = member.local.inbox.clone();
     let build = member.local.build;
-    let divergence = Arc::clone(&member.divergence);
+    let state_mismatch = Arc::clone(&member.state_mismatch);
     let mut rounds = member.replica().fingerprint_rounds();
     tasks.spawn(async move {
         while rounds.changed().await.is_ok() {
             let round = rounds.borrow_and_update().clone();
-            let divergence = Arc::clone(&divergence);
+            let state_mismatch = Arc::clone(&state_mismatch);
             let record = move || {
                 let build = build.value();
-                divergence.update(|findings| findings.on_round(round, build));
+                state_mismatch.update(|findings| findings.on_round(round, build));
             };
             if spawn_blocking(record).await.is_ok() {
                 inbox.send(Input::ReplicaChanged);
@@ -60,7 +60,7 @@ async fn lead_round(
 ) -> Option<Duration> {
     let replica = || Some(member.upgrade()?.replica().clone());
     let is_alone = replica()?.status().config?.replicas.len() < 2;
-    if is_alone && member.upgrade()?.divergence.findings().differs_at.is_none() {
+    if is_alone && member.upgrade()?.state_mismatch.findings().differs_at.is_none() {
         return None;
     }
 

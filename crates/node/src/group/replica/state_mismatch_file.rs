@@ -7,22 +7,22 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::{remove_all, write_private};
 use parking_lot::Mutex;
 
-use crate::state_machine::DIVERGED_FILE;
+use crate::state_machine::STATE_MISMATCH_FILE;
 
 /// The word before the LSN in the file, if a majority has another state.
 const OUTVOTED: &str = "outvoted ";
 
-pub(crate) struct DivergenceFile {
+pub(crate) struct StateMismatchFile {
     /// `None` once the directory may belong to another state. This lock also orders the changes of
     /// `findings`, whose readers must not wait for the disk.
     path: Mutex<Option<PathBuf>>,
     findings: Mutex<Findings>,
 }
 
-impl DivergenceFile {
+impl StateMismatchFile {
     pub(crate) fn open(store_dir: &Path) -> Self {
-        let path = store_dir.join(DIVERGED_FILE);
-        // The file exists only after a divergence, which the next comparison would find again.
+        let path = store_dir.join(STATE_MISMATCH_FILE);
+        // The file exists only after a state mismatch, which the next comparison would find again.
         let findings = std::fs::read_to_string(&path).map(|text| Findings::parse(&text));
         Self { path: Mutex::new(Some(path)), findings: Mutex::new(findings.unwrap_or_default()) }
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::{Tls, derive_encoding};
 use outrigger_replica::ReadToken;
-use outrigger_replica::generation::Seal;
+use outrigger_replica::generation::Fence;
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -39,11 +39,11 @@ pub(crate) enum NodeRequest {
     TakeOver,
     /// The same, at the request of the primary.
     Succeed,
-    /// Found the next generation of the group.
+    /// Force a recovery, which starts the next generation of the group.
     ForcePrimary(ForceRequest),
-    /// Leave the present generation for one that is being founded.
-    Seal(Seal),
-    /// Found a group, unless the node is a member of one.
+    /// Leave the present generation for one that is being started.
+    Fence(Fence),
+    /// Bootstrap a group, unless the node is a member of one.
     Init,
     /// Describe the node that the receiver reaches at this address.
     DescribeAt {
@@ -61,7 +61,7 @@ impl NodeRequest {
             Request::Change(change) => Self::Change(change),
             // A core asks for this only as the primary.
             Request::TakeOver => Self::Succeed,
-            Request::Seal(seal) => Self::Seal(seal),
+            Request::Fence(fence) => Self::Fence(fence),
             Request::ForcePrimary(_) | Request::Leave | Request::Close => return None,
         })
     }
@@ -73,18 +73,18 @@ impl Call for NodeRequest {
     type Response = NodeResponse;
 
     const SERVICES: &'static [Service] =
-        &[Service::NodeDiscovery, Service::NodeFounding, Service::NodePeers, Service::NodeAdmin];
+        &[Service::NodeDiscovery, Service::NodeBootstrap, Service::NodePeers, Service::NodeAdmin];
 
     fn service(&self) -> Service {
         match self {
             Self::Describe | Self::Report => Service::NodeDiscovery,
-            Self::Init => Service::NodeFounding,
+            Self::Init => Service::NodeBootstrap,
             Self::Write { .. }
             | Self::WritePart(_)
             | Self::ReadIndex
             | Self::DescribeAt { .. }
             | Self::Succeed
-            | Self::Seal(_)
+            | Self::Fence(_)
             | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
             Self::Change(_) | Self::TakeOver | Self::ForcePrimary(_) => Service::NodeAdmin,
         }
@@ -104,7 +104,7 @@ pub(crate) enum NodeResponse {
     InDoubt(String),
     /// The write took effect, but its reply is lost.
     ReplyLost(String),
-    /// The session of a named write has ended.
+    /// The client session of a named write has ended.
     SessionEnded,
     /// The write requires a newer version of the commands than a replica has.
     OlderReplica {
@@ -130,7 +130,7 @@ impl NodeResponse {
         Some(match self {
             Self::Description(node) => Response::Description(node),
             Self::Changed => Response::Done,
-            Self::Forced(founded) => Response::Forced(founded),
+            Self::Forced(generation) => Response::Forced(generation),
             Self::Refused(reason) => Response::Refused(reason),
             Self::NoMember => Response::NoMember,
             Self::NotWritten(reason) => Response::Unavailable(reason),
@@ -145,7 +145,7 @@ impl From<Response> for NodeResponse {
         match response {
             Response::Description(node) => Self::Description(node),
             Response::Done => Self::Changed,
-            Response::Forced(founded) => Self::Forced(founded),
+            Response::Forced(generation) => Self::Forced(generation),
             Response::Refused(reason) => Self::Refused(reason),
             Response::NoMember => Self::NoMember,
             Response::Unavailable(reason) => Self::NotWritten(reason),

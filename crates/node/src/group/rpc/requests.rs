@@ -122,7 +122,7 @@ impl NodeRequests {
                 NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
             }),
             NodeRequest::ForcePrimary(it) => self.pass_to_core(reply, Request::ForcePrimary(it)),
-            NodeRequest::Seal(seal) => self.pass_to_core(reply, Request::Seal(seal)),
+            NodeRequest::Fence(fence) => self.pass_to_core(reply, Request::Fence(fence)),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
             NodeRequest::Write { name, required_version, forwarding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {

@@ -1,7 +1,7 @@
 //! The archive of a group, and the restore of a new group from one.
 //!
-//! Only the first peer restores, and only when it founds the group. It is the first primary, and
-//! the others get a base backup from it.
+//! Only the first peer restores, and only when it bootstraps the group. It is the first primary,
+//! and the others get a base backup from it.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use outrigger_wal::disk::{move_to, remove_all};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::directory::founding_dir;
+use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::group::Node;
 use crate::group::config::NodeConfig;
@@ -46,7 +46,7 @@ pub(crate) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOption
 /// resumes.
 pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let dir = &config.data_dir;
-    let staging = founding_dir(dir);
+    let staging = bootstrap_dir(dir);
     let unusable = |cause: &str, advice| Err(Error::path(dir, cause.to_owned(), advice));
     let Restore { from, to, key_file } = match config.restore.clone() {
         None if staging.exists() => {
@@ -74,10 +74,10 @@ pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), E
     Ok(restore::stage(&archive, shard, &staging, &**open_store, &[], &mut |_| {})?)
 }
 
-/// Creates the replica of a founder from what [`stage`] has read. Returns `false` if the group
-/// begins with the empty state. The call can be repeated after a crash.
+/// Creates the replica of an initial member from what [`stage`] has read. Returns `false` if the
+/// group begins with the empty state. The call can be repeated after a crash.
 pub(crate) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
-    let staging = founding_dir(dir);
+    let staging = bootstrap_dir(dir);
     let failed = |cause| Error::file("cannot be moved", &staging, std::io::Error::other(cause));
     if is_staged(&staging) {
         move_to(&staging.join(STAGING_DIR), &staging.with_file_name(STAGING_DIR))
@@ -113,7 +113,7 @@ impl Restore {
     }
 }
 
-/// Returns what the founders compare to be sure that they name the same first state.
+/// Returns what the initial members compare to be sure that they name the same first state.
 pub(crate) fn restore_hash(config: &NodeConfig) -> Option<u64> {
     let Restore { from, to, .. } = config.restore.as_ref()?;
     Some(xxh3_64(format!("{from} {to}").as_bytes()))

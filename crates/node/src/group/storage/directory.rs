@@ -26,11 +26,11 @@ use crate::voter_host::{VoterHost, vote_slots};
 use crate::{data_dir, ownership, release};
 
 pub(crate) const VOTE_DIR: &str = "vote";
-/// The directory in which a restored first state waits for the founding. Until then the node is
+/// The directory in which a restored first state waits for the bootstrap. Until then the node is
 /// empty, and may still join a group instead.
-const FOUNDING_DIR: &str = "founding";
+const BOOTSTRAP_DIR: &str = "bootstrap";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
-/// A founding names the id, so it has to survive a restart.
+/// A bootstrap names the id, so it has to survive a restart.
 const INSTANCE_FILE: &str = "instance";
 
 /// What a node finds in its directory.
@@ -95,9 +95,9 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     Ok(NodeFiles { lock, instance, replica_group, vote, standing })
 }
 
-/// Returns the path of [`FOUNDING_DIR`], which is on the disk of the store.
-pub(crate) fn founding_dir(dir: &Path) -> PathBuf {
-    DataPart::store(dir).work_dir().join(FOUNDING_DIR)
+/// Returns the path of [`BOOTSTRAP_DIR`], which is on the disk of the store.
+pub(crate) fn bootstrap_dir(dir: &Path) -> PathBuf {
+    DataPart::store(dir).work_dir().join(BOOTSTRAP_DIR)
 }
 
 fn standing_slots(dir: &Path) -> Box<FileSlots> {
@@ -145,7 +145,7 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     // A start that failed early leaves its lock, which holds a process id.
     let is_pid = |text: String| text.trim().bytes().all(|byte| byte.is_ascii_digit());
     let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME)).is_ok_and(is_pid);
-    let mut names = ownership::ENTRIES.into_iter().chain(["store", "wal", FOUNDING_DIR]);
+    let mut names = ownership::ENTRIES.into_iter().chain(["store", "wal", BOOTSTRAP_DIR]);
     let is_taken = |name: &&str| is_in_use(&dir.join(name)) && !(*name == LOCK_NAME && is_own_lock);
     let Some(name) = names.find(is_taken) else {
         return Ok(());
@@ -167,13 +167,13 @@ fn is_in_use(path: &Path) -> bool {
 fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let (dir, store) = (&config.data_dir, config.data_dir.join("store"));
     // A restore puts its own store here, so the place has to stay free.
-    let has_state = if config.founding_terms().restore.is_some() && DataPart::store(dir).is_vacant()
-    {
-        false
-    } else {
-        let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
-        opened.applied() > Lsn::ZERO
-    };
+    let has_state =
+        if config.bootstrap_terms().restore.is_some() && DataPart::store(dir).is_vacant() {
+            false
+        } else {
+            let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
+            opened.applied() > Lsn::ZERO
+        };
     if has_state || is_in_use(&dir.join("wal")) {
         return Err(Error::path(
             dir,
@@ -229,13 +229,13 @@ pub(crate) fn create_replica(
     let dir = &config.data_dir;
     if read_identity(dir)?.is_none() {
         let identity = identity(config, vote.cluster(), instance);
-        let is_founder = vote.accepted().config.primary == instance;
-        let has_first_state = is_founder
+        let is_first_node = vote.accepted().config.primary == instance;
+        let has_first_state = is_first_node
             && (super::import::create_replica(dir, identity)?
                 || super::archive::create_restored_replica(dir, identity)?);
         if !has_first_state {
             // An empty primary would hide that the state was lost with the disk of the store.
-            if is_founder && config.founding_terms().restore.is_some() {
+            if is_first_node && config.bootstrap_terms().restore.is_some() {
                 let advice = "empty the directories of all nodes, and start them again";
                 return Err(Error::path(dir, "has lost its restored or imported state", advice));
             }

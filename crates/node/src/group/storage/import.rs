@@ -1,4 +1,4 @@
-//! The founding of a group from existing data.
+//! The bootstrap of a group from existing data.
 //!
 //! As with a restore, only the first peer reads the data, and the others fetch the state from it.
 //! It works on a copy, so the original stays as it is whatever happens.
@@ -9,7 +9,7 @@ use outrigger_replica::{DataPart, Identity, create_seeded_log, seeded_log_start}
 use outrigger_wal::disk::{DirLock, DiskError, remove_all};
 use outrigger_wal::{Lsn, RunningHash};
 
-use super::directory::founding_dir;
+use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::state_machine::ReplicatedState;
@@ -20,7 +20,7 @@ const START: Lsn = seeded_log_start(Lsn::ZERO);
 /// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
 /// log has to begin at [`START`].
 pub(crate) fn staging(dir: &Path) -> PathBuf {
-    founding_dir(dir).join("import")
+    bootstrap_dir(dir).join("import")
 }
 
 /// Copies the first state of a new group. An interrupted call begins again.
@@ -39,8 +39,8 @@ pub(crate) fn stage<S: ReplicatedState>(
     })
 }
 
-/// Creates the replica of a founder from what [`stage`] has copied. Returns `false` if there is no
-/// import. The call can be repeated after a crash.
+/// Creates the replica of an initial member from what [`stage`] has copied. Returns `false` if
+/// there is no import. The call can be repeated after a crash.
 pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
     if !staging(dir).exists() {
         return Ok(false);
@@ -51,7 +51,7 @@ pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Err
     }
     create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
         .map_err(|error| replica_error(dir, error))?;
-    remove_all(&founding_dir(dir)).map_err(disk_error)?;
+    remove_all(&bootstrap_dir(dir)).map_err(disk_error)?;
     Ok(true)
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use outrigger_replica::{DataPart, Identity};
 
-use super::directory::founding_dir;
+use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::group::NodeConfig;
 use crate::group::local_node::LocalNode;
@@ -36,9 +36,9 @@ pub(crate) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, E
     refuse_restore(dir).map(|()| false)
 }
 
-/// A group that was founded without the restored state would hide that it is missing.
+/// A group that was bootstrapped without the restored state would hide that it is missing.
 fn refuse_restore(dir: &Path) -> Result<(), Error> {
-    if founding_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
+    if bootstrap_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
         let advice =
             "give `import` again, or restore with a program that has the feature `archive`";
         return Err(Error::path(dir, "holds an unfinished restore or import", advice));

@@ -12,7 +12,7 @@ use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::{Group, founding_config, wait_for_status};
+use super::{Group, bootstrap_config, wait_for_status};
 use crate::group::{ChangeFeed, Node, NodeConfig, WriteError, WriteOptions, Written};
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::{ApplyContext, ReplicatedState, StateMachine};
@@ -38,7 +38,7 @@ impl StateMachine for Journal {
 }
 
 fn config(group: &Group, at: usize) -> NodeConfig {
-    founding_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
+    bootstrap_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
         .with_replicas(group.peers.len())
         .with_takeover(LONG)
         .with_write_timeout(LONG)

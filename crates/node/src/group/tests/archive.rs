@@ -5,7 +5,7 @@ use std::time::Duration;
 use outrigger_archive::{Location, Target};
 use outrigger_testkit::eventually_async;
 
-use super::{Counters, Group, add, founding_config, wait_for_role};
+use super::{Counters, Group, add, bootstrap_config, wait_for_role};
 use crate::Engine;
 use crate::engine::parts::{PART_BYTES, split};
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn config(group: &Group, at: usize) -> NodeConfig {
     let dir = group.dir.path().join(at.to_string());
-    let config = founding_config(dir, &group.peers[at], &group.peers);
+    let config = bootstrap_config(dir, &group.peers[at], &group.peers);
     config.with_replicas(group.peers.len()).with_write_timeout(TIMEOUT)
 }
 
@@ -47,7 +47,7 @@ async fn a_node_reports_trouble_for_as_long_as_its_archive_refuses_it() {
 }
 
 #[tokio::test]
-async fn the_wiped_founder_of_a_restored_group_returns_after_the_archive_is_gone() {
+async fn the_wiped_first_node_of_a_restored_group_returns_after_the_archive_is_gone() {
     let (old, new) = (Group::new(1), Group::new(3));
     let restore = Restore::new(Location::new(archive_of(&old).await), Target::Latest);
     let open = |at| Node::<Counters>::open(config(&new, at).with_restore(restore.clone()));

@@ -7,7 +7,7 @@ use outrigger_testkit::eventually_async;
 use outrigger_wal::disk::FileId;
 use tokio::time::timeout;
 
-use super::{Counters, Group, add, founding_config};
+use super::{Counters, Group, add, bootstrap_config};
 use crate::group::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ async fn a_node_with_another_segment_size_than_its_group_neither_joins_nor_opens
     let group = Group::new(2);
     let open_larger = |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let config = founding_config(dir, &group.peers[at], &group.peers);
+        let config = bootstrap_config(dir, &group.peers[at], &group.peers);
         Node::<Counters>::open(config.with_segment_bytes(8 << 20))
     };
     let first = group.open_with(0, &group.peers[..1]).await;

@@ -42,7 +42,7 @@ async fn assert_outvoted_node_is_rebuilt(odd: usize) {
     .await;
 
     for (at, node) in nodes.iter().enumerate() {
-        wait_for_status(node, |it| it.readiness.is_ready() && it.diverged.is_none()).await;
+        wait_for_status(node, |it| it.readiness.is_ready() && it.state_mismatch.is_none()).await;
         assert_eq!(data_dir(&group, at).join("set-aside/store").exists(), at == odd);
     }
 }
@@ -61,8 +61,8 @@ async fn a_primary_that_differs_from_a_majority_is_rebuilt_and_the_others_are_no
 async fn an_outvoted_state_does_not_open_again_after_a_restart() {
     let group = Group::new(3);
     let nodes = open_all::<Counters>(|at| (config(&group, at), ())).await;
-    let divergence = nodes[2].shared.local.member().unwrap().divergence.clone();
-    divergence.update(|findings| findings.mark_outvoted(Lsn(1)));
+    let state_mismatch = nodes[2].shared.local.member().unwrap().state_mismatch.clone();
+    state_mismatch.update(|findings| findings.mark_outvoted(Lsn(1)));
     for node in nodes.into_iter().rev() {
         node.shutdown().await.unwrap();
     }

@@ -9,7 +9,7 @@ use outrigger_wal::disk::PROBE_NAME;
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::timeout;
 
-use super::{Counters, Group, add, founding_config, wait_for_ready, wait_for_role};
+use super::{Counters, Group, add, bootstrap_config, wait_for_ready, wait_for_role};
 use crate::group::admin::group_state::GroupState;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse, ask};
 use crate::group::{Node, NodeRole};
@@ -31,7 +31,7 @@ async fn a_primary_whose_disk_accepts_no_writes_is_replaced_and_returns_with_its
     let probe = dir.join(PROBE_NAME);
     drop(std::fs::remove_file(&probe));
     std::fs::create_dir(&probe).unwrap();
-    let mut config = founding_config(dir, &group.peers[0], &group.peers);
+    let mut config = bootstrap_config(dir, &group.peers[0], &group.peers);
     config.settings.disk_probe_timeout = Duration::from_millis(500);
     config.settings.disk_probe_interval = Duration::from_millis(50);
     let first = Node::<Counters>::open(config).await.unwrap();
@@ -128,7 +128,7 @@ impl StateMachine for SlowToSave {
 async fn the_disk_is_probed_until_the_replica_has_closed() {
     let group = Group::new(1);
     let dir = group.dir.path().join("0");
-    let mut config = founding_config(dir.clone(), &group.peers[0], &group.peers);
+    let mut config = bootstrap_config(dir.clone(), &group.peers[0], &group.peers);
     config.settings.disk_probe_interval = Duration::from_millis(50);
     let node = Node::<SlowToSave>::open(config).await.unwrap();
     node.write(dir.join(PROBE_NAME)).await.unwrap();
@@ -149,7 +149,7 @@ async fn a_certificate_gives_rights_only_in_its_group_and_a_host_cannot_administ
     let host = sign(Subject::Host, "h1@orders");
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let config = founding_config(dir, &group.peers[at], &group.peers).with_tls(&host);
+        let config = bootstrap_config(dir, &group.peers[at], &group.peers).with_tls(&host);
         Node::<Counters>::open(config).await.unwrap()
     };
     let (first, second) = tokio::join!(open(0), open(1));

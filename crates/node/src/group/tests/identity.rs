@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_wal::{ClusterId, InstanceId};
 
-use super::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_role};
+use super::{Counters, Group, add, bootstrap_config, wait_for_in_sync, wait_for_role};
 use crate::group::admin::group_state::GroupState;
 use crate::group::replica::lifecycle;
 use crate::group::rpc::protocol::{NodeRequest, ask};
@@ -14,7 +14,7 @@ use crate::group::{MemberKind, Node, NodeConfig, NodeRole, NodeStatus, WriteErro
 use crate::node_core::{Failure, MemberChange, target};
 use crate::state_machine::write::encode_command;
 
-/// Opens a node that does not ask for a founding.
+/// Opens a node that does not ask for a bootstrap.
 async fn open(group: &Group, at: usize, peers: &[String]) -> Node<Counters> {
     let config = NodeConfig::new(group.dir.path().join(at.to_string()), &group.peers[at], peers);
     Node::open(config).await.unwrap()
@@ -38,7 +38,7 @@ pub(super) fn copy_directory(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn empty_nodes_wait_until_they_are_asked_and_found_one_group_however_many_are_asked() {
+async fn empty_nodes_wait_until_they_are_asked_and_bootstrap_one_group_however_many_are_asked() {
     let group = Group::new(3);
     let first = open(&group, 0, &group.peers).await;
     let second = open(&group, 1, &group.peers).await;
@@ -56,7 +56,7 @@ async fn empty_nodes_wait_until_they_are_asked_and_found_one_group_however_many_
 }
 
 #[tokio::test]
-async fn a_founding_that_lacks_a_peer_names_it_and_does_not_happen_later() {
+async fn a_bootstrap_that_lacks_a_peer_names_it_and_does_not_happen_later() {
     let group = Group::new(2);
     let config = NodeConfig::new(group.dir.path().join("0"), &group.peers[0], &group.peers);
     let first = Node::<Counters>::open(config.with_write_timeout(Duration::from_millis(100)))
@@ -73,19 +73,19 @@ async fn a_founding_that_lacks_a_peer_names_it_and_does_not_happen_later() {
 }
 
 #[tokio::test]
-async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
+async fn a_first_node_that_lost_its_disk_does_not_bootstrap_a_second_group() {
     let group = Group::new(3);
-    let founder = open(&group, 0, &group.peers[..1]).await;
-    founder.init().await.unwrap();
+    let first_node = open(&group, 0, &group.peers[..1]).await;
+    first_node.init().await.unwrap();
     let (second, _third) = (group.open(1).await, group.open(2).await);
-    founder.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
-    founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
-    assert_eq!(founder.write(add("a")).await, Ok(1));
+    first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
+    first_node.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
+    assert_eq!(first_node.write(add("a")).await, Ok(1));
     wait_for_in_sync(&second, 2).await;
-    founder.shutdown().await.unwrap();
+    first_node.shutdown().await.unwrap();
     std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
-    let founder = open(&group, 0, &group.peers[..1]).await;
-    wait_until_waiting(&founder, "name one of its running members").await;
+    let first_node = open(&group, 0, &group.peers[..1]).await;
+    wait_until_waiting(&first_node, "name one of its running members").await;
     let state = GroupState::read(&group.peers, None).await.unwrap();
     let refused = state.init(Duration::from_secs(60)).await;
     assert!(refused.is_err(), "nor does an administrator who names the survivors");
@@ -95,7 +95,7 @@ async fn a_founder_that_lost_its_disk_does_not_found_a_second_group() {
 #[tokio::test]
 async fn a_forwarded_write_is_refused_by_another_group_at_the_address_of_the_primary() {
     let group = Group::new(3);
-    let witness = founding_config(group.dir.path().join("2"), &group.peers[2], &group.peers);
+    let witness = bootstrap_config(group.dir.path().join("2"), &group.peers[2], &group.peers);
     let witness = Node::<Counters>::open(witness.with_write_timeout(Duration::from_millis(500)))
         .await
         .unwrap();
@@ -103,7 +103,8 @@ async fn a_forwarded_write_is_refused_by_another_group_at_the_address_of_the_pri
     wait_for_role(&witness, NodeRole::Witness).await;
     second.shutdown().await.unwrap();
     first.shutdown().await.unwrap();
-    let other = founding_config(group.dir.path().join("other"), &group.peers[0], &group.peers[..1]);
+    let other =
+        bootstrap_config(group.dir.path().join("other"), &group.peers[0], &group.peers[..1]);
     let other = Node::<Counters>::open(other).await.unwrap();
     assert_eq!(other.write(add("a")).await, Ok(1));
     let refused = witness.write(add("a")).await;
@@ -216,23 +217,23 @@ async fn files_at_another_address_take_part_only_after_an_administrator_has_adde
     assert_eq!(first.shared.local.members().len(), 3);
 }
 
-/// Founds a group of one node, and lets it grow to three that have two writes. Then it shuts them
-/// down, and rolls the founder back to the time when it was alone with the first write.
-async fn group_with_a_rolled_back_founder() -> Group {
+/// Bootstraps a group of one node, and lets it grow to three that have two writes. Then it shuts
+/// them down, and rolls the first node back to the time when it was alone with the first write.
+async fn group_with_a_rolled_back_first_node() -> Group {
     let group = Group::new(3);
     let path = |name: &str| group.dir.path().join(name);
-    let founder = group.open_with(0, &group.peers[..1]).await;
-    assert_eq!(founder.write(add("a")).await, Ok(1));
-    founder.shutdown().await.unwrap();
+    let first_node = group.open_with(0, &group.peers[..1]).await;
+    assert_eq!(first_node.write(add("a")).await, Ok(1));
+    first_node.shutdown().await.unwrap();
     copy_directory(&path("0"), &path("disk-snapshot"));
-    let founder = open(&group, 0, &group.peers[..1]).await;
+    let first_node = open(&group, 0, &group.peers[..1]).await;
     let (second, third) = (group.open(1).await, group.open(2).await);
-    founder.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
-    founder.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
-    wait_for_in_sync(&founder, 2).await;
-    assert_eq!(founder.write(add("a")).await, Ok(2));
+    first_node.add_node(&group.peers[1], MemberKind::Replica).await.unwrap();
+    first_node.add_node(&group.peers[2], MemberKind::Witness).await.unwrap();
+    wait_for_in_sync(&first_node, 2).await;
+    assert_eq!(first_node.write(add("a")).await, Ok(2));
     // In this order the mirror stays in sync, because the primary has no majority to remove it.
-    for node in [third, second, founder] {
+    for node in [third, second, first_node] {
         node.shutdown().await.unwrap();
     }
     std::fs::remove_dir_all(path("0")).unwrap();
@@ -241,27 +242,27 @@ async fn group_with_a_rolled_back_founder() -> Group {
 }
 
 #[tokio::test]
-async fn a_founder_from_before_the_growth_of_its_group_learns_from_its_peers() {
-    let group = group_with_a_rolled_back_founder().await;
-    let founder = open(&group, 0, &group.peers).await;
-    wait_until_waiting(&founder, "before the group has grown").await;
+async fn a_first_node_from_before_the_growth_of_its_group_learns_from_its_peers() {
+    let group = group_with_a_rolled_back_first_node().await;
+    let first_node = open(&group, 0, &group.peers).await;
+    wait_until_waiting(&first_node, "before the group has grown").await;
     let _others = (group.open(1).await, group.open(2).await);
-    assert_eq!(founder.write_once(7, 1, add("a")).await, Ok(3));
+    assert_eq!(first_node.write_once(7, 1, add("a")).await, Ok(3));
 }
 
 #[tokio::test]
-async fn a_rolled_back_founder_that_knows_no_peer_stops_for_good_when_a_member_reaches_it() {
-    let group = group_with_a_rolled_back_founder().await;
+async fn a_rolled_back_first_node_that_knows_no_peer_stops_for_good_when_a_member_reaches_it() {
+    let group = group_with_a_rolled_back_first_node().await;
     // With two starts, its epoch is higher than that of the real group.
-    let founder = open(&group, 0, &group.peers[..1]).await;
-    wait_for_role(&founder, NodeRole::Primary).await;
-    founder.shutdown().await.unwrap();
-    let founder = open(&group, 0, &group.peers[..1]).await;
-    wait_for_role(&founder, NodeRole::Primary).await;
+    let first_node = open(&group, 0, &group.peers[..1]).await;
+    wait_for_role(&first_node, NodeRole::Primary).await;
+    first_node.shutdown().await.unwrap();
+    let first_node = open(&group, 0, &group.peers[..1]).await;
+    wait_for_role(&first_node, NodeRole::Primary).await;
     let (second, _third) = (group.open(1).await, group.open(2).await);
-    let failed = tokio::time::timeout(Duration::from_secs(60), founder.failed()).await;
+    let failed = tokio::time::timeout(Duration::from_secs(60), first_node.failed()).await;
     assert!(matches!(failed.unwrap(), Failure::RolledBack { .. }));
-    founder.shutdown().await.unwrap();
+    first_node.shutdown().await.unwrap();
     wait_until_waiting(&open(&group, 0, &group.peers[..1]).await, "has lost its vote").await;
     assert_eq!(second.write_once(7, 1, add("a")).await, Ok(3));
 }
@@ -276,7 +277,7 @@ async fn a_directory_with_other_data_under_a_name_that_a_node_replaces_is_refuse
         let notes = dir.join(name);
         std::fs::create_dir_all(notes.parent().unwrap()).unwrap();
         std::fs::write(&notes, "mine").unwrap();
-        let opened = Node::<Counters>::open(founding_config(dir, &group.peers[0], &group.peers));
+        let opened = Node::<Counters>::open(bootstrap_config(dir, &group.peers[0], &group.peers));
         assert!(opened.await.unwrap_err().to_string().contains("has other data"));
         assert_eq!(std::fs::read_to_string(notes).unwrap(), "mine");
     }

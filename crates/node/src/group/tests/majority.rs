@@ -27,15 +27,15 @@ use crate::state_machine::{ReplicatedState, StateMachine};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Returns the configuration of a node of a group that was founded by this many nodes.
-fn config(group: &Group, founders: usize, at: usize) -> NodeConfig {
-    let peers = &group.peers[..founders.max(at + 1)];
+/// Returns the configuration of a node of a group that was bootstrapped by this many nodes.
+fn config(group: &Group, initial_members: usize, at: usize) -> NodeConfig {
+    let peers = &group.peers[..initial_members.max(at + 1)];
     let config = NodeConfig::new(group.dir.path().join(at.to_string()), &group.peers[at], peers);
     config.with_write_timeout(LIMIT).with_takeover(Duration::from_secs(2))
 }
 
-/// Founds a group of three, and returns when all of them are in sync.
-async fn found<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S>; 3] {
+/// Bootstraps a group of three, and returns when all of them are in sync.
+async fn bootstrap<S: StateMachine>(config: impl Fn(usize) -> NodeConfig) -> [Node<S>; 3] {
     let open = async |at| Node::open(config(at)).await.unwrap();
     let nodes = [open(0).await, open(1).await, open(2).await];
     nodes[0].init().await.unwrap();
@@ -63,7 +63,7 @@ async fn a_named_write_of_a_guard_is_in_doubt_if_its_epoch_ends_before_its_commi
 #[tokio::test]
 async fn a_lone_primary_answers_no_write_and_steps_down_and_its_disk_is_not_needed() {
     let group = Group::new(3);
-    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     third.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
     second.shutdown().await.unwrap();
@@ -80,7 +80,7 @@ async fn a_lone_primary_answers_no_write_and_steps_down_and_its_disk_is_not_need
 #[tokio::test]
 async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
     let group = Group::new(3);
-    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     for (total, removed) in (1..).zip([first, second]) {
         removed.remove_node(&removed.shared.local.config.address).await.unwrap();
         wait_for_status(&removed, |it| {
@@ -133,7 +133,7 @@ async fn a_read_replica_neither_votes_nor_delays_commits_until_it_is_made_a_repl
 #[tokio::test]
 async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() {
     let group = Group::new(3);
-    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     for (name, node) in [("2", third), ("1", second)] {
         node.shutdown().await.unwrap();
         std::fs::remove_dir_all(group.dir.path().join(name)).unwrap();
@@ -150,7 +150,7 @@ async fn a_forced_primary_commits_alone_only_until_another_replica_is_in_sync() 
 #[tokio::test]
 async fn a_member_that_is_down_is_not_in_sync_and_writes_still_need_two_disks() {
     let group = Group::new(3);
-    let [first, _second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, _second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     third.shutdown().await.unwrap();
     assert_eq!(first.write(add("a")).await, Ok(1));
 
@@ -166,7 +166,7 @@ async fn a_member_that_is_down_is_not_in_sync_and_writes_still_need_two_disks() 
 async fn an_emptied_replica_takes_the_place_of_its_former_self() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at);
-    let [first, second, third] = found::<Counters>(config).await;
+    let [first, second, third] = bootstrap::<Counters>(config).await;
     assert_eq!(first.write(add("a")).await, Ok(1));
     third.shutdown().await.unwrap();
     std::fs::remove_dir_all(group.dir.path().join("2")).unwrap();
@@ -221,7 +221,7 @@ async fn hang(node: &Node<Hanging>) -> impl Sized + use<> {
 #[tokio::test]
 async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_most() {
     let group = Group::new(3);
-    let [first, second, third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
     let _second_hangs = hang(&second).await;
     for _ in 0..64 {
         first.write(()).await.unwrap();
@@ -234,7 +234,7 @@ async fn a_primary_whose_apply_hangs_is_replaced_by_the_mirror_that_has_applied_
 #[tokio::test]
 async fn a_forwarded_write_that_its_primary_never_answers_gets_its_reply_from_the_log() {
     let group = Group::new(3);
-    let [first, second, third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
     let _first_hangs = hang(&first).await;
 
     let Written { reply, token } = third.write_with((), WriteOptions::new()).await.unwrap();
@@ -246,7 +246,7 @@ async fn a_forwarded_write_that_its_primary_never_answers_gets_its_reply_from_th
 #[tokio::test]
 async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch() {
     let group = Group::new(3);
-    let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let [first, second, _third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
     assert_eq!(second.write(()).await, Ok(1));
 
     let epoch = first.status().borrow().epoch;
@@ -272,7 +272,7 @@ async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch
 #[tokio::test]
 async fn a_primary_whose_inline_writer_hangs_in_apply_is_replaced() {
     let group = Group::new(3);
-    let [first, second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let [first, second, _third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
     let (_first_hangs, primary) = (hang(&first).await, first.primary().await.unwrap());
     let epoch = primary.epoch();
     std::thread::spawn(move || primary.blocking().write_with((), WriteOptions::new().inline()));
@@ -301,7 +301,7 @@ async fn wait_until_idle(primary: &Node<Hanging>) {
 async fn a_mirror_that_applies_too_little_holds_writes_back_only_if_they_need_it() {
     let group = Group::new(3);
     let config = |at| config(&group, 3, at).with_max_apply_lag_bytes(64 << 10);
-    let [first, second, third] = found::<Hanging>(config).await;
+    let [first, second, third] = bootstrap::<Hanging>(config).await;
     let _third_hangs = hang(&third).await;
     let write_128_kib = async || {
         for _ in 0..32 {
@@ -373,7 +373,7 @@ impl StateMachine for SlowClone {
 #[tokio::test]
 async fn a_primary_does_not_step_down_because_it_clones_its_state() {
     let group = Group::new(3);
-    let [first, _second, _third] = found::<SlowClone>(|at| config(&group, 3, at)).await;
+    let [first, _second, _third] = bootstrap::<SlowClone>(|at| config(&group, 3, at)).await;
     first.write(()).await.unwrap();
     let slot = first.read(ReadLevel::Linearizable, |it| it.0.gate.clone()).await.unwrap();
     let (release, gate) = channel();
@@ -401,11 +401,11 @@ impl Firewall {
         Self { is_dropping, task }
     }
 
-    /// Founds a group of three whose primary has a firewall.
-    async fn found(group: &Group) -> (Self, [Node<Counters>; 3]) {
+    /// Bootstraps a group of three whose primary has a firewall.
+    async fn bootstrap(group: &Group) -> (Self, [Node<Counters>; 3]) {
         let firewall = Self::start(group).await;
         let listen = |at| &group.peers[if at == 0 { 3 } else { at }];
-        let nodes = found(|at| config(group, 3, at).with_listen(listen(at))).await;
+        let nodes = bootstrap(|at| config(group, 3, at).with_listen(listen(at))).await;
         (firewall, nodes)
     }
 
@@ -429,7 +429,7 @@ impl Firewall {
 #[tokio::test]
 async fn a_primary_to_which_nobody_can_connect_is_replaced() {
     let group = Group::new(4);
-    let (firewall, [first, second, _third]) = Firewall::found(&group).await;
+    let (firewall, [first, second, _third]) = Firewall::bootstrap(&group).await;
     firewall.task.abort();
 
     assert_eq!(second.write_once(1, 1, add("a")).await, Ok(1));
@@ -458,7 +458,7 @@ async fn a_replica_that_gets_the_log_but_cannot_reach_its_primary_says_so() {
 #[tokio::test]
 async fn a_node_forwards_no_write_to_itself() {
     let group = Group::new(3);
-    let [first, _second, _third] = found::<Hanging>(|at| config(&group, 3, at)).await;
+    let [first, _second, _third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
 
     let attempt = first.shared.forward_write(None, 0, &[], Instant::now() + LIMIT).await;
     assert!(matches!(attempt, Attempt::NotWritten(_)));
@@ -468,7 +468,7 @@ async fn a_node_forwards_no_write_to_itself() {
 #[tokio::test]
 async fn a_forwarded_write_that_never_reached_its_primary_is_repeated_at_the_next_one() {
     let group = Group::new(4);
-    let (firewall, [_first, _second, third]) = Firewall::found(&group).await;
+    let (firewall, [_first, _second, third]) = Firewall::bootstrap(&group).await;
     assert_eq!(third.write(add("a")).await, Ok(1));
 
     firewall.is_dropping.send_replace(true);
@@ -479,7 +479,7 @@ async fn a_forwarded_write_that_never_reached_its_primary_is_repeated_at_the_nex
 async fn the_survivor_with_the_best_log_is_the_primary_whichever_one_is_asked() {
     let group = Group::new(4);
     let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
-    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     let reader = open(3).await;
     first.add_node(&group.peers[3], MemberKind::ReadReplica).await.unwrap();
     let knows_reader = |vote: Acceptor| vote.accepted().members().contains(&group.peers[3]);
@@ -496,8 +496,8 @@ async fn the_survivor_with_the_best_log_is_the_primary_whichever_one_is_asked() 
     let second = open(1).await;
     let state = GroupState::read(&group.peers, None).await.unwrap();
     let lost = [group.peers[0].clone(), group.peers[2].clone()];
-    let founded = state.force_primary(&lost, LIMIT).await.unwrap();
-    assert_eq!(founded.primary, group.peers[3]);
+    let generation = state.force_primary(&lost, LIMIT).await.unwrap();
+    assert_eq!(generation.primary, group.peers[3]);
     assert_eq!(second.write_once(1, 2, add("a")).await, Ok(2));
     wait_for_status(&second, |it| it.role == NodeRole::Mirror && it.min_in_sync == 2).await;
 }
@@ -506,13 +506,13 @@ async fn the_survivor_with_the_best_log_is_the_primary_whichever_one_is_asked() 
 async fn nodes_that_were_named_as_lost_change_nothing_until_they_are_added_again() {
     let group = Group::new(3);
     let open = async |at| Node::<Counters>::open(config(&group, 3, at)).await.unwrap();
-    let [first, second, third] = found::<Counters>(|at| config(&group, 3, at)).await;
+    let [first, second, third] = bootstrap::<Counters>(|at| config(&group, 3, at)).await;
     assert_eq!(first.write(add("a")).await, Ok(1));
     assert_eq!(third.read(ReadLevel::Linearizable, |it| it.0["a"]).await, Ok(1));
     second.shutdown().await.unwrap();
     first.shutdown().await.unwrap();
 
-    let founded = third.force_primary(&group.peers[..2]).await.unwrap();
+    let generation = third.force_primary(&group.peers[..2]).await.unwrap();
     assert_eq!(third.write(add("a")).await, Ok(2));
 
     // Together they are a majority of the old generation.
@@ -523,7 +523,7 @@ async fn nodes_that_were_named_as_lost_change_nothing_until_they_are_added_again
         assert_eq!(returned.status().borrow().primary, None);
     }
     let state = GroupState::read(&group.peers, None).await.unwrap();
-    assert_eq!(state.newest.group(), Some(founded.group));
+    assert_eq!(state.newest.group(), Some(generation.group));
 
     // The survivor starts by itself, although its peers are not of its generation.
     third.shutdown().await.unwrap();

@@ -85,15 +85,15 @@ impl Group {
     /// Opens a node that knows these peers.
     async fn open_with(&self, at: usize, peers: &[String]) -> Node<Counters> {
         let dir = self.dir.path().join(at.to_string());
-        let config = founding_config(dir, &self.peers[at], peers);
+        let config = bootstrap_config(dir, &self.peers[at], peers);
         Node::open(config).await.unwrap()
     }
 }
 
-/// Every node of these tests asks for a founding at every start, which must do no harm while a
+/// Every node of these tests asks for a bootstrap at every start, which must do no harm while a
 /// peer that is not empty answers. Only two nodes hold the data, so that it is clear which one
 /// takes over, and a stall of a busy machine causes no takeover.
-fn founding_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
+fn bootstrap_config(dir: PathBuf, address: &str, peers: &[String]) -> NodeConfig {
     NodeConfig::new(dir, address, peers)
         .with_init(true)
         .with_replicas(2)
@@ -160,7 +160,7 @@ async fn no_write_fails_in_a_switchover_or_when_the_primary_shuts_down() {
     let group = Group::new(3);
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let config = founding_config(dir, &group.peers[at], &group.peers);
+        let config = bootstrap_config(dir, &group.peers[at], &group.peers);
         let config = config
             .with_takeover(Duration::from_millis(600_000))
             .with_write_timeout(Duration::from_millis(60_000));
@@ -209,7 +209,7 @@ async fn a_second_start_is_refused_before_it_touches_the_store() {
     let dir = group.dir.path().join("0");
     // A store that is opened would fail on this, before anything fails on the lock.
     std::fs::write(dir.join("store/snapshot"), "as if it were being written").unwrap();
-    let second = Node::<Counters>::open(founding_config(dir, &group.peers[1], &group.peers[1..]));
+    let second = Node::<Counters>::open(bootstrap_config(dir, &group.peers[1], &group.peers[1..]));
     assert_eq!(second.await.unwrap_err().kind(), crate::ErrorKind::InUse);
     assert_eq!(node.write(add("a")).await, Ok(2));
 }
@@ -260,7 +260,7 @@ async fn a_state_on_disk_survives_the_loss_of_its_primary() {
     let group = Group::new(3);
     let open = |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        Node::<OnDisk<Accounts>>::open(founding_config(dir, &group.peers[at], &group.peers))
+        Node::<OnDisk<Accounts>>::open(bootstrap_config(dir, &group.peers[at], &group.peers))
     };
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
     let (first, second, third) = (first.unwrap(), second.unwrap(), third.unwrap());
@@ -287,7 +287,7 @@ async fn every_node_knows_where_the_primary_serves_clients() {
     let group = Group::new(3);
     let open = |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        let mut config = founding_config(dir, &group.peers[at], &group.peers);
+        let mut config = bootstrap_config(dir, &group.peers[at], &group.peers);
         config.client_address = Some(format!("clients-{at}"));
         Node::<Counters>::open(config)
     };
@@ -402,7 +402,7 @@ async fn a_node_that_nobody_added_is_no_member() {
 async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
     let group = Group::new(4);
     let old = &group.peers[..3];
-    let mut config = founding_config(group.dir.path().join("0"), &old[0], old);
+    let mut config = bootstrap_config(group.dir.path().join("0"), &old[0], old);
     config.settings.retain_bytes = 0;
     let (first, second, _third) = tokio::join!(
         Node::<Counters>::open(config),
@@ -433,7 +433,7 @@ async fn a_new_node_gets_a_snapshot_if_the_log_is_recycled() {
 #[tokio::test]
 async fn a_write_on_a_primary_without_the_others_ends_in_time() {
     let group = Group::new(3);
-    let mut config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let mut config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
     config.write_timeout = Duration::from_millis(300);
     let (first, second, third) =
         tokio::join!(Node::<Counters>::open(config), group.open(1), group.open(2));
@@ -485,9 +485,9 @@ async fn an_administrator_can_accept_the_loss_of_a_majority() {
     assert_eq!(unnamed.kind(), crate::ErrorKind::Refused);
     assert!(unnamed.to_string().contains(&group.peers[2]), "{unnamed}");
 
-    let founded = second.force_primary([&group.peers[0], &group.peers[2]]).await.unwrap();
-    assert_eq!(founded.primary, group.peers[1]);
-    assert_eq!(founded.absent, group.peers[..1]);
+    let generation = second.force_primary([&group.peers[0], &group.peers[2]]).await.unwrap();
+    assert_eq!(generation.primary, group.peers[1]);
+    assert_eq!(generation.absent, group.peers[..1]);
     assert_eq!(second.write(add("a")).await, Ok(2));
 
     second.add_node(&group.peers[0], MemberKind::Replica).await.unwrap();
@@ -546,7 +546,7 @@ async fn a_group_serves_again_after_all_nodes_have_moved() {
         node.shutdown().await.unwrap();
     }
     let open = |at: usize| {
-        let mut config = founding_config(group.dir.path().join(at.to_string()), &new[at], new);
+        let mut config = bootstrap_config(group.dir.path().join(at.to_string()), &new[at], new);
         config.previous_address = Some(old[at].clone());
         Node::<Counters>::open(config)
     };
@@ -615,7 +615,7 @@ impl StateMachine for Notes {
 async fn open_notes(group: &Group) -> [Node<Notes>; 3] {
     let open = async |at: usize| {
         let dir = group.dir.path().join(at.to_string());
-        Node::open(founding_config(dir, &group.peers[at], &group.peers)).await.unwrap()
+        Node::open(bootstrap_config(dir, &group.peers[at], &group.peers)).await.unwrap()
     };
     [open(0).await, open(1).await, open(2).await]
 }
@@ -674,7 +674,7 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
     let url = format!("file://{}/archive", group.dir.path().display());
     let open = async |name: &str, change: &dyn Fn(NodeConfig) -> NodeConfig| {
         let open = |at: usize| {
-            let config = founding_config(
+            let config = bootstrap_config(
                 group.dir.path().join(format!("{name}{at}")),
                 &group.peers[at],
                 &group.peers,

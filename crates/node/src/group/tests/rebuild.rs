@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::identity::copy_directory;
-use super::{Counters, Group, add, founding_config, wait_for_in_sync, wait_for_status};
+use super::{Counters, Group, add, bootstrap_config, wait_for_in_sync, wait_for_status};
 use crate::WaitingFor;
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Failure, MemberKind, Node, NodeRole, NodeStatus, Restore, WriteError};
@@ -174,7 +174,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     let path = |name: &str| group.dir.path().join(name);
     // A restored group has no log before its first state, so its mirrors have to be rebuilt.
     let url = format!("file://{}", path("archive").display());
-    let source = founding_config(path("source"), &group.peers[0], &group.peers[..1]);
+    let source = bootstrap_config(path("source"), &group.peers[0], &group.peers[..1]);
     let source =
         source.with_archive(&url).with_write_timeout(std::time::Duration::from_millis(60_000));
     let source = Node::<Gated>::open(source).await.unwrap();
@@ -185,7 +185,7 @@ async fn a_node_votes_and_reports_while_it_is_rebuilt_and_recovers_from_a_failed
     let (gate, closed_gate) = channel();
     *GATE.lock() = Some(closed_gate);
     let open = async |at: usize, name: &str| {
-        let config = founding_config(path(name), &group.peers[at], &group.peers);
+        let config = bootstrap_config(path(name), &group.peers[at], &group.peers);
         let config = config.with_restore(Restore::new(Location::new(&url), Target::Latest));
         let config = config.with_replicas(3).with_write_timeout(std::time::Duration::from_secs(60));
         Node::<Gated>::open(config).await.unwrap()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outrigger_replica::{PairStore, ReadLevel};
 use outrigger_testkit::TIMEOUT;
 
-use super::{Group, founding_config, wait_for_status};
+use super::{Group, bootstrap_config, wait_for_status};
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
 use crate::group::{Node, NodeConfig, NodeRole, WriteError};
 use crate::{Engine, ErrorKind, PrimaryGuard, check_engine};
@@ -14,7 +14,7 @@ type LedgerNode = Node<Engine<Ledger>>;
 
 /// A pair that commits only on both replicas, and whose primary nobody suspects.
 fn config(group: &Group, at: usize) -> NodeConfig {
-    founding_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
+    bootstrap_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
         .with_min_in_sync(2)
         .with_takeover(TIMEOUT)
         .with_write_timeout(TIMEOUT)

@@ -9,19 +9,19 @@ use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
-use super::{Counters, Group, add, founding_config, wait_for_status};
+use super::{Counters, Group, add, bootstrap_config, wait_for_status};
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
 use crate::state_machine::file_snapshot_tests::{Sum, SumOptions};
 use crate::state_machine::on_disk_tests::{Accounts, Command};
 use crate::state_machine::{OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine};
-use crate::{Divergence, ErrorKind};
+use crate::{ErrorKind, StateMismatch};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
 pub(super) fn config(group: &Group, at: usize) -> NodeConfig {
     let dir = group.dir.path().join(at.to_string());
-    let config = founding_config(dir, &group.peers[at], &group.peers);
+    let config = bootstrap_config(dir, &group.peers[at], &group.peers);
     config.with_replicas(group.peers.len()).with_write_timeout(LIMIT)
 }
 
@@ -56,16 +56,16 @@ async fn compare<S: ReplicatedState>(group: &Group, nodes: &[Node<S>]) -> Vec<bo
         node.take_snapshot().await.unwrap();
     }
     for (node, running) in nodes.iter().zip(&running) {
-        let divergence = &running.member.divergence;
+        let state_mismatch = &running.member.state_mismatch;
         outrigger_testkit::eventually_async("the round is judged", async || {
-            let round = divergence.findings().round;
+            let round = state_mismatch.findings().round;
             round.at > now && round.own.value().and(round.announced).is_some()
         })
         .await;
 
-        let differs_at = divergence.findings().differs_at;
-        let found = differs_at.map(|at| Divergence::FromPrimary { at });
-        wait_for_status(node, |it| it.diverged == found).await;
+        let differs_at = state_mismatch.findings().differs_at;
+        let found = differs_at.map(|at| StateMismatch::FromPrimary { at });
+        wait_for_status(node, |it| it.state_mismatch == found).await;
     }
     let state = GroupState::read(&group.peers, None).await.unwrap();
     state.reports().map(|report| report.trouble.is_some()).collect()
@@ -100,7 +100,7 @@ async fn replicas_report_different_states_but_not_different_orders_of_a_hash_map
 }
 
 #[tokio::test]
-async fn a_state_on_disk_that_has_diverged_is_reported_even_after_a_restart() {
+async fn a_state_on_disk_that_differs_is_reported_even_after_a_restart() {
     let group = Group::new(3);
     // No two states are equal, so no majority decides.
     let options = |at| SumOptions { surplus: at as u64, ..SumOptions::default() };
@@ -110,7 +110,7 @@ async fn a_state_on_disk_that_has_diverged_is_reported_even_after_a_restart() {
     assert_eq!(compare(&group, &nodes).await, [false, true, true]);
     nodes.remove(2).shutdown().await.unwrap();
     let third = Node::<OnDisk<Sum>>::open(config(&group, 2)).await.unwrap();
-    wait_for_status(&third, |it| it.diverged.is_some()).await;
+    wait_for_status(&third, |it| it.state_mismatch.is_some()).await;
 }
 
 #[tokio::test]
@@ -142,12 +142,13 @@ async fn a_replica_with_an_older_state_is_rebuilt_from_files_too() {
     nodes[0].write_once(1, 1, 5).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false, true, true]);
     nodes[2].shared.local.member().unwrap().replica().mark_store_corrupt("a test".to_owned());
-    wait_for_status(&nodes[2], |it| it.diverged.is_none() && it.role == NodeRole::Mirror).await;
+    wait_for_status(&nodes[2], |it| it.state_mismatch.is_none() && it.role == NodeRole::Mirror)
+        .await;
     assert_eq!(nodes[2].read(ReadLevel::Linearizable, Sum::total).await, Ok(5));
 }
 
 #[tokio::test]
-async fn a_group_is_founded_from_an_existing_database_which_stays_as_it_is() {
+async fn a_group_is_bootstrapped_from_an_existing_database_which_stays_as_it_is() {
     let (group, dir) = (Group::new(3), tempfile::tempdir().unwrap());
     let existing = Accounts::open(dir.path(), &()).unwrap();
     let mut transaction = existing.begin().unwrap();
@@ -178,7 +179,7 @@ impl StateMachine for Unrelated {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn founders_that_lack_the_first_state_do_not_elect_each_other() {
+async fn initial_members_that_lack_the_first_state_do_not_elect_each_other() {
     let group = Group::new(3);
     let path = group.dir.path().join("counters.cbor");
     let file = std::fs::File::create(&path).unwrap();
@@ -202,7 +203,7 @@ async fn founders_that_lack_the_first_state_do_not_elect_each_other() {
 }
 
 #[tokio::test]
-async fn an_import_that_is_missing_founds_no_group_and_is_not_read_after_the_founding() {
+async fn an_import_that_is_missing_bootstraps_no_group_and_is_not_read_after_the_bootstrap() {
     let group = Group::new(1);
     let path = group.dir.path().join("counters.cbor");
     let open = async || Node::<Counters>::open(config(&group, 0).with_import(&path)).await.unwrap();

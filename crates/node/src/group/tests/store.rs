@@ -11,7 +11,7 @@ use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 
-use super::{Group, founding_config, wait_for_status};
+use super::{Group, bootstrap_config, wait_for_status};
 use crate::engine::test_ledger::{Leak, Ledger};
 use crate::group::{Node, NodeConfig};
 use crate::{Engine, ErrorKind, WaitingFor};
@@ -134,7 +134,7 @@ impl TestNode {
 }
 
 fn config(group: &Group, at: usize) -> NodeConfig {
-    founding_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
+    bootstrap_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
         .with_replicas(group.peers.len())
         .with_takeover(TAKEOVER)
         .with_write_timeout(TIMEOUT)

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::{Counters, Group, add, founding_config};
+use super::{Counters, Group, add, bootstrap_config};
 use crate::group::replica::lifecycle::store_opener;
 use crate::group::{Node, NodeConfig, NodeRole};
 use crate::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions, rebuild};
@@ -22,7 +22,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 fn config(group: &Group, index: usize) -> NodeConfig {
     let dir = group.dir.path().join(index.to_string());
-    founding_config(dir, &group.peers[index], &group.peers)
+    bootstrap_config(dir, &group.peers[index], &group.peers)
         .with_replicas(3)
         .with_write_timeout(TIME_LIMIT)
 }
@@ -47,8 +47,12 @@ fn the_files_of_a_suspended_rebuild_are_deleted_once_the_old_log_grows() {
     let group = Group::new(1);
     let dir = group.dir.path().join("0");
     let open = || {
-        Node::<Counters>::open_blocking(founding_config(dir.clone(), &group.peers[0], &group.peers))
-            .unwrap()
+        Node::<Counters>::open_blocking(bootstrap_config(
+            dir.clone(),
+            &group.peers[0],
+            &group.peers,
+        ))
+        .unwrap()
     };
     open().blocking().shutdown().unwrap();
     std::fs::create_dir_all(dir.join("rebuilding/store")).unwrap();
@@ -200,7 +204,7 @@ async fn a_rebuild_does_not_wait_for_a_silent_source_that_is_closing() {
     type State = HangsOnce<2>;
 
     let group = Group::new(1);
-    let config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
     let source = Node::<State>::open(config).await.unwrap();
     source.write(()).await.unwrap();
 

@@ -10,7 +10,7 @@ use outrigger_testkit::{TIMEOUT, eventually_async};
 use serde::{Deserialize, Serialize};
 
 use super::state::{open_all, without_failover};
-use super::{Counters, Group, add, founding_config, wait_for_status};
+use super::{Counters, Group, add, bootstrap_config, wait_for_status};
 use crate::group::admin::group_state::GroupState;
 use crate::group::{MemberKind, Node, WriteError, WriteOptions};
 use crate::{ErrorKind, StateMachine};
@@ -18,10 +18,10 @@ use crate::{ErrorKind, StateMachine};
 const SECOND_VERSION: WriteOptions = WriteOptions::new().require_version(2);
 const REFUSED: Result<u64, WriteError> = Err(WriteError::OlderReplica { required: 2, lowest: 1 });
 
-/// Opens a node of a group that three nodes have founded.
+/// Opens a node of a group that three nodes have bootstrapped.
 async fn open(group: &Group, replicas: usize, at: usize, version: u32) -> Node<Counters> {
     let peers = &group.peers[..=at.max(2)];
-    let config = founding_config(group.dir.path().join(at.to_string()), &peers[at], peers)
+    let config = bootstrap_config(group.dir.path().join(at.to_string()), &peers[at], peers)
         .with_replicas(replicas)
         .with_write_timeout(TIMEOUT)
         .with_segment_bytes(8 << 20)
@@ -95,7 +95,7 @@ async fn the_version_of_a_read_replica_counts_and_that_of_a_witness_does_not() {
 #[tokio::test]
 async fn a_primary_records_its_own_upgrade() {
     let group = Group::new(1);
-    let config = founding_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
     let open = |version| Node::open(config.clone().with_replicas(1).with_command_version(version));
 
     let old = open(1).await.unwrap();
@@ -152,12 +152,12 @@ async fn a_node_of_another_build_is_not_outvoted_and_reports_that_it_was_not_com
 
     primary.take_snapshot().await.unwrap();
     wait_for_status(&old, |status| {
-        assert_eq!(status.diverged, None);
+        assert_eq!(status.state_mismatch, None);
         status.not_compared.as_ref().is_some_and(|it| it.other_builds.len() == 2)
     })
     .await;
 
-    let findings = || old.shared.local.member().unwrap().divergence.findings();
+    let findings = || old.shared.local.member().unwrap().state_mismatch.findings();
     eventually_async("the primary's hash arrives", async || findings().round.announced.is_some())
         .await;
     assert_eq!(findings().differs_at, None);

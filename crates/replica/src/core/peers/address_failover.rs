@@ -1,8 +1,8 @@
 //! Failover between the addresses of one replica.
 //!
 //! If a replica stops answering at one address and answers at another, its stream continues there.
-//! The new session starts at the end of the replica's log. Late messages on the old connection
-//! belong to a closed session and release nothing (S1).
+//! The new stream session starts at the end of the replica's log. Late messages on the old
+//! connection belong to a closed session and release nothing (S1).
 //!
 //! A replica whose disk hangs keeps its path, because it answers a `Commit` message without its
 //! disk. `outrigger_net::path_monitor` decides when a path has failed.

@@ -1,7 +1,7 @@
 //! Answers of the other replicas: handshake, acknowledgements, confirmations.
 //!
-//! S1: an acknowledgement counts only in its own session and epoch, and if it matches the log. The
-//! core checks session and epoch before it calls these methods.
+//! S1: an acknowledgement counts only in its own stream session and epoch, and if it matches the
+//! log. The core checks session and epoch before it calls these methods.
 
 use outrigger_net::{Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig};
 use outrigger_wal::{DurableMark, Error, InstanceId, Lsn, Micros, RunningHash};
@@ -113,7 +113,7 @@ impl Peers {
         lost_log
     }
 
-    /// Counts an acknowledgement of a closed session. Only tests without rule S1 do that.
+    /// Counts an acknowledgement of a closed stream session. Only tests without rule S1 do that.
     pub(in crate::core) fn count_stale_ack(&mut self, peer: InstanceId, durable: Lsn) {
         if let Some(peer) = self.by_instance.get_mut(&peer) {
             peer.observed_durable = peer.observed_durable.max(durable);

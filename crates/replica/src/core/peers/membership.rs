@@ -289,7 +289,7 @@ impl Peers {
     ) -> MembershipChanges {
         let mut changes = MembershipChanges::default();
 
-        // A request has won or lost by now, and a change before its request is decided anew.
+        // A request has won or lost by now, and a change before its request is decided again.
         let request = self.change.as_ref().and_then(|change| change.request.as_ref());
         if request.is_none_or(|request| request.base < config.version) {
             changes.outdated.extend(self.end_change(config).map(|link| (link, LEFT)));

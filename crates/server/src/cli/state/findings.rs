@@ -27,7 +27,8 @@ const MAX_LISTED: usize = 32;
 
 const WAIT: &str = "wait, then `outrigger state -e`";
 const STOPPED: &str = "an administrator stopped it";
-const REPEAT_FOUNDING: &str = "repeat `outrigger standby activate --lost`, with the same hosts";
+const REPEAT_FORCED_RECOVERY: &str =
+    "repeat `outrigger standby activate --lost`, with the same hosts";
 const ONE_DISK: &str = "to go on with one disk: `outrigger config --set min_in_sync=1`";
 
 /// How urgently something needs an administrator.
@@ -228,8 +229,8 @@ impl Evidence<'_> {
 
     /// Returns whether the host as a whole is the reason why its replicas are down.
     fn is_away(&self, host: &str) -> bool {
-        let is_sealed = self.state.hosts.iter().any(|it| it.host.name == host && it.is_sealed);
-        (self.lacks_agent(host) || self.is_stopped(host) || is_sealed)
+        let is_fenced = self.state.hosts.iter().any(|it| it.host.name == host && it.is_fenced);
+        (self.lacks_agent(host) || self.is_stopped(host) || is_fenced)
             && !self.replicas().any(|replica| replica.host() == host && replica.is_alive())
     }
 
@@ -266,14 +267,15 @@ impl Evidence<'_> {
             !host.agent_connected && self.state.votes.iter().any(|vote| vote.host == *name);
         let votes = lacks_vote.then(|| self.state.vote_count().to_string());
 
-        if host.is_sealed {
-            let why = "the founding of a new generation has not finished, so it runs nothing";
-            let found = finding(format!("host {name} is sealed"), place, why, REPEAT_FOUNDING);
+        if host.is_fenced {
+            let why = "a forced recovery has not finished, so it runs nothing";
+            let found =
+                finding(format!("host {name} is fenced"), place, why, REPEAT_FORCED_RECOVERY);
             return Some(Finding { effects: self.effects(&here), ..found });
         }
 
         if host.has_returned {
-            let why = "it was named as lost when this generation was founded, so it runs nothing";
+            let why = "it was named as lost when this generation was started, so it runs nothing";
             let found =
                 finding(format!("host {name} has returned"), place, why, "`outrigger recover`");
             return Some(Finding { effects: self.effects(&here), ..found });
@@ -394,8 +396,8 @@ impl Evidence<'_> {
             ClusterRunState::Creating
                 if self.state.cluster != self.state.cluster.first_generation() =>
             {
-                let why = "the founding of its generation was interrupted".to_owned();
-                (why, REPEAT_FOUNDING)
+                let why = "its forced recovery was interrupted".to_owned();
+                (why, REPEAT_FORCED_RECOVERY)
             }
             ClusterRunState::Creating if !self.state.instances.is_empty() => {
                 ("its creation is not complete".to_owned(), "`outrigger init FILE.toml`")

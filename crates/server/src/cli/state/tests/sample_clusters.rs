@@ -121,7 +121,7 @@ pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
         },
         agent_connected: true,
         has_returned: false,
-        is_sealed: false,
+        is_fenced: false,
         refusal: None,
     };
 

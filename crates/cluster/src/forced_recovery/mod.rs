@@ -1,11 +1,11 @@
-//! The founding of a cluster's next generation, as a step function (S11).
+//! The forced recovery of a cluster, as a step function (S11).
 //!
-//! It asks every agent what it holds, shows a plan, seals the survivors, and creates a coordinator
+//! It asks every agent what it holds, shows a plan, fences the survivors, and creates a coordinator
 //! with a vote and a catalog, much as `init` does. [`outrigger_replica::generation`] decides who
 //! survives and which logs go on. A command or the simulator only carries the requests.
 //!
-//! After any error the founding is over. Another one may begin at any time, and continues from
-//! whatever the hosts have recorded.
+//! After any error the forced recovery is over. Another one may begin at any time, and continues
+//! from whatever the hosts have recorded.
 
 mod catalog;
 mod empty_content;
@@ -19,16 +19,16 @@ use outrigger_archive::Location;
 use outrigger_net::ShardConfig;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::{
-    Absence, Choice, Founding, FoundingError, FoundingRequest, Progress,
+    Absence, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, Progress,
 };
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::{Rules, first_config};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
-use self::catalog::{Seat, choose_seat, founded_catalog};
+use self::catalog::{Seat, choose_seat, recovered_catalog};
 use self::empty_content::EmptyContent;
-pub use self::error::ClusterFoundingError;
+pub use self::error::ClusterRecoveryError;
 use self::inventory::Inventory;
 use self::risk::Candidate;
 pub use self::risk::{ArchiveLead, ArchivedContent, ContentRisk, Survivor};
@@ -42,7 +42,7 @@ use crate::placement::CATALOG;
 
 /// What an administrator asks for.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct FoundingOptions {
+pub struct ForcedRecoveryOptions {
     /// Some agents of the cluster. The others are found through them.
     pub agents: Vec<Host>,
     /// The hosts that are off, and stay off.
@@ -60,9 +60,9 @@ pub struct FoundingOptions {
     pub may_begin_empty: BTreeSet<ShardId>,
 }
 
-/// What a founding will do. Nothing has changed yet.
+/// What a forced recovery will do. Nothing has changed yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct FoundingPlan {
+pub struct ForcedRecoveryPlan {
     /// The name of the cluster.
     pub name: String,
     pub generation: ClusterId,
@@ -82,7 +82,7 @@ pub struct FoundingPlan {
     pub may_have_moved_rows: bool,
 }
 
-impl FoundingPlan {
+impl ForcedRecoveryPlan {
     /// Returns the contents that begin empty.
     #[must_use]
     pub fn emptied(&self) -> BTreeSet<ShardId> {
@@ -113,30 +113,32 @@ impl FoundingPlan {
 
 /// The state with which a generation begins.
 #[derive(Clone, PartialEq, Debug)]
-pub struct FoundingOutcome {
+pub struct ForcedRecoveryOutcome {
     /// Its first catalog.
     pub catalog: CatalogState,
     /// The replicas that stay out because they have commits which the chosen logs lack.
     pub dissenters: Vec<Dbid>,
 }
 
-/// What the driver of a founding has to do next.
+/// What the driver of a forced recovery has to do next.
 #[derive(Clone, PartialEq, Debug)]
-pub enum FoundingAction {
+pub enum ForcedRecoveryAction {
     /// Send a request to the agents of these hosts, at once. A host whose name is one of its
-    /// addresses stands for whichever agent answers there. [`FoundingInput::Answers`] follows.
+    /// addresses stands for whichever agent answers there. [`ForcedRecoveryInput::Answers`]
+    /// follows.
     AskAgents { hosts: Vec<Host>, request: AgentRequest },
-    /// Read the manifests of the archive, within a time limit. [`FoundingInput::Archive`] follows.
+    /// Read the manifests of the archive, within a time limit. [`ForcedRecoveryInput::Archive`]
+    /// follows.
     ReadArchive(Location),
-    /// Show the plan. [`FoundingInput::Confirmed`] follows if the administrator agrees.
-    Confirm(Box<FoundingPlan>),
+    /// Show the plan. [`ForcedRecoveryInput::Confirmed`] follows if the administrator agrees.
+    Confirm(Box<ForcedRecoveryPlan>),
     /// Send a request to the new coordinator as soon as it serves. That is the last step.
-    Restore { request: Request, outcome: Box<FoundingOutcome> },
+    Restore { request: Request, outcome: Box<ForcedRecoveryOutcome> },
 }
 
-/// The result of the last [`FoundingAction`].
+/// The result of the last [`ForcedRecoveryAction`].
 #[derive(Clone, PartialEq, Debug)]
-pub enum FoundingInput {
+pub enum ForcedRecoveryInput {
     /// The answer of each agent in the order of the hosts, or why there is none.
     Answers(Vec<Result<AgentResponse, String>>),
     /// The contents that the archive can restore, or why it cannot be read.
@@ -150,20 +152,20 @@ enum Phase {
     /// A host checks its new directories. The instances of the other hosts follow.
     Checking {
         attempt: Box<Attempt>,
-        plan: Box<FoundingPlan>,
+        plan: Box<ForcedRecoveryPlan>,
         unchecked: Vec<Instance>,
     },
     Confirming(Box<Attempt>),
-    Sealing(Box<Attempt>),
+    Fencing(Box<Attempt>),
     /// The coordinator's host is asked. These actions follow, the last one first.
-    Creating(Vec<FoundingAction>),
+    Creating(Vec<ForcedRecoveryAction>),
     Ended,
 }
 
-/// A founding that has a plan.
+/// A forced recovery that has a plan.
 #[derive(Debug)]
 struct Attempt {
-    founding: Founding,
+    recovery: ForcedRecovery,
     seat: Seat,
     /// The hosts of the layout that the plan was made from.
     hosts: BTreeSet<String>,
@@ -174,10 +176,10 @@ struct Attempt {
     began_at: u64,
 }
 
-/// One attempt to found the next generation of a cluster. See the module documentation.
+/// One attempt to start the next generation of a cluster. See the module documentation.
 #[derive(Debug)]
-pub struct ClusterFounding {
-    options: FoundingOptions,
+pub struct ClusterRecovery {
+    options: ForcedRecoveryOptions,
     unix_seconds: u64,
     random: fastrand::Rng,
     rules: Rules,
@@ -190,19 +192,19 @@ pub struct ClusterFounding {
 }
 
 type Absences = Vec<(String, Absence)>;
-type Step = Result<FoundingAction, ClusterFoundingError>;
+type Step = Result<ForcedRecoveryAction, ClusterRecoveryError>;
 
-impl ClusterFounding {
-    /// Begins a founding, and returns its first action. `seed` must be random.
+impl ClusterRecovery {
+    /// Begins a forced recovery, and returns its first action. `seed` must be random.
     #[must_use]
     pub fn begin(
-        options: FoundingOptions,
+        options: ForcedRecoveryOptions,
         unix_seconds: u64,
         seed: u64,
         rules: Rules,
-    ) -> (Self, FoundingAction) {
+    ) -> (Self, ForcedRecoveryAction) {
         let agents = options.agents.clone();
-        let mut founding = Self {
+        let mut recovery = Self {
             inventory: Inventory::new(options.lost.clone()),
             options,
             unix_seconds,
@@ -212,25 +214,25 @@ impl ClusterFounding {
             asked: Vec::new(),
             phase: Phase::Surveying,
         };
-        let action = founding.ask(agents, AgentRequest::Inspect);
-        (founding, action)
+        let action = recovery.ask(agents, AgentRequest::Inspect);
+        (recovery, action)
     }
 
     /// Takes the result of the last action, and returns the next one.
     ///
     /// # Errors
-    /// The founding has ended. Once it was confirmed, the survivors may be sealed, and run nothing
-    /// until another founding succeeds.
+    /// The forced recovery has ended. Once it was confirmed, the survivors may be fenced, and run
+    /// nothing until another forced recovery succeeds.
     ///
     /// # Panics
     /// The input is not the one that the last action calls for.
-    pub fn step(&mut self, input: FoundingInput) -> Step {
+    pub fn step(&mut self, input: ForcedRecoveryInput) -> Step {
         match (std::mem::replace(&mut self.phase, Phase::Ended), input) {
-            (Phase::Surveying, FoundingInput::Answers(answers)) => {
+            (Phase::Surveying, ForcedRecoveryInput::Answers(answers)) => {
                 self.inventory.add_survey(std::mem::take(&mut self.asked), answers)?;
                 self.survey_or_plan()
             }
-            (Phase::Surveying, FoundingInput::Archive(archived)) => {
+            (Phase::Surveying, ForcedRecoveryInput::Archive(archived)) => {
                 self.archived = Some(archived);
 
                 // ORDER: the logs are read after the archive, which would otherwise seem to be ahead
@@ -239,17 +241,20 @@ impl ClusterFounding {
                 self.phase = Phase::Surveying;
                 Ok(self.ask(survivors, AgentRequest::Inspect))
             }
-            (Phase::Checking { attempt, plan, unchecked }, FoundingInput::Answers(answers)) => {
+            (
+                Phase::Checking { attempt, plan, unchecked },
+                ForcedRecoveryInput::Answers(answers),
+            ) => {
                 self.check_answers(answers)?;
                 self.check_plan(attempt, plan, unchecked)
             }
-            (Phase::Confirming(attempt), FoundingInput::Confirmed) => Ok(self.seal(attempt)),
-            (Phase::Sealing(attempt), FoundingInput::Answers(answers)) => {
+            (Phase::Confirming(attempt), ForcedRecoveryInput::Confirmed) => Ok(self.fence(attempt)),
+            (Phase::Fencing(attempt), ForcedRecoveryInput::Answers(answers)) => {
                 let answers = self.check_answers(answers)?;
-                self.inventory.add_sealed(answers);
+                self.inventory.add_fenced(answers);
                 self.choose(attempt)
             }
-            (Phase::Creating(next), FoundingInput::Answers(answers)) => {
+            (Phase::Creating(next), ForcedRecoveryInput::Answers(answers)) => {
                 self.check_answers(answers)?;
                 Ok(self.create(next))
             }
@@ -257,22 +262,22 @@ impl ClusterFounding {
         }
     }
 
-    fn ask(&mut self, hosts: Vec<Host>, request: AgentRequest) -> FoundingAction {
+    fn ask(&mut self, hosts: Vec<Host>, request: AgentRequest) -> ForcedRecoveryAction {
         self.asked.clone_from(&hosts);
-        FoundingAction::AskAgents { hosts, request }
+        ForcedRecoveryAction::AskAgents { hosts, request }
     }
 
     /// Returns the answers if every agent has done what it was asked for.
     fn check_answers(
         &mut self,
         answers: Vec<Result<AgentResponse, String>>,
-    ) -> Result<Vec<AgentResponse>, ClusterFoundingError> {
+    ) -> Result<Vec<AgentResponse>, ClusterRecoveryError> {
         let check = |(Host { name: host, .. }, answer)| match answer {
             Ok(AgentResponse::Denied(denial)) => {
-                Err(ClusterFoundingError::Interrupted { host, reason: denial.text })
+                Err(ClusterRecoveryError::Interrupted { host, reason: denial.text })
             }
             Ok(response) => Ok(response),
-            Err(reason) => Err(ClusterFoundingError::Interrupted { host, reason }),
+            Err(reason) => Err(ClusterRecoveryError::Interrupted { host, reason }),
         };
         std::mem::take(&mut self.asked).into_iter().zip(answers).map(check).collect()
     }
@@ -294,24 +299,24 @@ impl ClusterFounding {
             && self.archived.is_none()
         {
             self.phase = Phase::Surveying;
-            return Ok(FoundingAction::ReadArchive(location.clone()));
+            return Ok(ForcedRecoveryAction::ReadArchive(location.clone()));
         }
         self.plan(&layout, archive)
     }
 
     fn plan(&mut self, layout: &CatalogBackup, archive: ArchiveSettings) -> Step {
         let rows = &layout.rows;
-        let (founding, without_replica) = self.call_roll(layout)?;
-        let survivors = founding.survivors();
+        let (recovery, without_replica) = self.call_roll(layout)?;
+        let survivors = recovery.survivors();
         let new_instance = InstanceId(self.random.u128(..));
         let seat = choose_seat(layout, survivors, &self.options, new_instance)?;
 
-        let mut at_risk = self.at_risk(&founding, layout);
+        let mut at_risk = self.at_risk(&recovery, layout);
         let mut created = vec![seat.row.clone()];
         let mut emptied = BTreeMap::new();
         for (shard, absent) in without_replica {
             if archive.follow.is_some() {
-                return Err(ClusterFoundingError::SecondSite { shard });
+                return Err(ClusterRecoveryError::SecondSite { shard });
             }
 
             let Self { inventory, random, .. } = self;
@@ -319,13 +324,13 @@ impl ClusterFounding {
             created.extend_from_slice(&content.replicas);
             emptied.insert(shard, content);
 
-            let archive = self.archive_lead(shard, &[], founding.seal().parent);
+            let archive = self.archive_lead(shard, &[], recovery.fence().parent);
             at_risk.insert(shard, ContentRisk { absent, survivor: Survivor::None, archive });
         }
 
-        let plan = FoundingPlan {
+        let plan = ForcedRecoveryPlan {
             name: rows.name.clone(),
-            generation: founding.seal().generation,
+            generation: recovery.fence().generation,
             survivors: survivors.clone(),
             coordinator: seat.row.clone(),
             at_risk: at_risk.clone(),
@@ -338,18 +343,19 @@ impl ClusterFounding {
 
         let hosts = rows.hosts.keys().cloned().collect();
         let began_at = self.unix_seconds.saturating_mul(1_000_000);
-        let attempt = Attempt { founding, seat, hosts, at_risk, emptied, began_at };
+        let attempt = Attempt { recovery, seat, hosts, at_risk, emptied, began_at };
         self.check_plan(Box::new(attempt), Box::new(plan), created)
     }
 
-    /// Plans the founding for the contents that have a replica left, and returns the others too.
+    /// Plans the forced recovery for the contents that have a replica left, and returns the others
+    /// too.
     fn call_roll(
         &mut self,
         layout: &CatalogBackup,
-    ) -> Result<(Founding, BTreeMap<ShardId, Absences>), ClusterFoundingError> {
+    ) -> Result<(ForcedRecovery, BTreeMap<ShardId, Absences>), ClusterRecoveryError> {
         let replicas_of =
             |shard| layout.rows.instances.values().filter(move |row| row.shard == shard);
-        let mut request = FoundingRequest {
+        let mut request = ForcedRecoveryRequest {
             lost: self.options.lost.clone(),
             excluded: self.excluded_instances(&layout.rows)?,
         };
@@ -357,7 +363,7 @@ impl ClusterFounding {
         let nonce = self.random.u32(..);
 
         let absence_of = |row: &Instance| {
-            let reason = "an earlier founding has given its log up".to_owned();
+            let reason = "an earlier forced recovery has given its log up".to_owned();
             let is_lost = self.options.lost.contains(&row.host);
             (
                 row.host.clone(),
@@ -365,7 +371,8 @@ impl ClusterFounding {
             )
         };
 
-        // If a founding has ended before a content began empty, its repetition shows the same plan.
+        // If a forced recovery has ended before a content began empty, its repetition shows the
+        // same plan.
         let mut without_replica = BTreeMap::new();
         for shard in self.inventory.unborn_shards(layout) {
             if layout.rows.emptied_shards.contains_key(&shard)
@@ -377,9 +384,15 @@ impl ClusterFounding {
         }
 
         loop {
-            match Founding::plan(request.clone(), &survey, self.unix_seconds, nonce, self.rules) {
-                Err(FoundingError::NoReplica { shard, absent, .. }) => {
-                    // Files that turn up before the seal must not get the new generation's id.
+            match ForcedRecovery::plan(
+                request.clone(),
+                &survey,
+                self.unix_seconds,
+                nonce,
+                self.rules,
+            ) {
+                Err(ForcedRecoveryError::NoReplica { shard, absent, .. }) => {
+                    // Files that turn up before the fence must not get the new generation's id.
                     request.excluded.extend(replicas_of(shard).map(|row| row.instance));
                     survey.replicas.retain(|place| place.shard != shard);
                     without_replica.insert(shard, absent);
@@ -390,11 +403,11 @@ impl ClusterFounding {
     }
 
     /// Has the next host check its new directories, or else shows a plan that the options allow.
-    // ORDER: these refusals come before the seal, which stops the survivors.
+    // ORDER: these refusals come before the fence, which stops the survivors.
     fn check_plan(
         &mut self,
         attempt: Box<Attempt>,
-        plan: Box<FoundingPlan>,
+        plan: Box<ForcedRecoveryPlan>,
         mut unchecked: Vec<Instance>,
     ) -> Step {
         if let Some(host) = unchecked.first().and_then(|row| self.inventory.reached_at(&row.host)) {
@@ -407,32 +420,32 @@ impl ClusterFounding {
         if (plan.has_stale_content() && !self.options.accepts_data_loss)
             || !plan.emptied().is_subset(&self.options.may_begin_empty)
         {
-            return Err(ClusterFoundingError::NeedsConsent(plan));
+            return Err(ClusterRecoveryError::NeedsConsent(plan));
         }
 
         self.phase = Phase::Confirming(attempt);
-        Ok(FoundingAction::Confirm(plan))
+        Ok(ForcedRecoveryAction::Confirm(plan))
     }
 
     fn excluded_instances(
         &self,
         rows: &CatalogState,
-    ) -> Result<BTreeSet<InstanceId>, ClusterFoundingError> {
+    ) -> Result<BTreeSet<InstanceId>, ClusterRecoveryError> {
         let instance_of = |&dbid| match rows.instances.get(&dbid) {
             Some(row) if row.shard != CATALOG => Ok(row.instance),
-            _ => Err(ClusterFoundingError::NotAReplica { dbid }),
+            _ => Err(ClusterRecoveryError::NotAReplica { dbid }),
         };
         self.options.excluded.iter().map(instance_of).collect()
     }
 
     fn at_risk(
         &self,
-        founding: &Founding,
+        recovery: &ForcedRecovery,
         layout: &CatalogBackup,
     ) -> BTreeMap<ShardId, ContentRisk> {
         let rows = &layout.rows;
         let mut absent: BTreeMap<_, _> =
-            founding.absent().iter().map(|(place, absence)| (place.instance, absence)).collect();
+            recovery.absent().iter().map(|(place, absence)| (place.instance, absence)).collect();
 
         // The backup may be a moment older than the first commit of a content.
         let unborn = self.inventory.unborn_shards(layout);
@@ -459,7 +472,7 @@ impl ClusterFounding {
             }
         }
 
-        let parent = founding.seal().parent;
+        let parent = recovery.fence().parent;
         let assess = |(shard, absent)| {
             let candidates = candidates.remove(&shard).unwrap_or_default();
             let recorded = rows.in_sync_sets.get(&shard).filter(|_| rows.cluster == Some(parent));
@@ -499,12 +512,12 @@ impl ClusterFounding {
         }
     }
 
-    fn seal(&mut self, attempt: Box<Attempt>) -> FoundingAction {
-        let survivors = attempt.founding.survivors().iter();
+    fn fence(&mut self, attempt: Box<Attempt>) -> ForcedRecoveryAction {
+        let survivors = attempt.recovery.survivors().iter();
         let hosts = survivors.filter_map(|name| self.inventory.reached_at(name)).collect();
-        let request = AgentRequest::Seal(attempt.founding.seal().clone());
+        let request = AgentRequest::Fence(attempt.recovery.fence().clone());
 
-        self.phase = Phase::Sealing(attempt);
+        self.phase = Phase::Fencing(attempt);
         self.ask(hosts, request)
     }
 
@@ -513,28 +526,28 @@ impl ClusterFounding {
         let layout = self.inventory.layout()?;
         if let Some(host) = layout.rows.hosts.keys().find(|host| !attempt.hosts.contains(*host)) {
             let reason = "it was added to the cluster after the plan".to_owned();
-            return Err(ClusterFoundingError::Interrupted { host: host.clone(), reason });
+            return Err(ClusterRecoveryError::Interrupted { host: host.clone(), reason });
         }
 
-        for (shard, risk) in self.at_risk(&attempt.founding, &layout) {
+        for (shard, risk) in self.at_risk(&attempt.recovery, &layout) {
             if !attempt.at_risk.contains_key(&shard) {
-                return Err(ClusterFoundingError::UnplannedContent { shard });
+                return Err(ClusterRecoveryError::UnplannedContent { shard });
             }
 
-            // The seal itself makes replicas leave their sets, which is no news.
+            // The fence itself makes replicas leave their sets, which is no news.
             if let Survivor::OutOfSync { since: Some(since) } = risk.survivor
                 && since < attempt.began_at
                 && !self.options.accepts_data_loss
                 && !attempt.emptied.contains_key(&shard)
             {
-                return Err(ClusterFoundingError::UnplannedLoss { shard });
+                return Err(ClusterRecoveryError::UnplannedLoss { shard });
             }
         }
 
-        let mut sealed = self.inventory.survey(&layout);
-        sealed.replicas.retain(|place| !attempt.emptied.contains_key(&place.shard));
-        match attempt.founding.choose(&sealed)? {
-            Progress::SealAgain => Ok(self.seal(attempt)),
+        let mut fenced = self.inventory.survey(&layout);
+        fenced.replicas.retain(|place| !attempt.emptied.contains_key(&place.shard));
+        match attempt.recovery.choose(&fenced)? {
+            Progress::FenceAgain => Ok(self.fence(attempt)),
             Progress::Chosen(choices) => {
                 let actions = self.creation(&attempt, layout.rows, &choices)?;
                 Ok(self.create(actions))
@@ -542,9 +555,9 @@ impl ClusterFounding {
         }
     }
 
-    fn create(&mut self, mut actions: Vec<FoundingAction>) -> FoundingAction {
+    fn create(&mut self, mut actions: Vec<ForcedRecoveryAction>) -> ForcedRecoveryAction {
         let next = actions.pop().unwrap_or_else(|| unreachable!("the last action has no answer"));
-        if let FoundingAction::AskAgents { hosts, .. } = &next {
+        if let ForcedRecoveryAction::AskAgents { hosts, .. } = &next {
             self.asked.clone_from(hosts);
         }
         self.phase = Phase::Creating(actions);
@@ -552,19 +565,19 @@ impl ClusterFounding {
     }
 
     /// Returns the actions that create the coordinator, its vote and its catalog, the last one
-    /// first. The first one founds the generation.
+    /// first. The first one starts the generation.
     fn creation(
         &mut self,
         attempt: &Attempt,
         layout: CatalogState,
         choices: &BTreeMap<ShardId, Choice>,
-    ) -> Result<Vec<FoundingAction>, ClusterFoundingError> {
-        let Attempt { founding, seat, .. } = attempt;
-        let cluster = founding.seal().generation;
+    ) -> Result<Vec<ForcedRecoveryAction>, ClusterRecoveryError> {
+        let Attempt { recovery, seat, .. } = attempt;
+        let cluster = recovery.fence().generation;
         let known_epochs = choices.values().map(|choice| choice.log.coordinator_epoch);
         let epoch = known_epochs.fold(self.inventory.coordinator_epoch(), u64::max);
         let catalog =
-            founded_catalog(layout, &self.inventory, attempt, choices, epoch, &mut self.random)?;
+            recovered_catalog(layout, &self.inventory, attempt, choices, epoch, &mut self.random)?;
 
         let voter = catalog.hosts.get(&seat.row.host).map(|host| host.agent_addresses.clone());
         let voters = vec![voter.unwrap_or_default()];
@@ -586,14 +599,14 @@ impl ClusterFounding {
         };
 
         let rows = catalog.instances.iter();
-        let dissenters = rows.filter(|(_, row)| founding.dissenters().contains(&row.instance));
+        let dissenters = rows.filter(|(_, row)| recovery.dissenters().contains(&row.instance));
         let dissenters = dissenters.map(|(dbid, _)| *dbid).collect();
 
         let hosts: Vec<_> = self.inventory.reached_at(&seat.row.host).into_iter().collect();
-        let ask = |request| FoundingAction::AskAgents { hosts: hosts.clone(), request };
-        let restore = FoundingAction::Restore {
+        let ask = |request| ForcedRecoveryAction::AskAgents { hosts: hosts.clone(), request };
+        let restore = ForcedRecoveryAction::Restore {
             request: Request::Restore { body: encode_within(catalog.clone())? },
-            outcome: Box::new(FoundingOutcome { catalog, dissenters }),
+            outcome: Box::new(ForcedRecoveryOutcome { catalog, dissenters }),
         };
         Ok(vec![restore, ask(AgentRequest::CreateVoter { body: vote }), ask(orders)])
     }

@@ -12,7 +12,7 @@ use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
 
 use super::inventory::Inventory;
 use super::risk::{ArchiveLead, Survivor};
-use super::{Attempt, ClusterFoundingError, FoundingOptions};
+use super::{Attempt, ClusterRecoveryError, ForcedRecoveryOptions};
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance, truncate_text};
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, ShardEntry};
 use crate::config::settings::{self, ClusterSettings};
@@ -33,9 +33,9 @@ pub(super) struct Seat {
 pub(super) fn choose_seat(
     layout: &CatalogBackup,
     survivors: &BTreeSet<String>,
-    options: &FoundingOptions,
+    options: &ForcedRecoveryOptions,
     new_instance: InstanceId,
-) -> Result<Seat, ClusterFoundingError> {
+) -> Result<Seat, ClusterRecoveryError> {
     let rows = &layout.rows;
     let mut old: Vec<_> = rows.instances.iter().filter(|(_, row)| row.shard == CATALOG).collect();
     old.sort_by_key(|(_, row)| {
@@ -45,7 +45,7 @@ pub(super) fn choose_seat(
     let with_catalog = old.iter().map(|(_, row)| &row.host).find(|host| survivors.contains(*host));
     let host = options.host.as_ref().or(with_catalog).or(survivors.first());
     let host = host.cloned().unwrap_or_default();
-    let unusable = |reason: &str| ClusterFoundingError::UnusableHost {
+    let unusable = |reason: &str| ClusterRecoveryError::UnusableHost {
         host: host.clone(),
         reason: reason.to_owned(),
     };
@@ -101,15 +101,15 @@ pub(super) fn reissued(row: &Instance, desired_state: DesiredState) -> Instance 
 }
 
 /// Returns the first catalog of the generation. Its coordinator begins after `coordinator_epoch`.
-pub(super) fn founded_catalog(
+pub(super) fn recovered_catalog(
     mut state: CatalogState,
     inventory: &Inventory,
     attempt: &Attempt,
     choices: &BTreeMap<ShardId, Choice>,
     coordinator_epoch: u64,
     random: &mut fastrand::Rng,
-) -> Result<CatalogState, ClusterFoundingError> {
-    let Attempt { founding, seat, emptied, .. } = attempt;
+) -> Result<CatalogState, ClusterRecoveryError> {
+    let Attempt { recovery, seat, emptied, .. } = attempt;
     for content in emptied.values() {
         content.record(&mut state, seat.dbid);
     }
@@ -117,7 +117,7 @@ pub(super) fn founded_catalog(
     // Rows may have moved to a new shard, although this copy of the map does not know it yet.
     state.has_expanded |= state.partition_map.is_some() && !state.unused_shards().is_empty();
 
-    let survivors = founding.survivors();
+    let survivors = recovery.survivors();
     let cluster_settings: ClusterSettings = settings::of(&state);
     let min_in_sync =
         if cluster_settings.min_in_sync > 1 { MinInSync::Two } else { MinInSync::One };
@@ -137,7 +137,7 @@ pub(super) fn founded_catalog(
             Some(choice) => Some(choice.primary),
             None => first_primary(&rows, survivors),
         };
-        let primary = primary.ok_or(ClusterFoundingError::NoPlace { shard })?;
+        let primary = primary.ok_or(ClusterRecoveryError::NoPlace { shard })?;
 
         let is_follower =
             |row: &Instance| choice.is_some_and(|it| it.followers.contains(&row.instance));
@@ -190,7 +190,7 @@ pub(super) fn founded_catalog(
     seat_coordinator(&mut state, seat, survivors);
     raise_map_version(&mut state, coordinator_epoch);
     add_history(&mut state, attempt);
-    state.cluster = Some(founding.seal().generation);
+    state.cluster = Some(recovery.fence().generation);
     state.run_state = ClusterRunState::Running;
     state.revision = state.revision.saturating_add(1);
     Ok(state)
@@ -259,12 +259,12 @@ fn raise_map_version(state: &mut CatalogState, coordinator_epoch: u64) {
     }
 }
 
-fn add_history(state: &mut CatalogState, Attempt { founding, at_risk, .. }: &Attempt) {
-    let lost = state.hosts.keys().filter(|host| !founding.survivors().contains(*host));
+fn add_history(state: &mut CatalogState, Attempt { recovery, at_risk, .. }: &Attempt) {
+    let lost = state.hosts.keys().filter(|host| !recovery.survivors().contains(*host));
     let lost: Vec<_> = lost.map(String::as_str).collect();
     let without =
         if lost.is_empty() { String::new() } else { format!(" without {}", lost.join(", ")) };
-    let text = format!("generation {} was founded{without}", founding.seal().generation);
+    let text = format!("generation {} was started{without}", recovery.fence().generation);
     state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
 
     if !at_risk.is_empty() {

@@ -1,10 +1,10 @@
-//! How a node without a vote enters a group: by a founding, or by joining a group that runs.
+//! How a node without a vote enters a group: by a bootstrap, or by joining a group that runs.
 //!
-//! An empty node cannot know whether it is new or has lost its disk, so it never founds a group
+//! An empty node cannot know whether it is new or has lost its disk, so it never bootstraps a group
 //! unless somebody asks for that, as with `cockroach init`. The request may reach any node, or
-//! several at once, but only the first peer acts on it. That makes the founding unique without an
+//! several at once, but only the first peer acts on it. That makes the bootstrap unique without an
 //! election: the first peer draws the group's id and creates its vote, and each other peer accepts
-//! the founding by creating the vote that it names. Creating a vote is durable and happens once,
+//! the bootstrap by creating the vote that it names. Creating a vote is durable and happens once,
 //! and no primary starts before all of them exist.
 //!
 //! A node joins a running group only if that group's primary expects a node at its address. Being
@@ -28,11 +28,11 @@ const FIRST_STATE: DurableMark = DurableMark { epoch: 0, lsn: seeded_log_start(L
 pub(super) enum EntryStep {
     /// Ask again later.
     Wait(String),
-    /// Ask again later, but do not expect a founding: somebody has to change something first.
+    /// Ask again later, but do not expect a bootstrap: somebody has to change something first.
     Blocked(String),
     /// Draw the id of a new group, and create its first vote.
-    Found { first: RegisterValue },
-    /// Create the vote that a founding has named.
+    Bootstrap { first: RegisterValue },
+    /// Create the vote that a bootstrap has named.
     Accept { group: ClusterId, first: RegisterValue },
     /// Create a vote with a new id, which counts once the group has recorded it.
     Join { group: ClusterId, accepted: RegisterValue },
@@ -75,7 +75,7 @@ pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
     if me.terms.replicas > 2 && others.values().chain([me]).any(|node| node.waits_for_apply) {
         return EntryStep::Blocked(APPLIED_NEEDS_PAIR.to_owned());
     }
-    found(me, others)
+    bootstrap(me, others)
 }
 
 /// Returns the groups whose primary expects a node at this address, each with its newest value.
@@ -89,7 +89,7 @@ fn groups_expecting(me: &Description, others: &Survey) -> BTreeMap<ClusterId, Re
     others.values().filter(|other| other.is_primary).filter_map(expects).collect()
 }
 
-/// Accepts the founding that `other` has accepted, if it names this node.
+/// Accepts the bootstrap that `other` has accepted, if it names this node.
 fn accept(me: &Description, other: &Description, others: &Survey) -> Option<EntryStep> {
     let (group, first) = (other.group()?, other.accepted()?);
     // A group starts only after this vote was created. If the vote is missing now, it was lost, and
@@ -99,13 +99,13 @@ fn accept(me: &Description, other: &Description, others: &Survey) -> Option<Entr
     (is_named && !has_started).then_some(EntryStep::Accept { group, first })
 }
 
-/// Returns why no group can be founded with the node at `address`.
+/// Returns why no group can be bootstrapped with the node at `address`.
 fn obstacle(me: &Description, address: &str, other: &Description) -> Option<String> {
     Some(match other.group() {
         Some(group) if other.vote.is_some() && !other.has_started() => format!(
-            "{address} has accepted the founding of group {group}, which does not include this \
-             node; if that group has never started, empty the directories of its nodes and found \
-             it again"
+            "{address} has accepted the bootstrap of group {group}, which does not include this \
+             node; if that group has never started, empty the directories of its nodes and \
+             bootstrap it again"
         ),
         Some(group) => format!(
             "{address} belongs to group {group}, and this node waits until a primary of that group \
@@ -123,31 +123,31 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
 }
 
 /// Decides the next step while every peer that answers is empty.
-fn found(me: &Description, others: &Survey) -> EntryStep {
+fn bootstrap(me: &Description, others: &Survey) -> EntryStep {
     let peers = &me.terms.peers;
     let node = |peer: &String| if *peer == me.address { Some(me) } else { others.get(peer) };
     let silent: Vec<_> = peers.iter().filter(|peer| node(peer).is_none()).cloned().collect();
     let silent = silent.join(", ");
     let nodes: Vec<_> = peers.iter().filter_map(node).collect();
-    let is_wanted = nodes.iter().any(|node| node.wants_founding);
+    let is_wanted = nodes.iter().any(|node| node.wants_bootstrap);
     EntryStep::Wait(match (is_wanted, nodes.first()) {
         (false, _) if silent.is_empty() => {
-            "this node and its peers are empty, and wait for the founding of a group (`init`); if \
+            "this node and its peers are empty, and wait for the bootstrap of a group (`init`); if \
              they belong to a group already, name one of its running members among the peers"
                 .to_owned()
         }
         (false, _) => format!(
-            "this node is empty, and waits for its group or for the founding of one (`init`); \
+            "this node is empty, and waits for its group or for the bootstrap of one (`init`); \
              there is no answer from {silent}"
         ),
         (true, Some(first)) if silent.is_empty() && first.address == me.address => {
-            return EntryStep::Found { first: first_value(&nodes, me.terms.replicas) };
+            return EntryStep::Bootstrap { first: first_value(&nodes, me.terms.replicas) };
         }
         (true, Some(first)) if silent.is_empty() => {
-            format!("this node waits for {} to found the group", first.address)
+            format!("this node waits for {} to bootstrap the group", first.address)
         }
         (true, _) => {
-            format!("a founding needs every peer, and there is no answer from {silent}")
+            format!("a bootstrap needs every peer, and there is no answer from {silent}")
         }
     })
 }
@@ -188,7 +188,7 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
     RegisterValue { config, voters: nodes.iter().map(voter).collect() }
 }
 
-/// Returns the id that a founding gives to the vote of an instance.
+/// Returns the id that a bootstrap gives to the vote of an instance.
 pub(crate) fn first_voter(instance: InstanceId) -> VoterId {
     let folded = (instance.0 >> 64) ^ (instance.0 & u128::from(u64::MAX));
     VoterId(u64::try_from(folded).unwrap_or_default())
@@ -196,7 +196,7 @@ pub(crate) fn first_voter(instance: InstanceId) -> VoterId {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::super::description::{FoundingTerms, VoteState};
+    use super::super::description::{BootstrapTerms, VoteState};
     use super::*;
 
     /// Returns the empty node at `a`, `b` or `c`. `life` tells apart the disks that it has had.
@@ -207,7 +207,7 @@ pub(crate) mod tests {
             address: address.to_owned(),
             instance,
             process: instance,
-            terms: FoundingTerms { peers, replicas: 2, ..FoundingTerms::default() },
+            terms: BootstrapTerms { peers, replicas: 2, ..BootstrapTerms::default() },
             ..Description::default()
         }
     }
@@ -216,7 +216,7 @@ pub(crate) mod tests {
         first_value(&[&empty("a", life), &empty("b", life), &empty("c", life)], 2)
     }
 
-    /// Returns a node that has accepted the founding of the group with the id `life`.
+    /// Returns a node that has accepted the bootstrap of the group with the id `life`.
     pub(crate) fn member(address: &str, life: u128, has_started: bool) -> Description {
         let node = empty(address, life);
         let id = first_voter(InstanceId(node.instance)).0;
@@ -234,22 +234,25 @@ pub(crate) mod tests {
     }
 
     fn asked(node: Description) -> Description {
-        Description { wants_founding: true, ..node }
+        Description { wants_bootstrap: true, ..node }
     }
 
     #[test]
-    fn only_the_first_peer_founds_and_only_when_asked_and_all_peers_answer() {
+    fn only_the_first_peer_bootstraps_and_only_when_asked_and_all_peers_answer() {
         let [a, b, c] = ["a", "b", "c"].map(|address| empty(address, 1));
         let waits = |step| matches!(step, EntryStep::Wait(_));
         assert!(waits(entry_step(&a, &survey([b.clone(), c.clone()]))));
         assert!(waits(entry_step(&asked(b.clone()), &survey([a.clone(), c.clone()]))));
         assert!(waits(entry_step(&asked(b.clone()), &survey([c.clone()]))));
         assert!(waits(entry_step(&asked(a.clone()), &survey([b.clone()]))));
-        assert_eq!(entry_step(&a, &survey([b, asked(c)])), EntryStep::Found { first: first(1) });
+        assert_eq!(
+            entry_step(&a, &survey([b, asked(c)])),
+            EntryStep::Bootstrap { first: first(1) }
+        );
     }
 
     #[test]
-    fn a_peer_that_is_not_empty_or_disagrees_prevents_the_founding() {
+    fn a_peer_that_is_not_empty_or_disagrees_prevents_the_bootstrap() {
         let mut disagrees = empty("c", 1);
         disagrees.terms.peers.reverse();
         let without_vote = Description { group: Some(2), ..empty("c", 2) };
@@ -260,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_waits_for_apply_prevents_the_founding_of_more_than_a_pair() {
+    fn a_node_that_waits_for_apply_prevents_the_bootstrap_of_more_than_a_pair() {
         let step = |replicas| {
             let mut nodes = ["a", "b", "c"].map(|address| empty(address, 1));
             for node in &mut nodes {
@@ -270,19 +273,19 @@ pub(crate) mod tests {
             entry_step(&asked(a), &survey([Description { waits_for_apply: true, ..b }, c]))
         };
 
-        assert_eq!(step(2), EntryStep::Found { first: first(1) });
+        assert_eq!(step(2), EntryStep::Bootstrap { first: first(1) });
         assert_eq!(step(3), EntryStep::Blocked(APPLIED_NEEDS_PAIR.to_owned()));
     }
 
     #[test]
-    fn a_founding_is_accepted_only_by_the_node_that_it_names_and_only_before_the_start() {
-        let founding = survey([member("a", 1, false)]);
+    fn a_bootstrap_is_accepted_only_by_the_node_that_it_names_and_only_before_the_start() {
+        let bootstrap = survey([member("a", 1, false)]);
         let accept = EntryStep::Accept { group: ClusterId(1), first: first(1) };
-        assert_eq!(entry_step(&empty("b", 1), &founding), accept);
+        assert_eq!(entry_step(&empty("b", 1), &bootstrap), accept);
         let blocked = |step| matches!(step, EntryStep::Blocked(_));
-        assert!(blocked(entry_step(&empty("b", 2), &founding)), "its disk was replaced");
+        assert!(blocked(entry_step(&empty("b", 2), &bootstrap)), "its disk was replaced");
         let lost_vote = Description { group: Some(1), ..empty("b", 1) };
-        assert!(blocked(entry_step(&lost_vote, &founding)));
+        assert!(blocked(entry_step(&lost_vote, &bootstrap)));
         let started = survey([member("a", 1, false), member("c", 1, true)]);
         assert!(blocked(entry_step(&empty("b", 1), &started)));
     }

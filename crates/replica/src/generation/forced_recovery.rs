@@ -1,4 +1,4 @@
-//! The decisions of a founding: who survives, what may be lost, and which logs go on.
+//! The decisions of a forced recovery: who survives, what may be lost, and which logs go on.
 //!
 //! Clusters and groups differ only in how they ask their hosts and create their voters.
 
@@ -12,14 +12,14 @@ use outrigger_net::{
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::error::FoundingError;
-use super::sealed_log::{ReplicaReport, SealedLog};
-use super::standing::{Seal, Standing};
+use super::error::ForcedRecoveryError;
+use super::fenced_log::{FencedLog, ReplicaReport};
+use super::standing::{Fence, Standing};
 use crate::rules::{Rule, Rules};
 
 /// What an administrator asks for.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct FoundingRequest {
+pub struct ForcedRecoveryRequest {
     /// The hosts that are off, and stay off.
     pub lost: BTreeSet<String>,
     /// Replicas of survivors whose logs must not count.
@@ -29,7 +29,7 @@ pub struct FoundingRequest {
 /// What a host has answered.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct HostReport {
-    /// Its generation, and the seals that it has accepted.
+    /// Its generation, and the fences that it has accepted.
     pub standing: Standing,
     /// Each of its replicas, or why that cannot be read.
     pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, String>>,
@@ -61,7 +61,7 @@ pub struct Survey {
 pub enum Absence {
     /// Its host is named as lost.
     HostLost,
-    /// The founding was told to leave it out.
+    /// The forced recovery was told to leave it out.
     Excluded,
     /// Its host has not been able to report its log.
     Unreadable {
@@ -94,27 +94,28 @@ pub struct Choice {
     /// The other replicas of the new generation. They join like any replica that has lagged.
     pub followers: BTreeSet<InstanceId>,
     /// The log of the primary, with the highest numbers that any of these replicas knows.
-    pub log: SealedLog,
+    pub log: FencedLog,
 }
 
-/// The result of [`Founding::choose`].
+/// The result of [`ForcedRecovery::choose`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
     /// Some replicas could not be compared, or have commits that the chosen logs lack.
-    /// [`Founding::seal`] excludes them now, so that they keep their files, and has to be sent again.
-    SealAgain,
+    /// [`ForcedRecovery::fence`] excludes them now, so that they keep their files, and has to be
+    /// sent again.
+    FenceAgain,
     /// The logs have been compared, and this is the result for each shard.
     Chosen(BTreeMap<ShardId, Choice>),
 }
 
-/// One attempt to found a generation.
+/// One attempt to start a generation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Founding {
-    request: FoundingRequest,
-    seal: Seal,
+pub struct ForcedRecovery {
+    request: ForcedRecoveryRequest,
+    fence: Fence,
     survivors: BTreeSet<String>,
     absent: Vec<(Placement, Absence)>,
-    /// The replicas that could not be read after the seal, and why.
+    /// The replicas that could not be read after the fence, and why.
     unreadable: BTreeMap<InstanceId, String>,
     /// The replicas that have commits which the chosen logs lack.
     dissenters: BTreeSet<InstanceId>,
@@ -135,33 +136,33 @@ struct Roll<'a> {
     absent: Vec<(Placement, Absence)>,
 }
 
-impl Founding {
-    /// Plans a founding, which changes nothing yet. `nonce` must be random.
+impl ForcedRecovery {
+    /// Plans a forced recovery, which changes nothing yet. `nonce` must be random.
     ///
     /// # Errors
     /// A host is neither a survivor nor named as lost, or no replica of some shard is left.
     pub fn plan(
-        request: FoundingRequest,
+        request: ForcedRecoveryRequest,
         survey: &Survey,
         unix_seconds: u64,
         nonce: u32,
         rules: Rules,
-    ) -> Result<Self, FoundingError> {
+    ) -> Result<Self, ForcedRecoveryError> {
         let (parent, survivors) = find_survivors(&request.lost, survey, rules)?;
 
         let standings = survey.hosts.values().flatten().map(|report| &report.standing);
-        let known = standings.flat_map(|it| [it.last_promised(), it.latest_founded()]);
+        let known = standings.flat_map(|it| [it.last_promised(), it.latest_started()]);
         let latest = known.filter(|id| id.is_same_cluster(parent)).fold(parent, ClusterId::max);
 
-        let seal = Seal {
+        let fence = Fence {
             parent,
             generation: latest.next_generation(unix_seconds, nonce),
             excluded: request.excluded.clone(),
             adopted: BTreeMap::new(),
         };
-        let mut founding = Self {
+        let mut recovery = Self {
             request,
-            seal,
+            fence,
             survivors,
             absent: Vec::new(),
             unreadable: BTreeMap::new(),
@@ -169,20 +170,20 @@ impl Founding {
             rules,
         };
 
-        let Roll { candidates, absent } = founding.call_roll(survey)?;
+        let Roll { candidates, absent } = recovery.call_roll(survey)?;
         let outsiders = candidates.values().flatten().filter(|it| it.origin != parent);
-        founding.seal.adopted = outsiders.map(|it| (it.place.instance, it.origin)).collect();
-        founding.absent = absent;
-        Ok(founding)
+        recovery.fence.adopted = outsiders.map(|it| (it.place.instance, it.origin)).collect();
+        recovery.absent = absent;
+        Ok(recovery)
     }
 
-    /// Returns the seal that every survivor has to record.
+    /// Returns the fence that every survivor has to record.
     #[must_use]
-    pub const fn seal(&self) -> &Seal {
-        &self.seal
+    pub const fn fence(&self) -> &Fence {
+        &self.fence
     }
 
-    /// Returns the names of the hosts that take part, each of which has to be sealed.
+    /// Returns the names of the hosts that take part, each of which has to be fenced.
     #[must_use]
     pub const fn survivors(&self) -> &BTreeSet<String> {
         &self.survivors
@@ -201,51 +202,51 @@ impl Founding {
         &self.dissenters
     }
 
-    /// Chooses the primary of each shard, from what the survivors have answered to the seal.
+    /// Chooses the primary of each shard, from what the survivors have answered to the fence.
     ///
     /// # Errors
-    /// A survivor is not sealed, or more may be lost than the plan has said.
-    pub fn choose(&mut self, sealed: &Survey) -> Result<Progress, FoundingError> {
+    /// A survivor is not fenced, or more may be lost than the plan has said.
+    pub fn choose(&mut self, fenced: &Survey) -> Result<Progress, ForcedRecoveryError> {
         for host in &self.survivors {
-            let report = sealed.hosts.get(host).and_then(|answer| answer.as_ref().ok());
-            if report.and_then(|report| report.standing.last_seal()) != Some(&self.seal) {
-                return Err(FoundingError::NotSealed { host: host.clone() });
+            let report = fenced.hosts.get(host).and_then(|answer| answer.as_ref().ok());
+            if report.and_then(|report| report.standing.last_fence()) != Some(&self.fence) {
+                return Err(ForcedRecoveryError::NotFenced { host: host.clone() });
             }
         }
 
-        let Roll { candidates, absent } = self.call_roll(sealed)?;
+        let Roll { candidates, absent } = self.call_roll(fenced)?;
         let is_only_shard = candidates.len() == 1;
         if let Some((place, absence)) = absent.iter().find(|it| !self.was_planned(it)).cloned() {
             let Placement { shard, host, .. } = place;
-            return Err(FoundingError::PlanChanged { shard, is_only_shard, host, absence });
+            return Err(ForcedRecoveryError::PlanChanged { shard, is_only_shard, host, absence });
         }
         if self.exclude_uncompared(&candidates, absent) {
-            return Ok(Progress::SealAgain);
+            return Ok(Progress::FenceAgain);
         }
 
         let mut choices = BTreeMap::new();
         let mut dissenters = Vec::new();
         for (shard, mut candidates) in candidates {
             let host = candidates[0].place.host.clone();
-            candidates.retain(|it| !self.seal.excluded.contains(&it.place.instance));
+            candidates.retain(|it| !self.fence.excluded.contains(&it.place.instance));
 
-            let logs: Option<Vec<_>> = candidates.iter().map(Candidate::sealed_log).collect();
+            let logs: Option<Vec<_>> = candidates.iter().map(Candidate::fenced_log).collect();
             let choice = logs.and_then(|logs| choose_log(&logs, self.rules, &mut dissenters));
-            choices.insert(shard, choice.ok_or(FoundingError::NotSealed { host })?);
+            choices.insert(shard, choice.ok_or(ForcedRecoveryError::NotFenced { host })?);
         }
 
         if dissenters.is_empty() {
             return Ok(Progress::Chosen(choices));
         }
-        self.seal.excluded.extend(&dissenters);
+        self.fence.excluded.extend(&dissenters);
         self.dissenters.extend(dissenters);
-        Ok(Progress::SealAgain)
+        Ok(Progress::FenceAgain)
     }
 
-    /// Keeps the new id from every replica whose log will not be compared, because a later founding
-    /// would rank that log with the true ones. Returns whether the seal has changed.
+    /// Keeps the new id from every replica whose log will not be compared, because a later forced
+    /// recovery would rank that log with the true ones. Returns whether the fence has changed.
     ///
-    /// The plan cannot decide this: until its host is sealed, a replica may still be created or
+    /// The plan cannot decide this: until its host is fenced, a replica may still be created or
     /// rebuilt, and acknowledge commits.
     fn exclude_uncompared(
         &mut self,
@@ -260,11 +261,11 @@ impl Founding {
 
         let compared: BTreeSet<_> =
             candidates.values().flatten().map(|it| it.place.instance).collect();
-        let outranked = self.seal.adopted.keys().filter(|it| !compared.contains(it));
+        let outranked = self.fence.adopted.keys().filter(|it| !compared.contains(it));
 
-        let excluded_before = self.seal.excluded.len();
-        self.seal.excluded.extend(outranked.chain(self.unreadable.keys()));
-        self.seal.excluded.len() > excluded_before
+        let excluded_before = self.fence.excluded.len();
+        self.fence.excluded.extend(outranked.chain(self.unreadable.keys()));
+        self.fence.excluded.len() > excluded_before
     }
 
     /// Returns whether the plan has announced this absence.
@@ -276,7 +277,7 @@ impl Founding {
         self.absent.iter().any(|(planned, kind)| planned == place && is_same_kind(kind))
     }
 
-    fn call_roll<'a>(&self, survey: &'a Survey) -> Result<Roll<'a>, FoundingError> {
+    fn call_roll<'a>(&self, survey: &'a Survey) -> Result<Roll<'a>, ForcedRecoveryError> {
         let mut roll = Roll::default();
         for place in &survey.replicas {
             let candidates = roll.candidates.entry(place.shard).or_default();
@@ -286,14 +287,14 @@ impl Founding {
             }
         }
 
-        let parent = self.seal.parent;
+        let parent = self.fence.parent;
         let is_only_shard = roll.candidates.len() == 1;
         for (&shard, candidates) in &mut roll.candidates {
             let origins = candidates.iter().map(|candidate| candidate.origin);
             let Some(best) = origins.max_by_key(|origin| (*origin == parent, *origin)) else {
                 let of_shard = roll.absent.into_iter().filter(|(place, _)| place.shard == shard);
                 let absent = of_shard.map(|(place, absence)| (place.host, absence)).collect();
-                return Err(FoundingError::NoReplica { shard, is_only_shard, absent });
+                return Err(ForcedRecoveryError::NoReplica { shard, is_only_shard, absent });
             };
 
             for Candidate { place, origin, report } in candidates.iter() {
@@ -336,7 +337,7 @@ impl Founding {
             None => return Err(unreadable("its host does not know it")),
         };
 
-        let parent = self.seal.parent;
+        let parent = self.fence.parent;
         if !report.generation.is_same_cluster(parent) {
             return Err(unreadable("it belongs to another cluster"));
         }
@@ -346,7 +347,7 @@ impl Founding {
 }
 
 impl<'a> Candidate<'a> {
-    fn sealed_log(&self) -> Option<(InstanceId, &'a SealedLog)> {
+    fn fenced_log(&self) -> Option<(InstanceId, &'a FencedLog)> {
         Some((self.place.instance, self.report.log.as_ref()?))
     }
 }
@@ -356,9 +357,9 @@ fn find_survivors(
     lost: &BTreeSet<String>,
     survey: &Survey,
     rules: Rules,
-) -> Result<(ClusterId, BTreeSet<String>), FoundingError> {
+) -> Result<(ClusterId, BTreeSet<String>), ForcedRecoveryError> {
     if let Some(host) = lost.iter().find(|host| !survey.hosts.contains_key(*host)) {
-        return Err(FoundingError::UnknownHost { host: host.clone() });
+        return Err(ForcedRecoveryError::UnknownHost { host: host.clone() });
     }
 
     let mut survivors = BTreeMap::new();
@@ -366,18 +367,21 @@ fn find_survivors(
         match answer {
             Ok(report) => drop(survivors.insert(host.clone(), &report.standing)),
             Err(reason) if rules.enforces(Rule::S11Name) => {
-                return Err(FoundingError::Silent { host: host.clone(), reason: reason.clone() });
+                return Err(ForcedRecoveryError::Silent {
+                    host: host.clone(),
+                    reason: reason.clone(),
+                });
             }
             Err(_) => {}
         }
     }
 
     let generations = survivors.values().map(|standing| standing.generation());
-    let parent = generations.max().ok_or(FoundingError::NoHost)?;
+    let parent = generations.max().ok_or(ForcedRecoveryError::NoHost)?;
     for (host, standing) in &survivors {
         if !standing.is_of(parent) && rules.enforces(Rule::S11OneParent) {
             let found = standing.generation();
-            return Err(FoundingError::OtherGeneration { host: host.clone(), found, parent });
+            return Err(ForcedRecoveryError::OtherGeneration { host: host.clone(), found, parent });
         }
     }
 
@@ -386,7 +390,7 @@ fn find_survivors(
         if let Some(Ok(HostReport { standing, .. })) = survey.hosts.get(host)
             && (standing.is_of(parent) || standing.generation().is_later_than(parent))
         {
-            return Err(FoundingError::Answers { host: host.clone() });
+            return Err(ForcedRecoveryError::Answers { host: host.clone() });
         }
     }
 
@@ -396,7 +400,7 @@ fn find_survivors(
 /// Chooses among the logs of one shard, as an election does (S5). Adds the replicas to `dissenters`
 /// that have commits which the chosen log lacks.
 fn choose_log(
-    logs: &[(InstanceId, &SealedLog)],
+    logs: &[(InstanceId, &FencedLog)],
     rules: Rules,
     dissenters: &mut Vec<InstanceId>,
 ) -> Option<Choice> {

@@ -1,4 +1,4 @@
-//! What the agents have told a founding, and the layout that follows from it.
+//! What the agents have told a forced recovery, and the layout that follows from it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_replica::generation::{HostReport, Placement, ReplicaReport, Standing, Survey};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
-use super::ClusterFoundingError;
+use super::ClusterRecoveryError;
 use crate::agent::{AgentResponse, ControlState, DataDirState, InstanceInventory, InstanceSpec};
 use crate::catalog::tables::{ClusterRunState, DesiredState, Host, Instance};
 use crate::catalog::{CatalogBackup, CatalogState, decode_image};
@@ -43,7 +43,7 @@ impl Inventory {
         &mut self,
         asked: Vec<Host>,
         answers: Vec<Result<AgentResponse, String>>,
-    ) -> Result<(), ClusterFoundingError> {
+    ) -> Result<(), ClusterRecoveryError> {
         let is_first = self.cluster.is_none();
         for (host, answer) in asked.into_iter().zip(answers) {
             let parsed = answer.and_then(|response| parse(response, host.agent_addresses.clone()));
@@ -59,7 +59,7 @@ impl Inventory {
             let one = *self.cluster.get_or_insert(other);
             if is_first && !other.is_same_cluster(one) {
                 let agent = host.agent_addresses.join(", ");
-                return Err(ClusterFoundingError::MixedClusters { one, other, agent });
+                return Err(ClusterRecoveryError::MixedClusters { one, other, agent });
             }
 
             if other.is_same_cluster(one) && (is_first || name == host.name) {
@@ -72,12 +72,12 @@ impl Inventory {
         Ok(())
     }
 
-    /// Replaces what the survivors have said before their seal.
-    pub(super) fn add_sealed(&mut self, answers: Vec<AgentResponse>) {
-        for (name, sealed) in answers.into_iter().flat_map(|answer| parse(answer, Vec::new())) {
+    /// Replaces what the survivors have said before their fence.
+    pub(super) fn add_fenced(&mut self, answers: Vec<AgentResponse>) {
+        for (name, fenced) in answers.into_iter().flat_map(|answer| parse(answer, Vec::new())) {
             if let Some(known) = self.hosts.get_mut(&name) {
                 *known =
-                    HostInventory { addresses: std::mem::take(&mut known.addresses), ..sealed };
+                    HostInventory { addresses: std::mem::take(&mut known.addresses), ..fenced };
             }
         }
     }
@@ -108,7 +108,7 @@ impl Inventory {
 
     /// Returns the newest rows that a survivor has, in the backup of its agent or in a replica of
     /// the catalog, with the newest history.
-    pub(super) fn layout(&self) -> Result<CatalogBackup, ClusterFoundingError> {
+    pub(super) fn layout(&self) -> Result<CatalogBackup, ClusterRecoveryError> {
         // A host that was readmitted may still have the backup of a generation that went on apart.
         let parent = self.survivors().map(|host| host.standing.generation()).max();
         let order = |backup: &CatalogBackup| {
@@ -120,7 +120,7 @@ impl Inventory {
         let backups = self.survivors().filter_map(|host| host.backup.as_ref());
         let Some(mut layout) = backups.max_by_key(|backup| order(backup)).cloned() else {
             let silent = self.silent.clone().into_iter().collect();
-            return Err(ClusterFoundingError::NoBackup { silent });
+            return Err(ClusterRecoveryError::NoBackup { silent });
         };
 
         let checkpoints =
@@ -141,7 +141,7 @@ impl Inventory {
         }
 
         if layout.rows.run_state == ClusterRunState::Creating {
-            return Err(ClusterFoundingError::Incomplete);
+            return Err(ClusterRecoveryError::Incomplete);
         }
 
         // The shards of a cancelled expansion are gone, although their files may not be yet.
@@ -155,7 +155,8 @@ impl Inventory {
         Ok(layout)
     }
 
-    /// Returns the hosts and the replicas of a layout, as the decisions of a founding need them.
+    /// Returns the hosts and the replicas of a layout, as the decisions of a forced recovery need
+    /// them.
     pub(super) fn survey(&self, layout: &CatalogBackup) -> Survey {
         let rows = &layout.rows;
         let mut survey = Survey::default();

@@ -1,6 +1,6 @@
-//! `outrigger standby activate --lost`: the survivors of a cluster found a new generation.
+//! `outrigger standby activate --lost`: the survivors of a cluster start a new generation.
 //!
-//! [`ClusterFounding`] decides everything. This module carries its requests, shows its plan, and
+//! [`ClusterRecovery`] decides everything. This module carries its requests, shows its plan, and
 //! waits until the new generation serves.
 
 use std::collections::BTreeMap;
@@ -9,9 +9,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use outrigger_archive::{Archive, Inventory, Location, ShardSummary, Target, detached};
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, ArchivedContent, CATALOG, ClusterFounding, ClusterFoundingError,
-    FoundingAction, FoundingInput, FoundingOptions, FoundingOutcome, FoundingPlan, Host, Instance,
-    MachineRequest, PROBE_TIMEOUT, ProcessState, ask_agent, ask_coordinator, ask_machine,
+    AgentRequest, AgentResponse, ArchivedContent, CATALOG, ClusterRecovery, ClusterRecoveryError,
+    ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
+    ForcedRecoveryPlan, Host, Instance, MachineRequest, PROBE_TIMEOUT, ProcessState, ask_agent,
+    ask_coordinator, ask_machine,
 };
 use outrigger_net::rpc::RpcClient;
 use outrigger_replica::Rules;
@@ -19,7 +20,7 @@ use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
-use super::founding_plan::{add_refill, add_risks, plan_page};
+use super::forced_recovery_plan::{add_refill, add_risks, plan_page};
 use super::hosts::agent_of;
 use super::page::Page;
 use super::state::replicas::{data_pairs, pairs};
@@ -29,14 +30,14 @@ use crate::{Error, Verdict};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An agent that runs answers a survey at once, but reading its control files may take a while.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A seal waits until the instances have exited, which an agent enforces after its `stop_timeout`,
+/// A fence waits until the instances have exited, which an agent enforces after its `stop_timeout`,
 /// and then reads their logs.
-const SEAL_TIMEOUT: Duration = Duration::from_secs(600);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(
     client: &AdminClient,
     confirm: Confirm,
-    options: FoundingOptions,
+    options: ForcedRecoveryOptions,
 ) -> Result<Verdict, Error> {
     if options.agents.is_empty() {
         let cause = "name at least one agent, or give the cluster file with --cluster".to_owned();
@@ -46,34 +47,34 @@ pub(super) async fn run(
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let seed = u64::try_from(outrigger_node::random()? >> 64).unwrap_or_default();
-    let (mut founding, mut action) = ClusterFounding::begin(options, now, seed, Rules::all());
+    let (mut recovery, mut action) = ClusterRecovery::begin(options, now, seed, Rules::all());
 
-    let mut confirmed: Option<Box<FoundingPlan>> = None;
+    let mut confirmed: Option<Box<ForcedRecoveryPlan>> = None;
     loop {
         let input = match (action, &confirmed) {
-            (FoundingAction::AskAgents { hosts, request }, _) => {
+            (ForcedRecoveryAction::AskAgents { hosts, request }, _) => {
                 let cluster = confirmed.as_ref().map(|plan| plan.generation.any_generation());
-                FoundingInput::Answers(ask_agents(client, cluster, hosts, &request).await)
+                ForcedRecoveryInput::Answers(ask_agents(client, cluster, hosts, &request).await)
             }
-            (FoundingAction::ReadArchive(location), _) => {
-                FoundingInput::Archive(read_archive(location, client.timeouts.response()).await)
-            }
-            (FoundingAction::Confirm(plan), _) => {
+            (ForcedRecoveryAction::ReadArchive(location), _) => ForcedRecoveryInput::Archive(
+                read_archive(location, client.timeouts.response()).await,
+            ),
+            (ForcedRecoveryAction::Confirm(plan), _) => {
                 let question = "Are the lost hosts off, and shall the others restart without them?";
                 confirm.plan_for(&plan.name, &plan_page(&plan), client.json, question)?;
                 confirmed = Some(plan);
-                FoundingInput::Confirmed
+                ForcedRecoveryInput::Confirmed
             }
-            (FoundingAction::Restore { request, outcome }, Some(plan)) => {
+            (ForcedRecoveryAction::Restore { request, outcome }, Some(plan)) => {
                 let coordinator = NewCoordinator::of(client, plan);
                 coordinator.restore(&request, &outcome).await?;
                 return coordinator.report(plan, &outcome).await;
             }
-            (FoundingAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
+            (ForcedRecoveryAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
         };
 
-        let next = founding.step(input);
-        if let Err(ClusterFoundingError::NeedsConsent(plan)) = &next {
+        let next = recovery.step(input);
+        if let Err(ClusterRecoveryError::NeedsConsent(plan)) = &next {
             confirm.show(&plan.name, &plan_page(plan), client.json)?;
         }
         action = next.map_err(|error| failure(&error, confirmed.is_some()))?;
@@ -134,13 +135,13 @@ async fn ask_agents(
     hosts: Vec<Host>,
     request: &AgentRequest,
 ) -> Vec<Result<AgentResponse, String>> {
-    let is_seal = matches!(request, AgentRequest::Seal(_));
+    let is_fence = matches!(request, AgentRequest::Fence(_));
     let max_wait = match request {
         AgentRequest::Inspect => SURVEY_TIMEOUT,
-        _ if is_seal => SEAL_TIMEOUT,
+        _ if is_fence => FENCE_TIMEOUT,
         _ => client.timeouts.stall(),
     };
-    let _progress = WaitProgress::new("stopping the survivors", is_seal && !client.json);
+    let _progress = WaitProgress::new("stopping the survivors", is_fence && !client.json);
 
     let ask = |host: &Host| {
         let agent = agent_of(&client.cluster.for_cluster(cluster.unwrap_or_default()), host);
@@ -158,7 +159,7 @@ async fn ask_agents(
     answers
 }
 
-fn failure(error: &ClusterFoundingError, has_begun: bool) -> Error {
+fn failure(error: &ClusterRecoveryError, has_begun: bool) -> Error {
     if has_begun {
         unfinished(error)
     } else {
@@ -178,7 +179,7 @@ struct NewCoordinator<'a> {
 }
 
 impl<'a> NewCoordinator<'a> {
-    fn of(client: &'a AdminClient, plan: &'a FoundingPlan) -> Self {
+    fn of(client: &'a AdminClient, plan: &'a ForcedRecoveryPlan) -> Self {
         let generation = client.cluster.for_cluster(plan.generation);
         Self { client, generation, row: &plan.coordinator }
     }
@@ -190,7 +191,11 @@ impl<'a> NewCoordinator<'a> {
     }
 
     /// Gives it its catalog as soon as it serves.
-    async fn restore(&self, request: &Request, outcome: &FoundingOutcome) -> Result<(), Error> {
+    async fn restore(
+        &self,
+        request: &Request,
+        outcome: &ForcedRecoveryOutcome,
+    ) -> Result<(), Error> {
         let _progress = WaitProgress::new("waiting for the coordinator", !self.client.json);
         let until = Instant::now() + self.client.timeouts.stall();
         loop {
@@ -213,7 +218,7 @@ impl<'a> NewCoordinator<'a> {
         }
     }
 
-    async fn exit_reason(&self, outcome: &FoundingOutcome) -> Option<String> {
+    async fn exit_reason(&self, outcome: &ForcedRecoveryOutcome) -> Option<String> {
         let agent = agent_of(&self.generation, outcome.catalog.hosts.get(&self.row.host)?);
         let request = AgentRequest::Watch { known_revision: 0 };
         let Ok(AgentResponse::Status { instances, .. }) =
@@ -230,8 +235,8 @@ impl<'a> NewCoordinator<'a> {
     /// Waits until all contents serve, and prints the result.
     async fn report(
         &self,
-        plan: &FoundingPlan,
-        outcome: &FoundingOutcome,
+        plan: &ForcedRecoveryPlan,
+        outcome: &ForcedRecoveryOutcome,
     ) -> Result<Verdict, Error> {
         let progress = WaitProgress::new("waiting for the instances", !self.client.json);
         let state = self.await_service().await?;
@@ -275,7 +280,7 @@ impl<'a> NewCoordinator<'a> {
             }
 
             if Instant::now() >= until {
-                let text = "the generation is founded, but not all contents serve yet; see \
+                let text = "the generation has started, but not all contents serve yet; see \
                             `outrigger state -e`";
                 return Err(Error::Partial(text.to_owned()));
             }

@@ -18,7 +18,7 @@ use outrigger_net::ShardConfig;
 use outrigger_wal::InstanceId;
 
 use super::NodeCore;
-use super::conditions::{Divergence, NotCompared};
+use super::conditions::{NotCompared, StateMismatch};
 use super::description::{StateHash, Survey};
 use super::event::{Action, FileJob};
 use super::rebuilding::Cause;
@@ -123,16 +123,16 @@ impl NodeCore {
     }
 
     /// Returns how the state of the open replica differs from that of others.
-    pub(super) fn divergence(&self) -> Option<Divergence> {
+    pub(super) fn state_mismatch(&self) -> Option<StateMismatch> {
         let differs_at = self.replica()?.differs_at;
         match &self.session.as_ref()?.judgement {
             Some(Judgement { own, verdict: Verdict::Outvoted, .. }) => {
-                Some(Divergence::FromMajority { at: own.at })
+                Some(StateMismatch::FromMajority { at: own.at })
             }
             Some(Judgement { own, verdict: Verdict::Upheld, .. }) if differs_at <= Some(own.at) => {
                 None
             }
-            _ => differs_at.map(|at| Divergence::FromPrimary { at }),
+            _ => differs_at.map(|at| StateMismatch::FromPrimary { at }),
         }
     }
 }
@@ -184,8 +184,8 @@ fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
 mod tests {
     use outrigger_wal::Lsn;
 
-    use super::super::founding::first_value;
-    use super::super::founding::tests::{empty, survey};
+    use super::super::bootstrap::first_value;
+    use super::super::bootstrap::tests::{empty, survey};
     use super::*;
 
     /// Judges the first of three replicas, each of which has this LSN and hash.

@@ -1,8 +1,8 @@
-//! The founding of a group's next generation, which one survivor drives (S11).
+//! The forced recovery of a group, which one survivor drives (S11).
 //!
 //! [`outrigger_replica::generation`] decides who survives and whose log goes on, as for a cluster.
-//! This module finds the nodes, repeats the seal until all have read their logs, and makes the first
-//! value of the new voters.
+//! This module finds the nodes, repeats the fence until all have read their logs, and makes the
+//! first value of the new voters.
 //!
 //! A node closes its connections when it stands down and when it enters, and so does the one that
 //! drives. So every request here can be repeated, including the administrator's.
@@ -11,17 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind};
 use outrigger_replica::generation::{
-    self, Choice, Founding, FoundingError, FoundingRequest, HostReport, Placement, Progress,
-    ReplicaReport,
+    self, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, HostReport,
+    Placement, Progress, ReplicaReport,
 };
 use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Micros};
 use serde::{Deserialize, Serialize};
 
 use super::NodeCore;
+use super::bootstrap::first_voter;
 use super::description::{Description, SHARD, Survey, target};
 use super::event::{Request, RequestId, Response};
-use super::founding::first_voter;
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -36,7 +36,7 @@ pub struct ForceRequest {
     pub nonce: u128,
 }
 
-/// The generation that the survivors of a group have founded.
+/// The generation that the survivors of a group have started.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NewGeneration {
@@ -50,7 +50,7 @@ pub struct NewGeneration {
 }
 
 #[derive(Debug)]
-pub(super) struct Forcing {
+pub(super) struct RecoveryAttempt {
     request: ForceRequest,
     stage: Stage,
     /// When it gives up. A node that is still reading its log moves this.
@@ -60,10 +60,10 @@ pub(super) struct Forcing {
 #[derive(Debug)]
 enum Stage {
     Surveying,
-    Sealing(Box<Plan>),
+    Fencing(Box<Plan>),
     /// The survivors are told of the new generation, and then asked whether they have entered.
     Announcing {
-        founded: NewGeneration,
+        started: NewGeneration,
         survivors: Survey,
         is_told: bool,
     },
@@ -72,7 +72,7 @@ enum Stage {
 
 #[derive(Debug)]
 struct Plan {
-    founding: Founding,
+    recovery: ForcedRecovery,
     /// The latest description of each survivor, this node included.
     survivors: Survey,
     /// The newest value of the old generation that a survivor knows.
@@ -82,72 +82,79 @@ struct Plan {
 }
 
 impl Plan {
-    /// Returns whether the seal has left the replica of this survivor in another generation.
+    /// Returns whether the fence has left the replica of this survivor in another generation.
     fn has_earlier_replica(&self, address: &str) -> bool {
         let Some(Ok(host)) = self.survey.hosts.get(address) else { return false };
-        let generation = self.founding.seal().generation;
+        let generation = self.recovery.fence().generation;
         host.replicas.values().flatten().any(|report| report.generation != generation)
     }
 }
 
 impl NodeCore {
-    pub(super) fn begin_forcing(&mut self, id: RequestId, request: ForceRequest) {
-        if self.forcing.as_ref().is_none_or(|forcing| forcing.request != request) {
-            self.end_forcing(Response::InDoubt("another founding has begun".to_owned()));
+    pub(super) fn begin_forced_recovery(&mut self, id: RequestId, request: ForceRequest) {
+        if self.forced_recovery.as_ref().is_none_or(|attempt| attempt.request != request) {
+            self.end_forced_recovery(Response::InDoubt(
+                "another forced recovery has begun".to_owned(),
+            ));
 
             let deadline = self.now.plus(self.options.write_timeout);
-            self.forcing = Some(Forcing { request, stage: Stage::Surveying, deadline });
-            self.tasks.sleep_until(Task::Forcing, self.now);
+            self.forced_recovery =
+                Some(RecoveryAttempt { request, stage: Stage::Surveying, deadline });
+            self.tasks.sleep_until(Task::ForcedRecovery, self.now);
         }
 
         self.requests.insert(id, Pending::ForcePrimary);
-        if let Some(Forcing { stage: Stage::Ended(response), .. }) = &self.forcing {
+        if let Some(RecoveryAttempt { stage: Stage::Ended(response), .. }) = &self.forced_recovery {
             self.respond(id, response.clone());
         }
     }
 
-    pub(super) fn continue_forcing(&mut self, answers: Option<Answers>) {
-        let Some(mut forcing) = self.forcing.take() else { return };
+    pub(super) fn continue_forced_recovery(&mut self, answers: Option<Answers>) {
+        let Some(mut attempt) = self.forced_recovery.take() else { return };
         let outcome = match answers {
-            Some(answers) => self.advance_forcing(&mut forcing, answers),
-            None => Ok(self.ask_for_forcing(&forcing)),
+            Some(answers) => self.advance_forced_recovery(&mut attempt, answers),
+            None => Ok(self.ask_for_forced_recovery(&attempt)),
         };
 
-        let is_late = self.now >= forcing.deadline;
-        let has_sealed = !matches!(forcing.stage, Stage::Surveying);
-        self.forcing = Some(forcing);
+        let is_late = self.now >= attempt.deadline;
+        let has_fenced = !matches!(attempt.stage, Stage::Surveying);
+        self.forced_recovery = Some(attempt);
         match outcome {
             Ok(Next::Answers) => {}
-            Ok(Next::Repeat(_)) if !is_late => self.sleep(Task::Forcing, RETRY_INTERVAL),
-            Ok(Next::Finish(founded)) => self.end_forcing(Response::Forced(founded)),
-            Ok(Next::Repeat(reason)) | Err(reason) if has_sealed => {
-                self.end_forcing(Response::InDoubt(reason));
+            Ok(Next::Repeat(_)) if !is_late => self.sleep(Task::ForcedRecovery, RETRY_INTERVAL),
+            Ok(Next::Finish(started)) => self.end_forced_recovery(Response::Forced(started)),
+            Ok(Next::Repeat(reason)) | Err(reason) if has_fenced => {
+                self.end_forced_recovery(Response::InDoubt(reason));
             }
-            Ok(Next::Repeat(reason)) | Err(reason) => self.end_forcing(Response::Refused(reason)),
+            Ok(Next::Repeat(reason)) | Err(reason) => {
+                self.end_forced_recovery(Response::Refused(reason))
+            }
         }
     }
 
-    pub(super) fn end_forcing(&mut self, response: Response) {
+    pub(super) fn end_forced_recovery(&mut self, response: Response) {
         for id in self.request_ids(|request| matches!(request, Pending::ForcePrimary)) {
             self.respond(id, response.clone());
         }
 
-        self.tasks.cancel(Task::Forcing);
-        if let Some(forcing) = &mut self.forcing
-            && !matches!(forcing.stage, Stage::Ended(_))
+        self.tasks.cancel(Task::ForcedRecovery);
+        if let Some(attempt) = &mut self.forced_recovery
+            && !matches!(attempt.stage, Stage::Ended(_))
         {
-            forcing.stage = Stage::Ended(response);
+            attempt.stage = Stage::Ended(response);
         }
     }
 
-    fn ask_for_forcing(&mut self, forcing: &Forcing) -> Next {
+    fn ask_for_forced_recovery(&mut self, attempt: &RecoveryAttempt) -> Next {
         let own = self.options.address.clone();
-        let (survivors, request) = match &forcing.stage {
+        let (survivors, request) = match &attempt.stage {
             Stage::Surveying => {
-                self.survey_with(Task::Forcing, forcing.request.lost.clone());
+                self.survey_with(Task::ForcedRecovery, attempt.request.lost.clone());
                 return Next::Answers;
             }
-            Stage::Sealing(plan) => (&plan.survivors, Request::Seal(plan.founding.seal().clone())),
+            Stage::Fencing(plan) => {
+                (&plan.survivors, Request::Fence(plan.recovery.fence().clone()))
+            }
             Stage::Announcing { survivors, is_told: false, .. } => {
                 (survivors, Request::DescribeAt { address: own.clone() })
             }
@@ -159,56 +166,63 @@ impl NodeCore {
         let others = survivors.values().filter(|node| node.address != own);
         let nodes =
             others.map(|it| target(vec![it.address.clone()], group, InstanceId(it.instance)));
-        self.ask(Task::Forcing, nodes, &request, self.timeouts.describe * 2);
+        self.ask(Task::ForcedRecovery, nodes, &request, self.timeouts.describe * 2);
         Next::Answers
     }
 
-    fn advance_forcing(&mut self, forcing: &mut Forcing, answers: Answers) -> Result<Next, String> {
-        let stage = match &mut forcing.stage {
+    fn advance_forced_recovery(
+        &mut self,
+        attempt: &mut RecoveryAttempt,
+        answers: Answers,
+    ) -> Result<Next, String> {
+        let stage = match &mut attempt.stage {
             Stage::Surveying => {
                 let mut nodes = self.with_own_description(answers.into_survey());
                 if let Some(node) = nodes.values().find(|node| node.replica.is_none()) {
-                    return Ok(Next::Repeat(format!("{} is busy with a founding", node.address)));
+                    return Ok(Next::Repeat(format!(
+                        "{} is busy with a forced recovery",
+                        node.address
+                    )));
                 }
 
-                nodes.values_mut().for_each(forget_failed_seal);
-                Stage::Sealing(Box::new(self.plan_forcing(&forcing.request, nodes)?))
+                nodes.values_mut().for_each(forget_failed_fence);
+                Stage::Fencing(Box::new(self.plan_forced_recovery(&attempt.request, nodes)?))
             }
-            Stage::Sealing(plan) => {
+            Stage::Fencing(plan) => {
                 if let Some((address, reason)) = answers.refusal() {
-                    return Err(format!("{address} refuses the seal: {reason}"));
+                    return Err(format!("{address} refuses the fence: {reason}"));
                 }
                 let own = &self.options.address.clone();
-                self.seal(plan.founding.seal().clone()).map_err(|it| format!("{own}: {it}"))?;
+                self.fence(plan.recovery.fence().clone()).map_err(|it| format!("{own}: {it}"))?;
 
-                let sealed = self.with_own_description(answers.into_survey());
-                if let Some(silent) = plan.survivors.keys().find(|it| !sealed.contains_key(*it)) {
+                let fenced = self.with_own_description(answers.into_survey());
+                if let Some(silent) = plan.survivors.keys().find(|it| !fenced.contains_key(*it)) {
                     return Ok(Next::Repeat(format!("{silent} does not answer")));
                 }
 
-                forcing.deadline = self.now.plus(self.options.write_timeout);
-                if sealed.values().any(|node| node.replica.is_none()) {
+                attempt.deadline = self.now.plus(self.options.write_timeout);
+                if fenced.values().any(|node| node.replica.is_none()) {
                     return Ok(Next::Repeat("the logs are being read".to_owned()));
                 }
-                match self.choose_primary(&forcing.request, plan, sealed)? {
+                match self.choose_primary(&attempt.request, plan, fenced)? {
                     Some(stage) => stage,
-                    None => return Ok(Next::Repeat("the seal has changed".to_owned())),
+                    None => return Ok(Next::Repeat("the fence has changed".to_owned())),
                 }
             }
-            Stage::Announcing { founded, survivors, is_told } => {
+            Stage::Announcing { started, survivors, is_told } => {
                 *is_told = !*is_told;
                 if !*is_told {
                     let nodes = self.with_own_description(answers.into_survey());
-                    return Ok(await_entry(founded, survivors, &nodes));
+                    return Ok(await_entry(started, survivors, &nodes));
                 }
-                return Ok(self.ask_for_forcing(forcing));
+                return Ok(self.ask_for_forced_recovery(attempt));
             }
             Stage::Ended(_) => return Ok(Next::Answers),
         };
 
-        forcing.stage = stage;
-        forcing.deadline = self.now.plus(self.options.write_timeout);
-        Ok(self.ask_for_forcing(forcing))
+        attempt.stage = stage;
+        attempt.deadline = self.now.plus(self.options.write_timeout);
+        Ok(self.ask_for_forced_recovery(attempt))
     }
 
     /// Returns the nodes of this group in any generation, by the addresses that they have.
@@ -219,7 +233,11 @@ impl NodeCore {
         kin.map(|node| (node.address.clone(), node)).collect()
     }
 
-    fn plan_forcing(&self, request: &ForceRequest, mut nodes: Survey) -> Result<Plan, String> {
+    fn plan_forced_recovery(
+        &self,
+        request: &ForceRequest,
+        mut nodes: Survey,
+    ) -> Result<Plan, String> {
         let lost = &request.lost;
         if self.group().is_none() || lost.contains(&self.options.address) {
             return Err("this node is empty, or named as lost; ask a survivor".to_owned());
@@ -243,9 +261,10 @@ impl NodeCore {
         });
 
         let survey = survey_of(&nodes, value.as_ref(), lost);
-        let request_of_hosts = FoundingRequest { lost: lost.clone(), excluded: BTreeSet::new() };
+        let request_of_hosts =
+            ForcedRecoveryRequest { lost: lost.clone(), excluded: BTreeSet::new() };
         let nonce = u32::try_from(request.nonce >> 96).unwrap_or_default();
-        let founding = Founding::plan(
+        let recovery = ForcedRecovery::plan(
             request_of_hosts,
             &survey,
             request.unix_seconds,
@@ -254,31 +273,31 @@ impl NodeCore {
         )
         .map_err(|error| error.to_string())?;
 
-        nodes.retain(|address, _| founding.survivors().contains(address));
+        nodes.retain(|address, _| recovery.survivors().contains(address));
         if !nodes.contains_key(&self.options.address) {
             return Err("this node is of an earlier generation; ask a survivor".to_owned());
         }
-        Ok(Plan { founding, survivors: nodes, value, survey })
+        Ok(Plan { recovery, survivors: nodes, value, survey })
     }
 
-    /// Founds the generation, and returns the next stage; `None` if the seal has to be sent again.
+    /// Starts the generation, and returns the next stage; `None` if the fence has to be sent again.
     fn choose_primary(
         &mut self,
         request: &ForceRequest,
         plan: &mut Plan,
-        sealed: Survey,
+        fenced: Survey,
     ) -> Result<Option<Stage>, String> {
-        for node in sealed.values() {
+        for node in fenced.values() {
             plan.survey.hosts.insert(node.address.clone(), Ok(host_report(node)));
         }
 
-        let choice = match plan.founding.choose(&plan.survey) {
+        let choice = match plan.recovery.choose(&plan.survey) {
             Ok(Progress::Chosen(mut choices)) => choices.remove(&SHARD),
-            Ok(Progress::SealAgain) => return Ok(None),
-            // Only an open or a sealed replica tells the truth about itself. Nobody has confirmed
+            Ok(Progress::FenceAgain) => return Ok(None),
+            // Only an open or a fenced replica tells the truth about itself. Nobody has confirmed
             // the first plan, so another one can take its place.
-            Err(FoundingError::PlanChanged { .. }) => {
-                *plan = self.plan_forcing(request, sealed)?;
+            Err(ForcedRecoveryError::PlanChanged { .. }) => {
+                *plan = self.plan_forced_recovery(request, fenced)?;
                 return Ok(None);
             }
             Err(error) => return Err(error.to_string()),
@@ -287,20 +306,20 @@ impl NodeCore {
 
         let value = first_value(plan, &choice, request.nonce);
         let primary = value.config.replica(choice.primary).and_then(|it| it.addresses.first());
-        let founded = NewGeneration {
-            group: plan.founding.seal().generation,
+        let started = NewGeneration {
+            group: plan.recovery.fence().generation,
             primary: primary.cloned().unwrap_or_default(),
-            absent: plan.founding.absent().iter().map(|(place, _)| place.host.clone()).collect(),
+            absent: plan.recovery.absent().iter().map(|(place, _)| place.host.clone()).collect(),
         };
 
-        // ORDER: the generation is founded when this vote is durable. The others enter only after
+        // ORDER: the generation is started when this vote is durable. The others enter only after
         // they have seen it, or a vote that descends from it.
-        self.enter_generation(founded.group, first_voter(self.options.instance), value);
-        Ok(Some(Stage::Announcing { founded, survivors: sealed, is_told: false }))
+        self.enter_generation(started.group, first_voter(self.options.instance), value);
+        Ok(Some(Stage::Announcing { started, survivors: fenced, is_told: false }))
     }
 }
 
-/// What a founding waits for.
+/// What a forced recovery waits for.
 #[derive(Debug)]
 enum Next {
     Answers,
@@ -309,24 +328,24 @@ enum Next {
     Finish(NewGeneration),
 }
 
-fn await_entry(founded: &NewGeneration, survivors: &Survey, nodes: &Survey) -> Next {
-    let of_generation = |at: &String| nodes.get(at).filter(|it| it.group() == Some(founded.group));
+fn await_entry(started: &NewGeneration, survivors: &Survey, nodes: &Survey) -> Next {
+    let of_generation = |at: &String| nodes.get(at).filter(|it| it.group() == Some(started.group));
     if let Some(address) = survivors.keys().find(|address| of_generation(address).is_none()) {
-        return Next::Repeat(format!("{address} has not entered generation {}", founded.group));
+        return Next::Repeat(format!("{address} has not entered generation {}", started.group));
     }
 
     if nodes.values().any(|node| node.is_primary) {
-        Next::Finish(founded.clone())
+        Next::Finish(started.clone())
     } else {
-        Next::Repeat(format!("generation {} has no primary yet", founded.group))
+        Next::Repeat(format!("generation {} has no primary yet", started.group))
     }
 }
 
-/// Counts on a log that an earlier founding could not read, because the error may have passed. The
-/// new seal reads it again.
-fn forget_failed_seal(node: &mut Description) {
+/// Counts on a log that an earlier forced recovery could not read, because the error may have
+/// passed. The new fence reads it again.
+fn forget_failed_fence(node: &mut Description) {
     if let Some(generation) = node.group()
-        && node.standing.last_seal().is_some()
+        && node.standing.last_fence().is_some()
         && matches!(node.replica, Some(Err(_)))
     {
         node.replica = Some(Ok(ReplicaReport { generation, is_lost: false, log: None }));
@@ -338,7 +357,7 @@ fn host_report(node: &Description) -> HostReport {
     HostReport { standing: node.standing.clone(), replicas: replica.into_iter().collect() }
 }
 
-/// Returns the nodes and the replicas of a group, as the decisions of a founding need them.
+/// Returns the nodes and the replicas of a group, as the decisions of a forced recovery need them.
 fn survey_of(
     nodes: &Survey,
     value: Option<&RegisterValue>,
@@ -386,7 +405,7 @@ fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
         let is_admitted = !plan.has_earlier_replica(&node.address);
 
         let kind = match old.and_then(|value| value.config.kind(instance)) {
-            _ if plan.founding.dissenters().contains(&instance) => continue,
+            _ if plan.recovery.dissenters().contains(&instance) => continue,
             _ if instance == choice.primary => Some(ReplicaKind::Full),
             Some(ReplicaKind::ReadReplica) => Some(ReplicaKind::ReadReplica),
             Some(_) if is_admitted => Some(ReplicaKind::Full),

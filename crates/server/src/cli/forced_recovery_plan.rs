@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_archive::{Location, Time};
-use outrigger_cluster::{ArchiveLead, ContentRisk, FoundingPlan, Instance, Survivor};
+use outrigger_cluster::{ArchiveLead, ContentRisk, ForcedRecoveryPlan, Instance, Survivor};
 use outrigger_wal::ShardId;
 
 use super::page::{Cell, Label, Page, Row};
@@ -24,7 +24,7 @@ const LOAD_MISSING: &str = "outrigger kv scan --json > present.json && awk -F ',
     'FILENAME == \"present.json\" { has[$1]; next } !($1 in has)' present.json archived.json > \
     missing.json && outrigger kv load missing.json";
 
-pub(super) fn plan_page(plan: &FoundingPlan) -> Page {
+pub(super) fn plan_page(plan: &ForcedRecoveryPlan) -> Page {
     let Instance { host, data_dir, .. } = &plan.coordinator;
     let mut page = Page::default();
     page.line(format!(
@@ -43,7 +43,7 @@ pub(super) fn plan_page(plan: &FoundingPlan) -> Page {
     page
 }
 
-pub(super) fn add_risks(page: &mut Page, plan: &FoundingPlan, title: &str) {
+pub(super) fn add_risks(page: &mut Page, plan: &ForcedRecoveryPlan, title: &str) {
     if plan.at_risk.is_empty() {
         page.line("no commit is lost");
         return;
@@ -91,7 +91,7 @@ fn risk_row(shard: ShardId, risk: &ContentRisk) -> Row {
         .bad_if(risk.is_stale() || risk.survivor == Survivor::None)
 }
 
-pub(super) fn add_refill(page: &mut Page, plan: &FoundingPlan) {
+pub(super) fn add_refill(page: &mut Page, plan: &ForcedRecoveryPlan) {
     if plan.empty_replicas.is_empty() {
         return;
     }
@@ -118,7 +118,7 @@ pub(super) fn add_refill(page: &mut Page, plan: &FoundingPlan) {
     }
 }
 
-fn add_refill_commands(page: &mut Page, plan: &FoundingPlan, source: &str) {
+fn add_refill_commands(page: &mut Page, plan: &ForcedRecoveryPlan, source: &str) {
     let mut points = BTreeMap::new();
     for (shard, risk) in plan.at_risk.iter().filter(|(_, risk)| risk.survivor == Survivor::None) {
         match risk.archive {

@@ -1,8 +1,8 @@
-//! A model check of the founding: three nodes take the shipped steps in every possible order.
+//! A model check of the bootstrap: three nodes take the shipped steps in every possible order.
 //!
 //! A node learns of each peer at a different moment, or not at all, so it may decide on answers
 //! that are out of date. A restart only forgets answers, which the model covers by letting a node
-//! wait for ever. A disk is lost at any moment, and every node keeps asking for a founding, as if
+//! wait for ever. A disk is lost at any moment, and every node keeps asking for a bootstrap, as if
 //! the flag had stayed in its unit file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -10,29 +10,29 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::InstanceId;
 
+use super::bootstrap::tests::empty;
+use super::bootstrap::{EntryStep, entry_step, first_value, first_voter};
 use super::description::{Description, Survey, VoteState};
 use super::formation::{Findings, FormationStep, next_step};
-use super::founding::tests::empty;
-use super::founding::{EntryStep, entry_step, first_value, first_voter};
 
 const ADDRESSES: [&str; 3] = ["a", "b", "c"];
 
-/// The disks that a founding names, and the node that drew its id. It stands for the random id.
+/// The disks that a bootstrap names, and the node that drew its id. It stands for the random id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct Founding {
-    founder: u8,
+struct Bootstrap {
+    first_node: u8,
     disks: [u8; 3],
 }
 
-impl Founding {
+impl Bootstrap {
     fn id(self) -> u128 {
         let [a, b, c] = self.disks;
-        u32::from_be_bytes([self.founder + 1, a, b, c]).into()
+        u32::from_be_bytes([self.first_node + 1, a, b, c]).into()
     }
 
     fn from_id(id: u128) -> Self {
-        let [.., founder, a, b, c] = id.to_be_bytes();
-        Self { founder: founder - 1, disks: [a, b, c] }
+        let [.., first_node, a, b, c] = id.to_be_bytes();
+        Self { first_node: first_node - 1, disks: [a, b, c] }
     }
 
     fn value(self) -> RegisterValue {
@@ -45,7 +45,7 @@ impl Founding {
 struct Disk {
     /// How many disks the node has lost before this one.
     number: u8,
-    vote: Option<Founding>,
+    vote: Option<Bootstrap>,
     has_started: bool,
 }
 
@@ -56,27 +56,27 @@ type View = [Option<Disk>; 3];
 struct World {
     disks: [Disk; 3],
     heard: [View; 3],
-    /// The nodes that have ever accepted each founding.
-    accepted: BTreeSet<(Founding, usize)>,
+    /// The nodes that have ever accepted each bootstrap.
+    accepted: BTreeSet<(Bootstrap, usize)>,
     /// The groups in which a node has begun to act.
-    begun: BTreeSet<Founding>,
+    begun: BTreeSet<Bootstrap>,
 }
 
 #[derive(Clone, Copy)]
 enum Decision {
     Wait,
-    Vote(Founding),
-    Begin(Founding),
+    Vote(Bootstrap),
+    Begin(Bootstrap),
 }
 
 fn describe(at: usize, disk: Disk) -> Description {
     let node = empty(ADDRESSES[at], disk.number.into());
-    let vote = disk.vote.map(|founding| VoteState {
+    let vote = disk.vote.map(|bootstrap| VoteState {
         id: first_voter(InstanceId(node.instance)).0,
         has_started: disk.has_started,
-        accepted: founding.value().clone(),
+        accepted: bootstrap.value().clone(),
     });
-    Description { group: disk.vote.map(Founding::id), vote, wants_founding: true, ..node }
+    Description { group: disk.vote.map(Bootstrap::id), vote, wants_bootstrap: true, ..node }
 }
 
 fn decide(at: usize, view: View) -> Decision {
@@ -84,21 +84,21 @@ fn decide(at: usize, view: View) -> Decision {
         .filter_map(|node| Some((ADDRESSES[node].to_owned(), describe(node, view[node]?))))
         .collect();
     let me = others.remove(ADDRESSES[at]).unwrap();
-    if let Some(founding) = view[at].unwrap().vote {
+    if let Some(bootstrap) = view[at].unwrap().vote {
         let at_own_address = std::slice::from_ref(&me);
         let findings =
             Findings { me: &me, others: &others, at_own_address, previous_address: None };
         let begins = matches!(next_step(&findings), FormationStep::Begin { .. });
-        return if begins { Decision::Begin(founding) } else { Decision::Wait };
+        return if begins { Decision::Begin(bootstrap) } else { Decision::Wait };
     }
     match entry_step(&me, &others) {
-        EntryStep::Found { first } => {
-            let disks = view.map(|disk| disk.expect("a founding without a peer").number);
-            let founding = Founding { founder: u8::try_from(at).unwrap(), disks };
-            assert_eq!(first, founding.value());
-            Decision::Vote(founding)
+        EntryStep::Bootstrap { first } => {
+            let disks = view.map(|disk| disk.expect("a bootstrap without a peer").number);
+            let bootstrap = Bootstrap { first_node: u8::try_from(at).unwrap(), disks };
+            assert_eq!(first, bootstrap.value());
+            Decision::Vote(bootstrap)
         }
-        EntryStep::Accept { group, .. } => Decision::Vote(Founding::from_id(group.0)),
+        EntryStep::Accept { group, .. } => Decision::Vote(Bootstrap::from_id(group.0)),
         EntryStep::Wait(_) | EntryStep::Blocked(_) => Decision::Wait,
         EntryStep::Join { .. } => unreachable!("no node of the model serves"),
     }
@@ -116,16 +116,16 @@ impl Model {
         view[at] = Some(world.disks[at]);
         match *self.decisions.entry((at, view)).or_insert_with(|| decide(at, view)) {
             Decision::Wait => {}
-            Decision::Vote(founding) => {
+            Decision::Vote(bootstrap) => {
                 let disk = &mut world.disks[at];
-                assert_eq!(founding.disks[at], disk.number, "a lost vote was created again");
-                disk.vote = Some(founding);
-                world.accepted.insert((founding, at));
+                assert_eq!(bootstrap.disks[at], disk.number, "a lost vote was created again");
+                disk.vote = Some(bootstrap);
+                world.accepted.insert((bootstrap, at));
             }
-            Decision::Begin(founding) => {
-                let accepted = |node| world.accepted.contains(&(founding, node));
+            Decision::Begin(bootstrap) => {
+                let accepted = |node| world.accepted.contains(&(bootstrap, node));
                 assert!((0..3).all(accepted), "a group began without a peer: {world:?}");
-                world.begun.insert(founding);
+                world.begun.insert(bootstrap);
                 world.disks[at].has_started = true;
                 assert_eq!(world.begun.len(), 1, "two groups have begun: {world:?}");
             }
@@ -143,7 +143,7 @@ impl Model {
                 let mut acted = world.clone();
                 self.act(&mut acted, at);
                 pending.push(acted);
-                // A node that has begun takes no further step of the founding.
+                // A node that has begun takes no further step of the bootstrap.
                 let is_asking = !world.disks[at].has_started;
                 for peer in (0..3).filter(|peer| *peer != at && is_asking) {
                     if world.heard[at][peer].is_none() {
@@ -167,13 +167,13 @@ impl Model {
 #[test]
 fn no_order_of_steps_and_lost_disks_lets_a_group_begin_without_a_peer_or_beside_another() {
     let worlds = Model::default().explore(1);
-    let has_two_foundings =
+    let has_two_bootstraps =
         |world: &World| world.accepted.iter().copied().collect::<BTreeMap<_, _>>().len() > 1;
-    assert!(worlds.iter().any(|world| has_two_foundings(world) && !world.begun.is_empty()));
+    assert!(worlds.iter().any(|world| has_two_bootstraps(world) && !world.begun.is_empty()));
 }
 
 #[test]
-fn a_founding_finishes_after_any_order_of_steps_once_all_peers_answer() {
+fn a_bootstrap_finishes_after_any_order_of_steps_once_all_peers_answer() {
     let mut model = Model::default();
     for mut world in model.explore(0) {
         (0..3).for_each(|at| model.act(&mut world, at));

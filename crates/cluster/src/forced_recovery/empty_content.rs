@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use outrigger_wal::{InstanceId, LogId, ShardId};
 
-use super::ClusterFoundingError;
+use super::ClusterRecoveryError;
 use super::catalog::{addresses_on, dir_on, reissued};
 use super::inventory::Inventory;
 use crate::catalog::CatalogState;
@@ -26,7 +26,7 @@ pub(super) struct EmptyContent {
 
 impl EmptyContent {
     /// Places the content where it was, or else on the survivor with the fewest instances. `planned`
-    /// are the other instances that the founding creates.
+    /// are the other instances that the forced recovery creates.
     pub(super) fn place(
         shard: ShardId,
         rows: &CatalogState,
@@ -34,7 +34,7 @@ impl EmptyContent {
         inventory: &Inventory,
         survivors: &BTreeSet<String>,
         random: &mut fastrand::Rng,
-    ) -> Result<Self, ClusterFoundingError> {
+    ) -> Result<Self, ClusterRecoveryError> {
         let log = LogId(random.u128(..));
         let own = rows.instances.values().filter(|row| row.shard == shard);
         let mut old: Vec<_> =
@@ -53,7 +53,7 @@ impl EmptyContent {
         let host = free.min_by_key(|host| all.clone().filter(|row| row.host == **host).count());
         let host = host.and_then(|host| rows.hosts.get(host));
         let lost = old.iter().find(|row| !survivors.contains(&row.host));
-        let (host, lost) = host.zip(lost).ok_or(ClusterFoundingError::NoPlace { shard })?;
+        let (host, lost) = host.zip(lost).ok_or(ClusterRecoveryError::NoPlace { shard })?;
 
         // Hosts may share a machine, so the port is one that none of them uses.
         let agents = rows.hosts.values().flat_map(|host| &host.agent_addresses);
@@ -64,7 +64,7 @@ impl EmptyContent {
         let row = Instance {
             instance: InstanceId(random.u128(..)),
             host: host.name.clone(),
-            addresses: addresses_on(host, port.ok_or(ClusterFoundingError::NoPlace { shard })?),
+            addresses: addresses_on(host, port.ok_or(ClusterRecoveryError::NoPlace { shard })?),
             data_dir: dir_on(&host.name, lost),
             ..reissued(lost, DesiredState::New)
         };

@@ -1,4 +1,4 @@
-//! What a founding learns from the files of a replica, and the step that seals them.
+//! What a forced recovery learns from the files of a replica, and the step that fences them.
 
 use outrigger_net::{ConfigVersion, History};
 use outrigger_wal::disk::{Disk, DiskExt};
@@ -22,13 +22,13 @@ pub struct ReplicaReport {
     pub generation: ClusterId,
     /// Whether it may lack records that it has acknowledged (S6).
     pub is_lost: bool,
-    /// Its log, once it is sealed into the new generation.
-    pub log: Option<SealedLog>,
+    /// Its log, once it is fenced into the new generation.
+    pub log: Option<FencedLog>,
 }
 
 /// A log that grows no more in its old generation, and the highest numbers that its replica knows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct SealedLog {
+pub struct FencedLog {
     /// The epochs and positions by which this log is compared with others.
     pub history: History,
     /// The highest number of an epoch of the shard.
@@ -71,7 +71,7 @@ impl From<&ControlFile> for ReplicaReport {
     }
 }
 
-/// Gives a stopped replica the id that the last seal of its host has for it, and reads its log if
+/// Gives a stopped replica the id that the last fence of its host has for it, and reads its log if
 /// that is the new generation's. The caller must hold the lock of the directory.
 ///
 /// # Errors
@@ -80,20 +80,20 @@ impl From<&ControlFile> for ReplicaReport {
 ///
 /// # Durability
 /// The id is durable when this returns.
-pub fn seal_log(
+pub fn fence_log(
     disk: &mut dyn Disk,
     standing: &Standing,
     rules: Rules,
 ) -> Result<ReplicaReport, LogFilesError> {
     let (slot_generation, mut control) = ControlFile::open(&mut disk.blocking())?;
     let identity = control.identity;
-    let label = standing.sealed_label(identity.instance, identity.cluster);
+    let label = standing.fenced_label(identity.instance, identity.cluster);
 
     let mut log = None;
-    if standing.last_seal().is_some_and(|seal| seal.generation == label) {
+    if standing.last_fence().is_some_and(|fence| fence.generation == label) {
         let history = read_history(disk, &mut control, None, rules)?;
         let known_version = control.config.as_ref().map(|config| config.version);
-        log = Some(SealedLog {
+        log = Some(FencedLog {
             epoch: control.accepted_epoch().number.max(history.followed_epoch),
             version: control.version.max(known_version.unwrap_or_default()),
             coordinator_epoch: control.coordinator_epoch,

@@ -1,7 +1,7 @@
 //! What the survivors know about the commits that a content may lose.
 //!
 //! The logs choose the primaries. The records that are read here only inform the administrator, and
-//! decide whether a founding needs consent.
+//! decide whether a forced recovery needs consent.
 
 use outrigger_archive::Time;
 use outrigger_replica::generation::Absence;
@@ -111,7 +111,7 @@ pub enum ArchiveLead {
 }
 
 impl ArchiveLead {
-    /// `parent` is the generation that the founding continues.
+    /// `parent` is the generation that the forced recovery continues.
     pub(super) fn of(
         archived: ArchivedContent,
         candidates: &[Candidate<'_>],

@@ -1,18 +1,18 @@
-//! The reasons why the founding of a cluster's generation ends early.
+//! The reasons why the forced recovery of a cluster ends early.
 
 use outrigger_net::CodecError;
-use outrigger_replica::generation::FoundingError;
+use outrigger_replica::generation::ForcedRecoveryError;
 use outrigger_wal::{ClusterId, ShardId};
 
-use super::FoundingPlan;
+use super::ForcedRecoveryPlan;
 use crate::catalog::tables::Dbid;
 
-/// The reason why a [`ClusterFounding`](super::ClusterFounding) has ended without a generation.
+/// The reason why a [`ClusterRecovery`](super::ClusterRecovery) has ended without a generation.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ClusterFoundingError {
+pub enum ClusterRecoveryError {
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    ForcedRecovery(#[from] ForcedRecoveryError),
     /// No surviving agent has told the layout. `silent` has those that did not answer, and why.
     #[error(
         "no agent that was asked has a backup of the catalog{}; name another with `--agent`, or \
@@ -41,8 +41,8 @@ pub enum ClusterFoundingError {
          back, or use `outrigger backup restore` if the archive has more",
         .0.consent().unwrap_or_default()
     )]
-    NeedsConsent(Box<FoundingPlan>),
-    /// The standby has saved this record only when the seal stopped it.
+    NeedsConsent(Box<ForcedRecoveryPlan>),
+    /// The standby has saved this record only when the fence stopped it.
     #[error(
         "the replica that is left of content {shard} turns out to be out of sync; repeat the \
          command for a new plan"

@@ -1,4 +1,4 @@
-//! Tests of the founding of a cluster's generation: its plan, its refusals, and its first catalog.
+//! Tests of the forced recovery of a cluster: its plan, its refusals, and its first catalog.
 //!
 //! The coordinator is on h1 and its standby on h2. Content 0 is on h1 and h2, content 1 on h2 and h3.
 
@@ -11,15 +11,15 @@ use outrigger_cluster::admin::{OperationId, Request};
 use outrigger_cluster::placement::{MAX_INSTANCES, Role};
 use outrigger_cluster::{
     AgentRequest, AgentResponse, ArchiveLead, ArchiveSettings, ArchivedContent, CATALOG,
-    CatalogBackup, CatalogError, CatalogState, Change, ClusterFounding, ClusterFoundingError,
-    ClusterRunState, ControlState, DataDirState, Dbid, DesiredState, FoundingAction, FoundingInput,
-    FoundingOptions, FoundingOutcome, FoundingPlan, Host, InSyncSet, Instance, InstanceInventory,
-    InstanceSpec, MoveProgress, PartitionMap, ProcessState, ShardEntry, StoredCatalogBackup,
-    Survivor,
+    CatalogBackup, CatalogError, CatalogState, Change, ClusterRecovery, ClusterRecoveryError,
+    ClusterRunState, ControlState, DataDirState, Dbid, DesiredState, ForcedRecoveryAction,
+    ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome, ForcedRecoveryPlan, Host,
+    InSyncSet, Instance, InstanceInventory, InstanceSpec, MoveProgress, PartitionMap, ProcessState,
+    ShardEntry, StoredCatalogBackup, Survivor,
 };
 use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_net::{ConfigVersion, History, ShardConfig};
-use outrigger_replica::generation::{FoundingError, Seal, SealedLog, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, ForcedRecoveryError, Standing};
 use outrigger_replica::{Identity, Register, Rules, first_config};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -34,7 +34,7 @@ struct Replica {
     history: History,
 }
 
-/// The agents that answer, as far as a founding sees them.
+/// The agents that answer, as far as a forced recovery sees them.
 struct Agents {
     rows: CatalogState,
     /// The encoded rows, once an agent was asked.
@@ -46,16 +46,16 @@ struct Agents {
     late: BTreeMap<u16, Replica>,
     /// The checkpoint of the standby.
     checkpoint: Option<CatalogState>,
-    /// The checkpoint that the standby writes when the seal stops it.
+    /// The checkpoint that the standby writes when the fence stops it.
     late_checkpoint: Option<CatalogState>,
     archived: Result<BTreeMap<ShardId, ArchivedContent>, String>,
     /// The configurations in the control files.
     configs: BTreeMap<u16, ShardConfig>,
 }
 
-struct Founded {
-    plan: FoundingPlan,
-    outcome: FoundingOutcome,
+struct Recovered {
+    plan: ForcedRecoveryPlan,
+    outcome: ForcedRecoveryOutcome,
     body: Bytes,
 }
 
@@ -133,9 +133,9 @@ fn expanded_rows() -> CatalogState {
     state
 }
 
-fn without(lost: &[&str]) -> FoundingOptions {
+fn without(lost: &[&str]) -> ForcedRecoveryOptions {
     let lost = lost.iter().map(|host| (*host).to_owned()).collect();
-    FoundingOptions { lost, ..FoundingOptions::default() }
+    ForcedRecoveryOptions { lost, ..ForcedRecoveryOptions::default() }
 }
 
 /// Returns the rows after these members of content 0 were recorded, at the time 77.
@@ -166,58 +166,60 @@ impl Agents {
         self.replicas.get_mut(&dbid).unwrap().history = history;
     }
 
-    fn found(&mut self, lost: &[&str]) -> Result<Founded, ClusterFoundingError> {
-        self.found_with(without(lost))
+    fn recover(&mut self, lost: &[&str]) -> Result<Recovered, ClusterRecoveryError> {
+        self.recover_with(without(lost))
     }
 
-    /// Returns the plan of a founding that is refused before it has sealed anything.
-    fn refused_plan(&mut self, options: FoundingOptions) -> FoundingPlan {
-        let refusal = self.found_with(options).err();
-        let Some(ClusterFoundingError::NeedsConsent(plan)) = refusal else { panic!("{refusal:?}") };
+    /// Returns the plan of a forced recovery that is refused before it has fenced anything.
+    fn refused_plan(&mut self, options: ForcedRecoveryOptions) -> ForcedRecoveryPlan {
+        let refusal = self.recover_with(options).err();
+        let Some(ClusterRecoveryError::NeedsConsent(plan)) = refusal else { panic!("{refusal:?}") };
         assert!(self.standings.values().all(Standing::is_active));
         *plan
     }
 
     /// Lets these hosts work in a generation, with its first catalog as their backup.
-    fn enter(&mut self, founded: Founded, hosts: &[&str]) {
-        let standing = Standing::new(founded.plan.generation);
+    fn enter(&mut self, recovered: Recovered, hosts: &[&str]) {
+        let standing = Standing::new(recovered.plan.generation);
         self.standings = hosts.iter().map(|it| ((*it).to_owned(), standing.clone())).collect();
-        self.rows = founded.outcome.catalog;
+        self.rows = recovered.outcome.catalog;
         self.backup = None;
     }
 
-    fn found_with(
+    fn recover_with(
         &mut self,
-        mut options: FoundingOptions,
-    ) -> Result<Founded, ClusterFoundingError> {
+        mut options: ForcedRecoveryOptions,
+    ) -> Result<Recovered, ClusterRecoveryError> {
         options.agents = self.rows.hosts.values().cloned().collect();
-        let (mut founding, mut action) = ClusterFounding::begin(options, 1_000, 1, Rules::all());
+        let (mut recovery, mut action) = ClusterRecovery::begin(options, 1_000, 1, Rules::all());
 
         let mut confirmed = None;
         loop {
             let input = match action {
-                FoundingAction::AskAgents { hosts, request } => {
+                ForcedRecoveryAction::AskAgents { hosts, request } => {
                     let only_reads = matches!(
                         request,
                         AgentRequest::Inspect | AgentRequest::CheckNewDirs { .. }
                     );
                     assert!(only_reads || confirmed.is_some(), "{request:?}");
                     let answers = hosts.iter().map(|host| self.answer(&host.name, &request));
-                    FoundingInput::Answers(answers.collect())
+                    ForcedRecoveryInput::Answers(answers.collect())
                 }
-                FoundingAction::ReadArchive(_) => FoundingInput::Archive(self.archived.clone()),
-                FoundingAction::Confirm(plan) => {
+                ForcedRecoveryAction::ReadArchive(_) => {
+                    ForcedRecoveryInput::Archive(self.archived.clone())
+                }
+                ForcedRecoveryAction::Confirm(plan) => {
                     assert_eq!(confirmed.replace(*plan), None, "the plan asks once");
                     self.replicas.append(&mut self.late);
                     self.checkpoint = self.late_checkpoint.take().or(self.checkpoint.take());
-                    FoundingInput::Confirmed
+                    ForcedRecoveryInput::Confirmed
                 }
-                FoundingAction::Restore { request: Request::Restore { body }, outcome } => {
-                    return Ok(Founded { plan: confirmed.unwrap(), outcome: *outcome, body });
+                ForcedRecoveryAction::Restore { request: Request::Restore { body }, outcome } => {
+                    return Ok(Recovered { plan: confirmed.unwrap(), outcome: *outcome, body });
                 }
                 other => panic!("{other:?}"),
             };
-            action = founding.step(input)?;
+            action = recovery.step(input)?;
         }
     }
 
@@ -228,7 +230,7 @@ impl Agents {
             AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|(_, dir)| dir == "/used") => {
                 return Ok(AgentResponse::Denied("/used is not empty".to_owned().into()));
             }
-            AgentRequest::Seal(seal) => standing.seal(seal.clone(), Rules::all()).unwrap(),
+            AgentRequest::Fence(fence) => standing.fence(fence.clone(), Rules::all()).unwrap(),
             _ => return Ok(AgentResponse::Accepted { number: 1 }),
         }
 
@@ -270,10 +272,10 @@ impl Agents {
             .map(|state| Codec { version: 1 }.encode_compressed(&(state, Lsn::ZERO)).unwrap());
 
         let data = self.replicas.get_mut(&dbid.0).map_or(DataDirState::Empty, |replica| {
-            replica.label = standing.sealed_label(row.instance, replica.label);
-            let is_sealed = standing.last_seal().is_some_and(|it| it.generation == replica.label);
+            replica.label = standing.fenced_label(row.instance, replica.label);
+            let is_fenced = standing.last_fence().is_some_and(|it| it.generation == replica.label);
             let history = replica.history.clone();
-            let log = SealedLog { epoch: history.rank().epoch, history, ..SealedLog::default() };
+            let log = FencedLog { epoch: history.rank().epoch, history, ..FencedLog::default() };
             let InstanceSpec { shard, instance, log: log_id, segment_bytes, .. } = spec;
 
             DataDirState::Replica(Box::new(ControlState {
@@ -287,7 +289,7 @@ impl Agents {
                 epoch: Epoch::NONE,
                 coordinator_epoch: 5,
                 is_lost: replica.history.is_lost,
-                log: is_sealed.then_some(log),
+                log: is_fenced.then_some(log),
                 catalog_checkpoint: image.unwrap_or_default(),
                 config: self.configs.get(&dbid.0).cloned(),
                 end: Some(replica.history.rank()),
@@ -298,7 +300,7 @@ impl Agents {
     }
 }
 
-impl Founded {
+impl Recovered {
     fn config(&self, shard: i32) -> &ShardConfig {
         self.outcome.catalog.shards[&ShardId(shard)].register.config().unwrap()
     }
@@ -314,26 +316,27 @@ impl Founded {
 
 #[test]
 fn the_plan_lists_exactly_the_contents_with_a_replica_that_cannot_vouch_for_its_commits() {
-    assert_eq!(Agents::answering(&["h1", "h2", "h3"]).found(&[]).unwrap().at_risk(), [0; 0]);
-    assert_eq!(Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap().at_risk(), [0]);
+    assert_eq!(Agents::answering(&["h1", "h2", "h3"]).recover(&[]).unwrap().at_risk(), [0; 0]);
+    assert_eq!(Agents::answering(&["h2", "h3"]).recover(&["h1"]).unwrap().at_risk(), [0]);
 
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.replicas.remove(&5);
-    assert_eq!(agents.found(&[]).unwrap().at_risk(), [1]);
+    assert_eq!(agents.recover(&[]).unwrap().at_risk(), [1]);
 }
 
 #[test]
 fn the_plan_lists_a_new_content_that_only_a_checkpoint_knows() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.checkpoint = Some(expanded_rows());
-    assert_eq!(agents.found(&["h1"]).unwrap().at_risk(), [0, 2]);
+    assert_eq!(agents.recover(&["h1"]).unwrap().at_risk(), [0, 2]);
 }
 
 #[test]
 fn an_unfinished_expansion_is_an_operation_of_the_new_generation() {
     let moving = Some(MoveProgress { moved: 8, planned: 512 });
     for (shards, moves, operations) in [(0..2, None, 0), (0..2, moving, 1), (0..1, None, 1)] {
-        let mut catalog = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap().outcome.catalog;
+        let mut catalog =
+            Agents::answering(&["h2", "h3"]).recover(&["h1"]).unwrap().outcome.catalog;
         let shards = shards.map(ShardId).collect();
         let map = PartitionMap { version: 1, shards, moves, value: Bytes::new() };
         catalog.partition_map = Some(Arc::new(map));
@@ -366,7 +369,7 @@ fn a_cancelled_expansion_stays_cancelled_in_a_new_generation() {
     for (rows, checkpoint) in [(cancelled.clone(), rows()), (expanding, cancelled.clone())] {
         let mut agents =
             Agents { rows, checkpoint: Some(checkpoint), ..Agents::answering(&["h2", "h3"]) };
-        let state = restored(agents.found(&["h1"]).unwrap().body);
+        let state = restored(agents.recover(&["h1"]).unwrap().body);
 
         assert_eq!(state.operations, cancelled.operations);
         assert_eq!(state.last_operation, OperationId(1));
@@ -382,34 +385,34 @@ fn contents_wait_for_a_recheck_only_if_the_cluster_has_begun_an_expansion() {
         let mut agents = Agents::answering(&["h2", "h3"]);
         agents.rows = rows;
 
-        let founded = agents.found(&["h1"]).unwrap();
-        let config = founded.config(0);
+        let recovered = agents.recover(&["h1"]).unwrap();
+        let config = recovered.config(0);
         assert_eq!(config.recheck_epoch, if waits { config.epoch.number } else { 0 });
     }
 }
 
 #[test]
-fn a_content_that_never_had_a_primary_needs_no_replica_in_a_repeated_founding() {
+fn a_content_that_never_had_a_primary_needs_no_replica_in_a_repeated_forced_recovery() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.rows = expanded_rows();
-    let first = agents.found(&["h1"]).unwrap();
+    let first = agents.recover(&["h1"]).unwrap();
     assert!(first.outcome.catalog.has_inherited_expansion);
 
     // The command dies after the agents have stored its layout, and before any replica starts.
     agents.enter(first, &["h2", "h3"]);
 
-    assert_eq!(agents.found(&["h1"]).unwrap().config(2).primary, InstanceId(8));
+    assert_eq!(agents.recover(&["h1"]).unwrap().config(2).primary, InstanceId(8));
 }
 
 #[test]
-fn a_founding_ends_if_the_seal_shows_a_content_at_risk_that_the_plan_did_not_list() {
+fn a_forced_recovery_ends_if_the_fence_shows_a_content_at_risk_that_the_plan_did_not_list() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.late_checkpoint = Some(expanded_rows());
 
-    let refusal = agents.found(&["h1"]).err();
-    assert_eq!(refusal, Some(ClusterFoundingError::UnplannedContent { shard: ShardId(2) }));
+    let refusal = agents.recover(&["h1"]).err();
+    assert_eq!(refusal, Some(ClusterRecoveryError::UnplannedContent { shard: ShardId(2) }));
 
-    let repeated = agents.found(&["h1"]).unwrap();
+    let repeated = agents.recover(&["h1"]).unwrap();
     assert_eq!(repeated.at_risk(), [0, 2]);
     let history = &repeated.outcome.catalog.history;
     assert!(format!("{history:?}").contains("may have lost commits: 0, 2"), "{history:?}");
@@ -421,55 +424,61 @@ fn a_later_epoch_wins_against_a_longer_log_and_against_the_preferred_role() {
     agents.set_log(3, log(&[(1, 0)], 300, 100));
     agents.set_log(5, log(&[(1, 0), (4, 100)], 200, 200));
 
-    let founded = agents.found(&["h1"]).unwrap();
-    let config = founded.config(1);
+    let recovered = agents.recover(&["h1"]).unwrap();
+    let config = recovered.config(1);
     assert_eq!(config.members().collect::<Vec<_>>(), [InstanceId(5)]);
     assert!(config.primary == InstanceId(5) && config.epoch.number > 4);
-    assert_eq!(founded.row(3).desired_state, DesiredState::Up);
+    assert_eq!(recovered.row(3).desired_state, DesiredState::Up);
 }
 
 #[test]
 fn the_replicas_of_a_lost_host_stay_out_and_the_standby_gives_its_place_to_the_coordinator() {
-    let founded = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
+    let recovered = Agents::answering(&["h2", "h3"]).recover(&["h1"]).unwrap();
 
-    assert_eq!(founded.plan.coordinator.data_dir, "/data/h2/6");
-    assert!(founded.config(0).is_excluded(InstanceId(2)));
+    assert_eq!(recovered.plan.coordinator.data_dir, "/data/h2/6");
+    assert!(recovered.config(0).is_excluded(InstanceId(2)));
     for lost in [1, 2] {
-        assert_eq!(founded.row(lost).desired_state, DesiredState::Down);
+        assert_eq!(recovered.row(lost).desired_state, DesiredState::Down);
     }
-    assert_eq!(founded.outcome.catalog.settings["switchover_timeout"], 777);
+    assert_eq!(recovered.outcome.catalog.settings["switchover_timeout"], 777);
 }
 
 #[test]
 fn a_host_without_a_replica_of_the_catalog_can_have_the_coordinator() {
-    let options = FoundingOptions { host: Some("h3".to_owned()), ..FoundingOptions::default() };
-    let founded = Agents::answering(&["h1", "h2", "h3"]).found_with(options).unwrap();
+    let options =
+        ForcedRecoveryOptions { host: Some("h3".to_owned()), ..ForcedRecoveryOptions::default() };
+    let recovered = Agents::answering(&["h1", "h2", "h3"]).recover_with(options).unwrap();
 
-    let coordinator = founded.row(7);
+    let coordinator = recovered.row(7);
     assert_eq!((coordinator.shard, coordinator.data_dir.as_str()), (CATALOG, "/data/h3/1"));
     assert_eq!(coordinator.addresses, ["10.0.0.3:5432"]);
 }
 
 #[test]
-fn nothing_is_sealed_unless_every_host_answers_or_is_named_and_every_content_has_a_replica() {
+fn nothing_is_fenced_unless_every_host_answers_or_is_named_and_every_content_has_a_replica() {
     let refusal = |hosts: &[&str], lost: &[&str]| {
         let mut agents = Agents::answering(hosts);
-        let Err(ClusterFoundingError::Founding(error)) = agents.found(lost) else { panic!() };
+        let Err(ClusterRecoveryError::ForcedRecovery(error)) = agents.recover(lost) else {
+            panic!()
+        };
         assert!(agents.standings.values().all(Standing::is_active));
         error
     };
 
-    assert!(matches!(refusal(&["h2", "h3"], &[]), FoundingError::Silent { .. }));
-    assert!(matches!(refusal(&["h1", "h2", "h3"], &["h1"]), FoundingError::Answers { .. }));
-    assert!(matches!(refusal(&["h2", "h3"], &["h1", "h9"]), FoundingError::UnknownHost { .. }));
+    assert!(matches!(refusal(&["h2", "h3"], &[]), ForcedRecoveryError::Silent { .. }));
+    assert!(matches!(refusal(&["h1", "h2", "h3"], &["h1"]), ForcedRecoveryError::Answers { .. }));
+    assert!(matches!(
+        refusal(&["h2", "h3"], &["h1", "h9"]),
+        ForcedRecoveryError::UnknownHost { .. }
+    ));
 
-    let options = FoundingOptions { accepts_data_loss: true, ..without(&["h1", "h2"]) };
+    let options = ForcedRecoveryOptions { accepts_data_loss: true, ..without(&["h1", "h2"]) };
     let plan = Agents::answering(&["h3"]).refused_plan(options);
     assert_eq!(plan.consent().unwrap(), "--begin-empty 0");
 }
 
 #[test]
-fn nothing_is_sealed_if_all_hosts_of_a_new_content_are_lost() {
+fn nothing_is_fenced_if_all_hosts_of_a_new_content_are_lost() {
     let mut agents = Agents::answering(&["h2"]);
     agents.rows = expanded_rows();
 
@@ -477,27 +486,29 @@ fn nothing_is_sealed_if_all_hosts_of_a_new_content_are_lost() {
 }
 
 #[test]
-fn nothing_is_sealed_if_the_coordinator_cannot_be_created_in_its_directory() {
+fn nothing_is_fenced_if_the_coordinator_cannot_be_created_in_its_directory() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
-    let options = FoundingOptions { data_dir: Some("/used".to_owned()), ..without(&[]) };
+    let options = ForcedRecoveryOptions { data_dir: Some("/used".to_owned()), ..without(&[]) };
 
-    assert!(agents.found_with(options).err().unwrap().to_string().contains("/used is not empty"));
+    assert!(agents.recover_with(options).err().unwrap().to_string().contains("/used is not empty"));
     assert!(agents.standings.values().all(Standing::is_active));
 }
 
 #[test]
 fn only_a_survivor_that_is_known_to_be_out_of_sync_needs_consent() {
     let with = |rows| Agents { rows, ..Agents::answering(&["h2", "h3"]) };
-    let survivor = |plan: FoundingPlan| plan.at_risk[&ShardId(0)].survivor;
-    assert_eq!(survivor(with(rows()).found(&["h1"]).unwrap().plan), Survivor::Unknown);
+    let survivor = |plan: ForcedRecoveryPlan| plan.at_risk[&ShardId(0)].survivor;
+    assert_eq!(survivor(with(rows()).recover(&["h1"]).unwrap().plan), Survivor::Unknown);
 
     let mut agents = with(rows_with_members(&[2, 4]));
-    assert_eq!(survivor(agents.found(&["h1"]).unwrap().plan), Survivor::InSync);
+    assert_eq!(survivor(agents.recover(&["h1"]).unwrap().plan), Survivor::InSync);
 
     let mut agents = with(rows_with_members(&[2]));
     let plan = agents.refused_plan(without(&["h1"]));
     assert_eq!(survivor(plan), Survivor::OutOfSync { since: Some(77) });
-    agents.found_with(FoundingOptions { accepts_data_loss: true, ..without(&["h1"]) }).unwrap();
+    agents
+        .recover_with(ForcedRecoveryOptions { accepts_data_loss: true, ..without(&["h1"]) })
+        .unwrap();
 }
 
 #[test]
@@ -512,12 +523,12 @@ fn a_replica_may_know_better_than_the_agents_that_it_is_out_of_sync() {
 }
 
 #[test]
-fn a_founding_ends_if_the_seal_shows_a_loss_that_nobody_has_accepted() {
+fn a_forced_recovery_ends_if_the_fence_shows_a_loss_that_nobody_has_accepted() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.late_checkpoint = Some(rows_with_members(&[2]));
 
-    let refusal = agents.found(&["h1"]).err();
-    assert_eq!(refusal, Some(ClusterFoundingError::UnplannedLoss { shard: ShardId(0) }));
+    let refusal = agents.recover(&["h1"]).err();
+    assert_eq!(refusal, Some(ClusterRecoveryError::UnplannedLoss { shard: ShardId(0) }));
 }
 
 #[test]
@@ -536,22 +547,22 @@ fn an_archive_that_is_ahead_needs_consent_and_one_that_is_unreachable_does_not()
         }
         agents
     };
-    let lead = |plan: FoundingPlan| plan.at_risk[&ShardId(0)].archive;
+    let lead = |plan: ForcedRecoveryPlan| plan.at_risk[&ShardId(0)].archive;
 
-    assert_eq!(lead(with_archive(None).found(&["h1"]).unwrap().plan), ArchiveLead::Unknown);
-    assert_eq!(lead(with_archive(Some(100)).found(&["h1"]).unwrap().plan), ArchiveLead::NoMore);
+    assert_eq!(lead(with_archive(None).recover(&["h1"]).unwrap().plan), ArchiveLead::Unknown);
+    assert_eq!(lead(with_archive(Some(100)).recover(&["h1"]).unwrap().plan), ArchiveLead::NoMore);
     let plan = with_archive(Some(101)).refused_plan(without(&["h1"]));
     assert_eq!(lead(plan), ArchiveLead::More { point: Time(9) });
 }
 
-fn emptying(lost: &[&str]) -> FoundingOptions {
-    FoundingOptions { may_begin_empty: [ShardId(0), ShardId(1)].into(), ..without(lost) }
+fn emptying(lost: &[&str]) -> ForcedRecoveryOptions {
+    ForcedRecoveryOptions { may_begin_empty: [ShardId(0), ShardId(1)].into(), ..without(lost) }
 }
 
 #[test]
 fn only_a_content_without_a_replica_begins_empty_and_a_repetition_keeps_its_place() {
     let mut agents = Agents::answering(&["h3"]);
-    let first = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+    let first = agents.recover_with(emptying(&["h1", "h2"])).unwrap();
     assert_eq!(first.plan.emptied(), [ShardId(0)].into());
 
     let new = first.row(8).clone();
@@ -559,7 +570,7 @@ fn only_a_content_without_a_replica_begins_empty_and_a_repetition_keeps_its_plac
     assert_eq!(first.config(0).primary, new.instance);
 
     agents.enter(first, &["h3"]);
-    let second = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+    let second = agents.recover_with(emptying(&["h1", "h2"])).unwrap();
     assert_eq!(second.config(0).primary, new.instance);
     assert_eq!(second.plan.emptied(), [ShardId(0)].into(), "the plan warns again");
 }
@@ -590,9 +601,9 @@ fn a_plan_says_whether_an_emptied_content_was_archived_under_another_map() {
 }
 
 #[test]
-fn no_later_founding_counts_an_old_replica_of_a_content_that_has_begun_empty() {
+fn no_later_forced_recovery_counts_an_old_replica_of_a_content_that_has_begun_empty() {
     let mut agents = Agents::answering(&["h3"]);
-    let first = agents.found_with(emptying(&["h1", "h2"])).unwrap();
+    let first = agents.recover_with(emptying(&["h1", "h2"])).unwrap();
 
     // The new primary serves, the old hosts return, and then its own host is lost.
     agents.enter(first, &["h1", "h2"]);
@@ -607,10 +618,11 @@ fn an_excluded_replica_does_not_count_however_good_its_log_is() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.set_log(5, log(&[(1, 0), (9, 100)], 900, 900));
 
-    let options = FoundingOptions { excluded: [Dbid(5)].into(), ..FoundingOptions::default() };
-    let founded = agents.found_with(options).unwrap();
-    assert_eq!(founded.config(1).primary, InstanceId(3));
-    assert_eq!(founded.at_risk(), [1]);
+    let options =
+        ForcedRecoveryOptions { excluded: [Dbid(5)].into(), ..ForcedRecoveryOptions::default() };
+    let recovered = agents.recover_with(options).unwrap();
+    assert_eq!(recovered.config(1).primary, InstanceId(3));
+    assert_eq!(recovered.at_risk(), [1]);
     assert_eq!(agents.replicas[&5].label, CLUSTER);
 }
 
@@ -620,9 +632,9 @@ fn a_survivor_with_commits_that_the_best_log_lacks_stays_in_its_generation() {
     agents.set_log(3, log(&[(1, 0)], 300, 300));
     agents.set_log(5, log(&[(1, 0), (2, 100)], 200, 200));
 
-    let founded = agents.found(&[]).unwrap();
-    assert_eq!(founded.outcome.dissenters, [Dbid(3)]);
-    assert_eq!(founded.row(3).desired_state, DesiredState::Down);
+    let recovered = agents.recover(&[]).unwrap();
+    assert_eq!(recovered.outcome.dissenters, [Dbid(3)]);
+    assert_eq!(recovered.row(3).desired_state, DesiredState::Down);
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }
 
@@ -632,20 +644,20 @@ fn a_replica_that_catches_up_while_the_plan_is_shown_is_compared_like_any_other(
     agents.set_log(5, log(&[(1, 0), (2, 100)], 200, 200));
     agents.late = agents.replicas.split_off(&5);
 
-    assert_eq!(agents.found(&[]).unwrap().config(1).primary, InstanceId(5));
+    assert_eq!(agents.recover(&[]).unwrap().config(1).primary, InstanceId(5));
 }
 
 #[test]
-fn a_replica_that_the_seal_did_not_read_never_takes_the_new_id() {
+fn a_replica_that_the_fence_did_not_read_never_takes_the_new_id() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.replicas.remove(&5);
-    agents.found(&[]).unwrap();
+    agents.recover(&[]).unwrap();
 
-    // The first seal, which did not exclude it, arrives once more over the other network.
+    // The first fence, which did not exclude it, arrives once more over the other network.
     let standing = agents.standings.get_mut("h3").unwrap();
-    let first = Seal { excluded: BTreeSet::new(), ..standing.last_seal().unwrap().clone() };
-    standing.seal(first, Rules::all()).unwrap();
-    assert_eq!(standing.sealed_label(InstanceId(5), CLUSTER), CLUSTER);
+    let first = Fence { excluded: BTreeSet::new(), ..standing.last_fence().unwrap().clone() };
+    standing.fence(first, Rules::all()).unwrap();
+    assert_eq!(standing.fenced_label(InstanceId(5), CLUSTER), CLUSTER);
 }
 
 #[test]
@@ -659,19 +671,19 @@ fn a_replica_of_an_earlier_generation_stays_there_if_one_of_the_last_turns_up() 
     }
     agents.late = agents.replicas.split_off(&5);
 
-    let options = FoundingOptions { accepts_data_loss: true, ..without(&[]) };
-    assert_eq!(agents.found_with(options).unwrap().config(1).primary, InstanceId(5));
+    let options = ForcedRecoveryOptions { accepts_data_loss: true, ..without(&[]) };
+    assert_eq!(agents.recover_with(options).unwrap().config(1).primary, InstanceId(5));
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }
 
 #[test]
-fn a_second_founding_goes_on_from_the_seals_of_an_interrupted_one() {
+fn a_second_forced_recovery_goes_on_from_the_fences_of_an_interrupted_one() {
     let mut agents = Agents::answering(&["h2", "h3"]);
     agents.set_log(5, log(&[(1, 0)], 200, 100));
 
     // No agent here enters a generation.
-    let first = agents.found(&["h1"]).unwrap();
-    let second = agents.found(&["h1"]).unwrap();
+    let first = agents.recover(&["h1"]).unwrap();
+    let second = agents.recover(&["h1"]).unwrap();
     assert!(second.plan.generation.is_later_than(first.plan.generation));
     assert_eq!(second.at_risk(), [0]);
     assert_eq!(second.config(1).primary, InstanceId(5));
@@ -679,14 +691,15 @@ fn a_second_founding_goes_on_from_the_seals_of_an_interrupted_one() {
 
 #[test]
 fn the_partition_map_gets_a_version_above_those_of_all_earlier_coordinators() {
-    let founded = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
-    let map = founded.outcome.catalog.partition_map.as_ref().unwrap();
+    let recovered = Agents::answering(&["h2", "h3"]).recover(&["h1"]).unwrap();
+    let map = recovered.outcome.catalog.partition_map.as_ref().unwrap();
     assert_eq!(map.version + 1, PartitionMap::first_version(6));
 }
 
 #[test]
 fn the_first_catalog_is_restored_once_and_only_into_its_own_generation() {
-    let Founded { plan, outcome, body } = Agents::answering(&["h2", "h3"]).found(&["h1"]).unwrap();
+    let Recovered { plan, outcome, body } =
+        Agents::answering(&["h2", "h3"]).recover(&["h1"]).unwrap();
     let empty = |cluster| CatalogState { cluster: Some(cluster), ..CatalogState::default() };
     let restore = Change::Restore { body: body.clone() };
 
@@ -742,6 +755,6 @@ fn the_catalog_of_the_largest_cluster_fits_into_its_backup_and_its_first_record(
             .insert(host.clone(), Host { name: host, agent_addresses, ..Host::default() });
     }
 
-    let founded = agents.found(&[]).unwrap();
-    assert_eq!(founded.outcome.catalog.instances.len(), MAX_INSTANCES);
+    let recovered = agents.recover(&[]).unwrap();
+    assert_eq!(recovered.outcome.catalog.instances.len(), MAX_INSTANCES);
 }
