@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::rpc::RpcTarget;
-use outrigger_net::{MinInSync, Role};
+use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{RegisterValue, VoterId};
-use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::NodeCore;
@@ -135,6 +135,19 @@ impl Description {
         value.iter().flat_map(RegisterValue::members).chain(self.primary.clone()).collect()
     }
 
+    /// Returns the configuration entry for a replica on this node, outside the recorded set.
+    pub(super) fn new_replica(&self, kind: ReplicaKind) -> ReplicaInfo {
+        ReplicaInfo {
+            instance: InstanceId(self.instance),
+            addresses: vec![self.address.clone()],
+            is_member: false,
+            excluded: false,
+            kind,
+            durable: DurableMark::NONE,
+            command_version: self.command_version,
+        }
+    }
+
     /// Names this node, which was reached at `address`. An empty node has no name yet.
     pub(super) fn target(&self, address: &str) -> Option<RpcTarget> {
         Some(target(vec![address.to_owned()], self.group()?, InstanceId(self.instance)))
@@ -209,7 +222,12 @@ impl NodeCore {
     }
 }
 
-/// Names a node of a group.
+/// Returns the description of an instance, at whichever address it has answered.
+pub(super) fn find_instance(nodes: &Survey, instance: InstanceId) -> Option<&Description> {
+    nodes.values().find(|node| node.instance == instance.0)
+}
+
+/// Returns the target for requests that only this node of this group may answer.
 pub(crate) const fn target(
     addresses: Vec<String>,
     group: ClusterId,

@@ -1,11 +1,17 @@
-//! The forced recovery of a group, which one survivor drives (S11).
+//! The forced recovery of a group that has lost its majority (S11). One survivor drives it:
 //!
-//! [`outrigger_replica::generation`] decides who survives and whose log goes on, as for a cluster.
-//! This module finds the nodes, repeats the fence until all have read their logs, and makes the
-//! first value of the new voters.
+//! 1. It surveys the nodes, and plans which of them survive.
+//! 2. It fences the survivors, so that they acknowledge nothing more, and waits until each has read
+//!    where its log ends.
+//! 3. It chooses the best log, and creates the first vote of the new generation.
+//! 4. It announces that generation until every survivor has entered it and a primary exists.
 //!
-//! A node closes its connections when it stands down and when it enters, and so does the one that
-//! drives. So every request here can be repeated, including the administrator's.
+//! [`outrigger_replica::generation`] decides who survives and which log is best, as it does for a
+//! cluster.
+//!
+//! Every survivor, the driver included, closes its connections when it is fenced and when it enters
+//! the generation. So any answer may be lost, and every request here can be repeated, including the
+//! administrator's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +21,12 @@ use outrigger_replica::generation::{
     Placement, Progress, ReplicaReport,
 };
 use outrigger_replica::voters::RegisterValue;
-use outrigger_wal::{ClusterId, DurableMark, InstanceId, Micros};
+use outrigger_wal::{ClusterId, InstanceId, Micros};
 use serde::{Deserialize, Serialize};
 
 use super::NodeCore;
 use super::bootstrap::first_voter;
-use super::description::{Description, SHARD, Survey, target};
+use super::description::{Description, SHARD, Survey, find_instance, target};
 use super::event::{Request, RequestId, Response};
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -49,25 +55,43 @@ pub struct NewGeneration {
     pub absent: Vec<String>,
 }
 
+/// A forced recovery that this node drives, or has driven.
 #[derive(Debug)]
 pub(super) struct RecoveryAttempt {
     request: ForceRequest,
     stage: Stage,
-    /// When it gives up. A node that is still reading its log moves this.
+    /// When the attempt stops repeating its requests. Progress extends it.
     deadline: Micros,
 }
 
 #[derive(Debug)]
 enum Stage {
+    /// The nodes are asked to describe themselves. Nothing has changed yet.
     Surveying,
+    /// The fence is sent to the survivors until all of them have read their logs.
     Fencing(Box<Plan>),
-    /// The survivors are told of the new generation, and then asked whether they have entered.
-    Announcing {
-        started: NewGeneration,
-        survivors: Survey,
-        is_told: bool,
-    },
+    /// The survivors are asked to look at this node, from which they learn of the new generation.
+    Announcing(Announcement),
+    /// The survivors are asked whether they have entered the new generation.
+    Confirming(Announcement),
+    /// The response is kept for an administrator who repeats the request.
     Ended(Response),
+}
+
+#[derive(Clone, Debug)]
+struct Announcement {
+    generation: NewGeneration,
+    survivors: Survey,
+}
+
+/// What a forced recovery does after a round of answers.
+#[derive(Debug)]
+enum Next {
+    /// Send the requests of the current stage at once.
+    Ask,
+    /// Send them after a pause. The reason becomes the response if the deadline has passed.
+    Retry(String),
+    Finish(NewGeneration),
 }
 
 #[derive(Debug)]
@@ -81,23 +105,23 @@ struct Plan {
     survey: generation::Survey,
 }
 
-impl Plan {
-    /// Returns whether the fence has left the replica of this survivor in another generation.
-    fn has_earlier_replica(&self, address: &str) -> bool {
-        let Some(Ok(host)) = self.survey.hosts.get(address) else { return false };
-        let generation = self.recovery.fence().generation;
-        host.replicas.values().flatten().any(|report| report.generation != generation)
-    }
+/// The part that a survivor has in the new generation.
+#[derive(Clone, Copy, Debug)]
+enum Part {
+    Replica(ReplicaKind),
+    Witness,
+    /// The node takes part only if it is added again.
+    Excluded,
 }
 
 impl NodeCore {
+    /// Begins a forced recovery, or lets a repeated request share the outcome of the first one.
     pub(super) fn begin_forced_recovery(&mut self, id: RequestId, request: ForceRequest) {
         if self.forced_recovery.as_ref().is_none_or(|attempt| attempt.request != request) {
-            self.end_forced_recovery(Response::InDoubt(
-                "another forced recovery has begun".to_owned(),
-            ));
+            let reason = "another forced recovery has begun".to_owned();
+            self.end_forced_recovery(Response::InDoubt(reason));
 
-            let deadline = self.now.plus(self.options.write_timeout);
+            let deadline = self.request_deadline();
             self.forced_recovery =
                 Some(RecoveryAttempt { request, stage: Stage::Surveying, deadline });
             self.tasks.sleep_until(Task::ForcedRecovery, self.now);
@@ -109,29 +133,35 @@ impl NodeCore {
         }
     }
 
+    /// Continues after a round of answers, or after a pause if `answers` is `None`.
     pub(super) fn continue_forced_recovery(&mut self, answers: Option<Answers>) {
         let Some(mut attempt) = self.forced_recovery.take() else { return };
-        let outcome = match answers {
-            Some(answers) => self.advance_forced_recovery(&mut attempt, answers),
-            None => Ok(self.ask_for_forced_recovery(&attempt)),
+        let next = match answers {
+            Some(answers) => self.on_recovery_answers(&mut attempt, answers),
+            None => Ok(Next::Ask),
         };
 
-        let is_late = self.now >= attempt.deadline;
-        let has_fenced = !matches!(attempt.stage, Stage::Surveying);
+        let response = match next {
+            Ok(Next::Ask) => {
+                self.send_recovery_requests(&attempt);
+                None
+            }
+            Ok(Next::Retry(_)) if self.now < attempt.deadline => {
+                self.sleep(Task::ForcedRecovery, RETRY_INTERVAL);
+                None
+            }
+            Ok(Next::Retry(reason)) => Some(attempt.stage.failure(reason)),
+            Ok(Next::Finish(generation)) => Some(Response::Forced(generation)),
+            Err(reason) => Some(attempt.stage.failure(reason)),
+        };
+
         self.forced_recovery = Some(attempt);
-        match outcome {
-            Ok(Next::Answers) => {}
-            Ok(Next::Repeat(_)) if !is_late => self.sleep(Task::ForcedRecovery, RETRY_INTERVAL),
-            Ok(Next::Finish(started)) => self.end_forced_recovery(Response::Forced(started)),
-            Ok(Next::Repeat(reason)) | Err(reason) if has_fenced => {
-                self.end_forced_recovery(Response::InDoubt(reason));
-            }
-            Ok(Next::Repeat(reason)) | Err(reason) => {
-                self.end_forced_recovery(Response::Refused(reason))
-            }
+        if let Some(response) = response {
+            self.end_forced_recovery(response);
         }
     }
 
+    /// Answers everybody who waits for the forced recovery, if one is under way.
     pub(super) fn end_forced_recovery(&mut self, response: Response) {
         for id in self.request_ids(|request| matches!(request, Pending::ForcePrimary)) {
             self.respond(id, response.clone());
@@ -145,94 +175,131 @@ impl NodeCore {
         }
     }
 
-    fn ask_for_forced_recovery(&mut self, attempt: &RecoveryAttempt) -> Next {
-        let own = self.options.address.clone();
-        let (survivors, request) = match &attempt.stage {
+    fn send_recovery_requests(&mut self, attempt: &RecoveryAttempt) {
+        match &attempt.stage {
+            // The lost nodes are asked too, because the plan is refused if one of them still runs.
             Stage::Surveying => {
-                self.survey_with(Task::ForcedRecovery, attempt.request.lost.clone());
-                return Next::Answers;
+                self.survey_with(Task::ForcedRecovery, attempt.request.lost.clone())
             }
             Stage::Fencing(plan) => {
-                (&plan.survivors, Request::Fence(plan.recovery.fence().clone()))
+                self.ask_survivors(&plan.survivors, &Request::Fence(plan.recovery.fence().clone()));
             }
-            Stage::Announcing { survivors, is_told: false, .. } => {
-                (survivors, Request::DescribeAt { address: own.clone() })
+            Stage::Announcing(announcement) => {
+                let request = Request::DescribeAt { address: self.options.address.clone() };
+                self.ask_survivors(&announcement.survivors, &request);
             }
-            Stage::Announcing { survivors, .. } => (survivors, Request::Describe),
-            Stage::Ended(_) => return Next::Answers,
-        };
-
-        let group = self.standing.generation().any_generation();
-        let others = survivors.values().filter(|node| node.address != own);
-        let nodes =
-            others.map(|it| target(vec![it.address.clone()], group, InstanceId(it.instance)));
-        self.ask(Task::ForcedRecovery, nodes, &request, self.timeouts.describe * 2);
-        Next::Answers
+            Stage::Confirming(announcement) => {
+                self.ask_survivors(&announcement.survivors, &Request::Describe);
+            }
+            Stage::Ended(_) => {}
+        }
     }
 
-    fn advance_forced_recovery(
+    fn ask_survivors(&mut self, survivors: &Survey, request: &Request) {
+        // A survivor may be in the old generation or already in the new one.
+        let group = self.standing.generation().any_generation();
+        let others: Vec<_> = survivors
+            .values()
+            .filter(|node| node.address != self.options.address)
+            .map(|node| target(vec![node.address.clone()], group, InstanceId(node.instance)))
+            .collect();
+
+        self.ask(Task::ForcedRecovery, others, request, self.timeouts.describe * 2);
+    }
+
+    fn on_recovery_answers(
         &mut self,
         attempt: &mut RecoveryAttempt,
         answers: Answers,
     ) -> Result<Next, String> {
-        let stage = match &mut attempt.stage {
-            Stage::Surveying => {
-                let mut nodes = self.with_own_description(answers.into_survey());
-                if let Some(node) = nodes.values().find(|node| node.replica.is_none()) {
-                    return Ok(Next::Repeat(format!(
-                        "{} is busy with a forced recovery",
-                        node.address
-                    )));
-                }
-
-                nodes.values_mut().for_each(forget_failed_fence);
-                Stage::Fencing(Box::new(self.plan_forced_recovery(&attempt.request, nodes)?))
+        match &attempt.stage {
+            Stage::Surveying => self.on_survey_answers(attempt, answers),
+            Stage::Fencing(_) => self.on_fence_answers(attempt, answers),
+            Stage::Announcing(announcement) => {
+                // These answers describe this node, so the survivors have to be asked separately.
+                attempt.stage = Stage::Confirming(announcement.clone());
+                Ok(Next::Ask)
             }
-            Stage::Fencing(plan) => {
-                if let Some((address, reason)) = answers.refusal() {
-                    return Err(format!("{address} refuses the fence: {reason}"));
-                }
-                let own = &self.options.address.clone();
-                self.fence(plan.recovery.fence().clone()).map_err(|it| format!("{own}: {it}"))?;
+            Stage::Confirming(announcement) => {
+                let nodes = self.with_own_description(answers.into_survey());
+                let next = announcement.check_entry(&nodes);
 
-                let fenced = self.with_own_description(answers.into_survey());
-                if let Some(silent) = plan.survivors.keys().find(|it| !fenced.contains_key(*it)) {
-                    return Ok(Next::Repeat(format!("{silent} does not answer")));
-                }
+                // A retry announces again, since a survivor may have looked before the vote existed.
+                attempt.stage = Stage::Announcing(announcement.clone());
+                Ok(next)
+            }
+            Stage::Ended(_) => Ok(Next::Ask),
+        }
+    }
 
-                attempt.deadline = self.now.plus(self.options.write_timeout);
-                if fenced.values().any(|node| node.replica.is_none()) {
-                    return Ok(Next::Repeat("the logs are being read".to_owned()));
-                }
-                match self.choose_primary(&attempt.request, plan, fenced)? {
-                    Some(stage) => stage,
-                    None => return Ok(Next::Repeat("the fence has changed".to_owned())),
-                }
-            }
-            Stage::Announcing { started, survivors, is_told } => {
-                *is_told = !*is_told;
-                if !*is_told {
-                    let nodes = self.with_own_description(answers.into_survey());
-                    return Ok(await_entry(started, survivors, &nodes));
-                }
-                return Ok(self.ask_for_forced_recovery(attempt));
-            }
-            Stage::Ended(_) => return Ok(Next::Answers),
+    /// Makes the plan, once every node that answers can report on its replica.
+    fn on_survey_answers(
+        &self,
+        attempt: &mut RecoveryAttempt,
+        answers: Answers,
+    ) -> Result<Next, String> {
+        let mut nodes = self.with_own_description(answers.into_survey());
+        if let Some(node) = nodes.values().find(|node| node.replica.is_none()) {
+            return Ok(Next::Retry(format!("{} is busy with a forced recovery", node.address)));
+        }
+
+        nodes.values_mut().for_each(forget_failed_fence);
+        let plan = self.plan_forced_recovery(&attempt.request, nodes)?;
+
+        attempt.stage = Stage::Fencing(Box::new(plan));
+        attempt.deadline = self.request_deadline();
+        Ok(Next::Ask)
+    }
+
+    /// Fences this node too, and starts the generation once all survivors have read their logs.
+    fn on_fence_answers(
+        &mut self,
+        attempt: &mut RecoveryAttempt,
+        answers: Answers,
+    ) -> Result<Next, String> {
+        let Stage::Fencing(plan) = &mut attempt.stage else { return Ok(Next::Ask) };
+
+        if let Some((address, reason)) = answers.refusal() {
+            return Err(format!("{address} refuses the fence: {reason}"));
+        }
+        if let Err(reason) = self.fence(plan.recovery.fence().clone()) {
+            return Err(format!("{}: {reason}", self.options.address));
+        }
+
+        // A silent survivor may hold the best log, so no choice is made without it.
+        let fenced = self.with_own_description(answers.into_survey());
+        if let Some(silent) = plan.survivors.keys().find(|address| !fenced.contains_key(*address)) {
+            return Ok(Next::Retry(format!("{silent} does not answer")));
+        }
+
+        // Closing a replica may take long, so the attempt lasts for as long as everybody answers.
+        attempt.deadline = self.request_deadline();
+        if fenced.values().any(|node| node.replica.is_none()) {
+            return Ok(Next::Retry("the logs are being read".to_owned()));
+        }
+
+        let Some(choice) = self.choose_primary(&attempt.request, plan, &fenced)? else {
+            return Ok(Next::Retry("the fence has changed".to_owned()));
         };
 
-        attempt.stage = stage;
-        attempt.deadline = self.now.plus(self.options.write_timeout);
-        Ok(self.ask_for_forced_recovery(attempt))
+        let generation = self.start_generation(plan, &choice, attempt.request.nonce);
+        attempt.stage = Stage::Announcing(Announcement { generation, survivors: fenced });
+        Ok(Next::Ask)
     }
 
-    /// Returns the nodes of this group in any generation, by the addresses that they have.
+    /// Adds this node to a survey, and keeps the nodes of any generation of its group. They are
+    /// keyed by their own addresses, so that a node which was reached at two counts once.
     fn with_own_description(&self, others: Survey) -> Survey {
         let own = self.standing.generation();
-        let nodes = others.into_values().chain([self.describe()]);
-        let kin = nodes.filter(|node| node.group().is_some_and(|it| it.is_same_cluster(own)));
-        kin.map(|node| (node.address.clone(), node)).collect()
+        others
+            .into_values()
+            .chain([self.describe()])
+            .filter(|node| node.group().is_some_and(|group| group.is_same_cluster(own)))
+            .map(|node| (node.address.clone(), node))
+            .collect()
     }
 
+    /// Decides who survives, and what the fence is. This changes nothing yet.
     fn plan_forced_recovery(
         &self,
         request: &ForceRequest,
@@ -242,22 +309,29 @@ impl NodeCore {
         if self.group().is_none() || lost.contains(&self.options.address) {
             return Err("this node is empty, or named as lost; ask a survivor".to_owned());
         }
+
+        // Replicas are identified by their instance ids, so the logs of two copies would be
+        // confused.
         let instances: BTreeSet<_> = nodes.values().map(|node| node.instance).collect();
         if instances.len() < nodes.len() {
             return Err("two nodes run with copies of one directory; stop one of them".to_owned());
         }
 
-        let living = || nodes.values().filter(|node| !lost.contains(&node.address));
-        let parent = living().filter_map(Description::group).max();
-        let own = self.newest_value().filter(|_| self.group() == parent).cloned();
-        let values = living().filter(|it| it.group() == parent).filter_map(Description::accepted);
-        let value = values.chain(own).max_by_key(RegisterValue::order);
+        // The recovery continues the latest generation that a remaining node is in.
+        let remaining = nodes.values().filter(|node| !lost.contains(&node.address));
+        let parent = remaining.clone().filter_map(Description::group).max();
+        let own_value = if self.group() == parent { self.newest_value().cloned() } else { None };
+        let value = remaining
+            .filter(|node| node.group() == parent)
+            .filter_map(Description::accepted)
+            .chain(own_value)
+            .max_by_key(RegisterValue::order);
 
         // A node that an earlier generation has left behind is no member of this one.
         let members = value.as_ref().map(RegisterValue::members).unwrap_or_default();
-        let is_heir = |node: &Description| parent.is_some_and(|it| node.standing.is_of(it));
         nodes.retain(|address, node| {
-            is_heir(node) || members.contains(address) || lost.contains(address)
+            let is_of_parent = parent.is_some_and(|parent| node.standing.is_of(parent));
+            is_of_parent || members.contains(address) || lost.contains(address)
         });
 
         let survey = survey_of(&nodes, value.as_ref(), lost);
@@ -273,6 +347,7 @@ impl NodeCore {
         )
         .map_err(|error| error.to_string())?;
 
+        // This node creates the first vote of the new generation, so it has to be a survivor.
         nodes.retain(|address, _| recovery.survivors().contains(address));
         if !nodes.contains_key(&self.options.address) {
             return Err("this node is of an earlier generation; ask a survivor".to_owned());
@@ -280,64 +355,156 @@ impl NodeCore {
         Ok(Plan { recovery, survivors: nodes, value, survey })
     }
 
-    /// Starts the generation, and returns the next stage; `None` if the fence has to be sent again.
+    /// Chooses the best of the fenced logs. Returns `None` if the fence has to be sent again.
     fn choose_primary(
-        &mut self,
+        &self,
         request: &ForceRequest,
         plan: &mut Plan,
-        fenced: Survey,
-    ) -> Result<Option<Stage>, String> {
+        fenced: &Survey,
+    ) -> Result<Option<Choice>, String> {
         for node in fenced.values() {
             plan.survey.hosts.insert(node.address.clone(), Ok(host_report(node)));
         }
 
-        let choice = match plan.recovery.choose(&plan.survey) {
-            Ok(Progress::Chosen(mut choices)) => choices.remove(&SHARD),
-            Ok(Progress::FenceAgain) => return Ok(None),
-            // Only an open or a fenced replica tells the truth about itself. Nobody has confirmed
-            // the first plan, so another one can take its place.
-            Err(ForcedRecoveryError::PlanChanged { .. }) => {
-                *plan = self.plan_forced_recovery(request, fenced)?;
-                return Ok(None);
+        match plan.recovery.choose(&plan.survey) {
+            Ok(Progress::Chosen(mut choices)) => {
+                let choice = choices.remove(&SHARD).ok_or("no survivor holds the data")?;
+                Ok(Some(choice))
             }
-            Err(error) => return Err(error.to_string()),
-        };
-        let choice = choice.ok_or("no survivor holds the data")?;
+            Ok(Progress::FenceAgain) => Ok(None),
+            // Only an open or a fenced replica reports its true state. No administrator has
+            // confirmed the first plan, so another one can take its place.
+            Err(ForcedRecoveryError::PlanChanged { .. }) => {
+                *plan = self.plan_forced_recovery(request, fenced.clone())?;
+                Ok(None)
+            }
+            Err(error) => Err(error.to_string()),
+        }
+    }
 
-        let value = first_value(plan, &choice, request.nonce);
-        let primary = value.config.replica(choice.primary).and_then(|it| it.addresses.first());
-        let started = NewGeneration {
+    /// Creates the first vote of the new generation.
+    fn start_generation(&mut self, plan: &Plan, choice: &Choice, nonce: u128) -> NewGeneration {
+        let value = plan.first_value(choice, nonce);
+        let primary = value.config.replica(choice.primary);
+        let address = primary.and_then(|replica| replica.addresses.first());
+        let generation = NewGeneration {
             group: plan.recovery.fence().generation,
-            primary: primary.cloned().unwrap_or_default(),
+            primary: address.cloned().unwrap_or_default(),
             absent: plan.recovery.absent().iter().map(|(place, _)| place.host.clone()).collect(),
         };
 
-        // ORDER: the generation is started when this vote is durable. The others enter only after
-        // they have seen it, or a vote that descends from it.
-        self.enter_generation(started.group, first_voter(self.options.instance), value);
-        Ok(Some(Stage::Announcing { started, survivors: fenced, is_told: false }))
+        // ORDER: the generation starts when this vote is durable. The others enter only after they
+        // have seen it, or a vote that descends from it.
+        self.enter_generation(generation.group, first_voter(self.options.instance), value);
+        generation
     }
 }
 
-/// What a forced recovery waits for.
-#[derive(Debug)]
-enum Next {
-    Answers,
-    /// The same questions are asked again, for this reason.
-    Repeat(String),
-    Finish(NewGeneration),
+impl Stage {
+    /// Returns the response of an attempt that fails in this stage. A refusal promises that nothing
+    /// has changed, which no longer holds once a fence was sent.
+    const fn failure(&self, reason: String) -> Response {
+        match self {
+            Self::Surveying => Response::Refused(reason),
+            _ => Response::InDoubt(reason),
+        }
+    }
 }
 
-fn await_entry(started: &NewGeneration, survivors: &Survey, nodes: &Survey) -> Next {
-    let of_generation = |at: &String| nodes.get(at).filter(|it| it.group() == Some(started.group));
-    if let Some(address) = survivors.keys().find(|address| of_generation(address).is_none()) {
-        return Next::Repeat(format!("{address} has not entered generation {}", started.group));
+impl Announcement {
+    /// Finishes the recovery if all survivors have entered the generation, and a primary exists.
+    fn check_entry(&self, nodes: &Survey) -> Next {
+        let group = self.generation.group;
+        for address in self.survivors.keys() {
+            if nodes.get(address).and_then(Description::group) != Some(group) {
+                return Next::Retry(format!("{address} has not entered generation {group}"));
+            }
+        }
+
+        if nodes.values().any(|node| node.is_primary) {
+            Next::Finish(self.generation.clone())
+        } else {
+            Next::Retry(format!("generation {group} has no primary yet"))
+        }
+    }
+}
+
+impl Plan {
+    /// Returns the first value of the new generation.
+    fn first_value(&self, choice: &Choice, nonce: u128) -> RegisterValue {
+        let mut replicas = Vec::new();
+        let mut voters = Vec::new();
+
+        for node in self.survivors.values() {
+            let voter = (first_voter(InstanceId(node.instance)), vec![node.address.clone()]);
+            match self.part_of(node, choice.primary) {
+                Part::Replica(kind) => {
+                    replicas.push(node.new_replica(kind));
+                    if !kind.is_learner() {
+                        voters.push(voter);
+                    }
+                }
+                Part::Witness => voters.push(voter),
+                Part::Excluded => {}
+            }
+        }
+
+        // A witness exists so that a pair can go on without its mirror.
+        let full = replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full).count();
+        let default = if voters.len() > full { MinInSync::One } else { MinInSync::Two };
+        let setting = self.survivors.values().find_map(|node| node.terms.pair_setting());
+
+        let choice = self.with_highest_numbers(choice.clone());
+        let config = choice.config(replicas, setting.unwrap_or(default), nonce);
+        RegisterValue { config, voters: voters.into_iter().collect() }
     }
 
-    if nodes.values().any(|node| node.is_primary) {
-        Next::Finish(started.clone())
-    } else {
-        Next::Repeat(format!("generation {} has no primary yet", started.group))
+    /// Returns the part of a survivor. Most keep the one that they had, but a learner gets its vote
+    /// at once.
+    fn part_of(&self, node: &Description, primary: InstanceId) -> Part {
+        // A replica with commits that the chosen log lacks stays out, so that it keeps its files.
+        let instance = InstanceId(node.instance);
+        if self.recovery.dissenters().contains(&instance) {
+            return Part::Excluded;
+        }
+        if instance == primary {
+            return Part::Replica(ReplicaKind::Full);
+        }
+
+        let Some(old) = &self.value else { return Part::Excluded };
+        let had_vote = node.voter().is_some_and(|voter| old.voters.addresses(voter).is_some());
+
+        match old.config.kind(instance) {
+            Some(ReplicaKind::ReadReplica) => Part::Replica(ReplicaKind::ReadReplica),
+            // This replica may turn out to have other commits. Its node then fails, which must not
+            // cost the group its majority.
+            Some(_) if self.has_earlier_replica(&node.address) => {
+                Part::Replica(ReplicaKind::Learner { vote: first_voter(instance).0 })
+            }
+            Some(_) => Part::Replica(ReplicaKind::Full),
+            None if had_vote => Part::Witness,
+            None => Part::Excluded,
+        }
+    }
+
+    /// Returns whether the fence has left the replica of this survivor in another generation.
+    fn has_earlier_replica(&self, address: &str) -> bool {
+        let Some(Ok(host)) = self.survey.hosts.get(address) else { return false };
+        let generation = self.recovery.fence().generation;
+        host.replicas.values().flatten().any(|report| report.generation != generation)
+    }
+
+    /// Raises the epoch and the version of a choice to the highest that any survivor knows.
+    ///
+    /// A node ignores a configuration below any number that it has heard of, even if it is a witness
+    /// whose log was not compared. A group's epochs also stand in for those of a coordinator.
+    fn with_highest_numbers(&self, mut choice: Choice) -> Choice {
+        let reports = self.survey.hosts.values().flatten().flat_map(|host| host.replicas.values());
+        for log in reports.flatten().filter_map(|report| report.log.as_ref()) {
+            choice.log.epoch = choice.log.epoch.max(log.epoch).max(log.coordinator_epoch);
+            choice.log.version = choice.log.version.max(log.version);
+        }
+        choice
     }
 }
 
@@ -363,86 +530,45 @@ fn survey_of(
     value: Option<&RegisterValue>,
     lost: &BTreeSet<String>,
 ) -> generation::Survey {
-    let has_moved = |address: &String| {
-        nodes.values().any(|node| node.previous_address.as_ref() == Some(address))
-    };
-    let members = value.iter().flat_map(|value| value.members()).filter(|it| !has_moved(it));
-    let silence = || Err("no node of this group is at its address".to_owned());
+    // A member that has moved answers at its new address, so nobody is missing at the old one.
+    let mut members = value.map(RegisterValue::members).unwrap_or_default();
+    for previous in nodes.values().filter_map(|node| node.previous_address.as_ref()) {
+        members.remove(previous);
+    }
 
-    let mut hosts: BTreeMap<_, _> = members.chain(lost.clone()).map(|it| (it, silence())).collect();
-    hosts.extend(nodes.iter().map(|(address, node)| (address.clone(), Ok(host_report(node)))));
+    let mut hosts = BTreeMap::new();
+    for address in members.union(lost) {
+        hosts.insert(address.clone(), Err("no node of this group is at its address".to_owned()));
+    }
+    for (address, node) in nodes {
+        hosts.insert(address.clone(), Ok(host_report(node)));
+    }
 
-    // The empty log of a witness or of a new learner must not pass for the last copy.
     let listed = value.map_or(&[][..], |value| &value.config.replicas);
-    let is_member = |node: &Description| {
-        listed.iter().any(|replica| replica.is_member && replica.instance.0 == node.instance)
-    };
-    let present = nodes.values().filter(|node| node.holds_log || is_member(node));
-    let present = present.map(|node| (InstanceId(node.instance), node.address.clone()));
-
-    let is_missing = |it: &&ReplicaInfo| nodes.values().all(|node| node.instance != it.instance.0);
-    let missing = listed.iter().filter(is_missing);
-    let missing = missing.filter_map(|it| Some((it.instance, it.addresses.first()?.clone())));
-
-    let place = |(instance, host)| Placement { shard: SHARD, instance, host };
-    generation::Survey { hosts, replicas: present.chain(missing).map(place).collect() }
+    generation::Survey { hosts, replicas: placements(nodes, listed) }
 }
 
-/// Returns the first value of the new generation. Each survivor keeps its part in the group, except
-/// that a learner votes at once, and that one with other commits has to be added again.
-///
-/// A replica that is still of an earlier generation is a learner. It may turn out to have other
-/// commits, and its node then fails, which must not cost the group its majority.
-fn first_value(plan: &Plan, choice: &Choice, nonce: u128) -> RegisterValue {
-    let old = plan.value.as_ref();
-    let mut replicas = Vec::new();
-    let mut voters = Vec::new();
+/// Returns the replicas that may hold commits. `listed` are those of the old configuration.
+fn placements(nodes: &Survey, listed: &[ReplicaInfo]) -> Vec<Placement> {
+    let mut placements = Vec::new();
 
-    for node in plan.survivors.values() {
+    // The empty log of a witness or of a new learner must not pass for the last copy.
+    for node in nodes.values() {
         let instance = InstanceId(node.instance);
-        let had_vote =
-            old.zip(node.voter()).is_some_and(|(it, id)| it.voters.addresses(id).is_some());
-        let is_admitted = !plan.has_earlier_replica(&node.address);
-
-        let kind = match old.and_then(|value| value.config.kind(instance)) {
-            _ if plan.recovery.dissenters().contains(&instance) => continue,
-            _ if instance == choice.primary => Some(ReplicaKind::Full),
-            Some(ReplicaKind::ReadReplica) => Some(ReplicaKind::ReadReplica),
-            Some(_) if is_admitted => Some(ReplicaKind::Full),
-            Some(_) => Some(ReplicaKind::Learner { vote: first_voter(instance).0 }),
-            None if had_vote => None,
-            None => continue,
-        };
-
-        let addresses = vec![node.address.clone()];
-        if !kind.is_some_and(ReplicaKind::is_learner) {
-            voters.push((first_voter(instance), addresses.clone()));
+        let is_member =
+            listed.iter().any(|replica| replica.is_member && replica.instance == instance);
+        if node.holds_log || is_member {
+            placements.push(Placement { shard: SHARD, instance, host: node.address.clone() });
         }
-        replicas.extend(kind.map(|kind| ReplicaInfo {
-            instance,
-            addresses,
-            is_member: false,
-            excluded: false,
-            kind,
-            durable: DurableMark::NONE,
-            command_version: node.command_version,
-        }));
     }
 
-    // A witness exists so that a pair can go on without its mirror.
-    let full = replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full).count();
-    let default = if voters.len() > full { MinInSync::One } else { MinInSync::Two };
-    let setting = plan.survivors.values().find_map(|node| node.terms.pair_setting());
-
-    // A node ignores a configuration below any number that it has heard of, even if it is a witness
-    // whose log was not compared. A group's epochs also stand in for those of a coordinator.
-    let mut choice = choice.clone();
-    let reports = plan.survey.hosts.values().flatten().flat_map(|host| host.replicas.values());
-    for log in reports.flatten().filter_map(|report| report.log.as_ref()) {
-        choice.log.epoch = choice.log.epoch.max(log.epoch).max(log.coordinator_epoch);
-        choice.log.version = choice.log.version.max(log.version);
+    // Replicas that have not answered are included, so that the plan reports them as absent.
+    for ReplicaInfo { instance, addresses, .. } in listed {
+        if find_instance(nodes, *instance).is_none()
+            && let Some(address) = addresses.first()
+        {
+            placements.push(Placement { shard: SHARD, instance: *instance, host: address.clone() });
+        }
     }
-
-    let config = choice.config(replicas, setting.unwrap_or(default), nonce);
-    RegisterValue { config, voters: voters.into_iter().collect() }
+    placements
 }

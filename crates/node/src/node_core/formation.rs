@@ -1,12 +1,20 @@
-//! When a node that has a vote may begin to act in its group.
+//! Decides when a node that has a vote may begin to act in its group.
 //!
-//! From then on it asks the voters, and may start an epoch. So it has to be sure that the bootstrap
-//! is complete, and that it is not a copy of another node: it begins only once a node of its group
-//! has found this very process at its address, and at another address only on an administrator's
-//! word, because the silence of the original proves nothing. Nodes of other groups have no say in
-//! any of this.
+//! From then on the node asks the voters and may start an epoch, so it first makes sure that:
 //!
-//! These are decisions without I/O, which `joining` carries out.
+//! 1. No other process that answers runs with the same files.
+//! 2. The newest value does not come from a first node whose disk was rolled back.
+//! 3. The bootstrap is complete.
+//! 4. The group knows the node's files at no other address, unless an administrator has declared
+//!    the move.
+//! 5. If the node believes that it is the only voter, none of its peers could know better.
+//! 6. Otherwise, another node of the group has reached this very process at its address.
+//!
+//! Checks 1, 4 and 6 keep a cloned node out. The clone and the original would act as one replica,
+//! and each would lack the commits that only the other has acknowledged. Nodes of other groups
+//! count neither as voters nor as confirmation.
+//!
+//! These decisions do no I/O. `joining` gathers their input and carries them out.
 
 use outrigger_replica::voters::{RegisterValue, VoterId, VoterList};
 use outrigger_wal::InstanceId;
@@ -44,82 +52,180 @@ pub(super) struct Findings<'a> {
     pub(super) previous_address: Option<&'a str>,
 }
 
+/// Runs the checks in the order in which the module documentation lists them.
 pub(super) fn next_step(findings: &Findings<'_>) -> FormationStep {
-    let Findings { me, others, at_own_address, previous_address } = *findings;
-    let is_twin = |node: &Description| node.instance == me.instance && node.process != me.process;
-    if others.values().chain(at_own_address).any(is_twin) {
+    if findings.has_running_copy() {
         return FormationStep::Refuse;
     }
-    let group = || others.values().filter(|node| node.group == me.group).chain([me]);
-    let (Some(vote), Some(value)) = (&me.vote, newest_value(group())) else {
+
+    let (Some(voter), Some(value)) = (findings.me.voter(), findings.newest_value()) else {
         return FormationStep::Wait("this node has no vote".to_owned());
     };
-    if me.accepted().is_some_and(|own| is_rolled_back_first_node(&value, &own)) {
-        let first_node = value.voters.iter().find_map(|(_, addresses)| addresses.first());
-        return FormationStep::Contradict(format!(
-            "{} runs on a disk from before this node was added, and lacks the later writes; stop \
-             it, and start it again with an empty directory",
-            first_node.map_or("another node", String::as_str)
-        ));
+
+    if let Some(reason) = findings.rolled_back_first_node(&value) {
+        return FormationStep::Contradict(reason);
     }
-    let answers = |voter: VoterId| group().any(|node| node.voter() == Some(voter));
-    let missing: Vec<_> = value.voters.iter().filter(|(voter, _)| !answers(*voter)).collect();
-    let explain = || {
-        let addresses = missing.iter().filter_map(|(_, addresses)| addresses.first());
-        addresses.map(|address| absence(address, others)).collect::<Vec<_>>().join(", ")
-    };
-    if !group().any(Description::has_started) && !missing.is_empty() {
-        return FormationStep::Wait(format!("the bootstrap is not complete: {}", explain()));
+    if let Some(reason) = findings.incomplete_bootstrap(&value) {
+        return FormationStep::Wait(reason);
     }
-    let (as_voter, replica) =
-        (value.voters.addresses(VoterId(vote.id)), value.config.replica(InstanceId(me.instance)));
-    let recorded = as_voter.or(replica.map(|replica| replica.addresses.as_slice()));
-    let is_here = recorded.is_some_and(|addresses| addresses.contains(&me.address));
-    // Somebody may run with the same files at the address that the group knows.
-    if let Some(from) = recorded.and_then(<[String]>::first).filter(|_| !is_here)
-        && Some(from.as_str()) != previous_address
-    {
-        return FormationStep::Wait(format!(
-            "the group knows these files at {from}; if this node has moved and is no copy, set \
-             `previous_address`, or add it to the group at {}",
-            me.address
-        ));
+    if let Some(reason) = findings.undeclared_move(&value, voter) {
+        return FormationStep::Wait(reason);
     }
-    let is_only_voter = as_voter.is_some() && value.voters.len() == 1;
-    // Any other voter that was rolled back still needs a majority, which knows better.
-    let is_silent = |peer: &&String| {
-        let has_vote = |node: &Description| node.group == me.group && node.vote.is_some();
-        **peer != me.address && !others.get(*peer).is_some_and(has_vote)
-    };
-    // The peers of a later generation still include those that were named as lost.
-    let is_first_node = is_only_voter && me.group().is_some_and(|it| it == it.first_generation());
-    if let Some(peer) = me.terms.peers.iter().find(is_silent).filter(|_| is_first_node) {
-        return FormationStep::Wait(format!(
-            "this node knows no other member, but its disk may be from before the group has grown, \
-             and {}; if that is no member, remove it from the peers",
-            absence(peer, others)
-        ));
+
+    // The only voter may have no other node that could confirm its address.
+    let is_only_voter = value.voters.len() == 1 && value.voters.addresses(voter).is_some();
+    let obstacle =
+        if is_only_voter { findings.silent_peer() } else { findings.unconfirmed_address(&value) };
+    if let Some(reason) = obstacle {
+        return FormationStep::Wait(reason);
     }
-    if !is_only_voter && !at_own_address.iter().any(|node| node.process == me.process) {
-        return FormationStep::Wait(if group().any(|node| node.process != me.process) {
-            format!("the other nodes of the group cannot reach this node at {}", me.address)
-        } else {
-            format!("this node waits for the others in its group: {}", explain())
-        });
-    }
-    let membership = if !is_recorded(&value, &me.address, InstanceId(me.instance), VoterId(vote.id))
-    {
-        Membership::Missing
-    } else if missing.len() * 2 < value.voters.len() {
-        Membership::Confirmed
-    } else {
-        Membership::Presumed
-    };
+
+    let membership = findings.membership(&value, voter);
     FormationStep::Begin { voters: value.voters, membership }
 }
 
-/// Returns whether a value has all of a node at its address. A primary records the vote and the
-/// replica one after the other, and may fail in between.
+impl Findings<'_> {
+    /// Returns whether another process has answered with the instance id of this node.
+    fn has_running_copy(&self) -> bool {
+        let mut nodes = self.others.values().chain(self.at_own_address);
+        nodes.any(|node| node.instance == self.me.instance && node.process != self.me.process)
+    }
+
+    /// Returns a reason not to follow `value`, if this node's vote proves that it was written after
+    /// a rollback. Following it would drop the commits that the rolled-back node has forgotten.
+    fn rolled_back_first_node(&self, value: &RegisterValue) -> Option<String> {
+        if !is_rolled_back_first_node(value, &self.me.accepted()?) {
+            return None;
+        }
+
+        let first_node = value.voters.iter().find_map(|(_, addresses)| addresses.first());
+        Some(format!(
+            "{} runs on a disk from before this node was added, and lacks the later writes; stop \
+             it, and start it again with an empty directory",
+            first_node.map_or("another node", String::as_str)
+        ))
+    }
+
+    /// Returns a reason to wait if a peer may not have accepted the bootstrap yet.
+    ///
+    /// The first primary waits for every vote, and not only for a majority. A vote that is missing
+    /// later is then known to be lost, and is never created again without its promises.
+    fn incomplete_bootstrap(&self, value: &RegisterValue) -> Option<String> {
+        if self.group().any(Description::has_started) || self.missing_voters(value).is_empty() {
+            return None;
+        }
+        Some(format!("the bootstrap is not complete: {}", self.explain_missing_voters(value)))
+    }
+
+    /// Returns a reason to wait if the group knows this node's files at another address.
+    ///
+    /// The original may still run there. Its silence proves nothing, so only an administrator can
+    /// declare that the node has moved.
+    fn undeclared_move(&self, value: &RegisterValue, voter: VoterId) -> Option<String> {
+        let recorded = match value.voters.addresses(voter) {
+            Some(addresses) => addresses,
+            None => &value.config.replica(InstanceId(self.me.instance))?.addresses,
+        };
+
+        let from = recorded.first()?;
+        if recorded.contains(&self.me.address) || self.previous_address == Some(from.as_str()) {
+            return None;
+        }
+
+        Some(format!(
+            "the group knows these files at {from}; if this node has moved and is no copy, set \
+             `previous_address`, or add it to the group at {}",
+            self.me.address
+        ))
+    }
+
+    /// Returns a reason for the only voter to wait, if a peer has not answered as a member.
+    ///
+    /// The voter's disk may have been rolled back to before the group grew, and the voter would
+    /// then serve its old state alone. Any other voter needs a majority, which knows better.
+    fn silent_peer(&self) -> Option<String> {
+        // The peers of a later generation still include those that were named as lost.
+        let group = self.me.group()?;
+        if group != group.first_generation() {
+            return None;
+        }
+
+        let mut peers = self.me.terms.peers.iter();
+        let peer = peers.find(|peer| **peer != self.me.address && !self.has_vote_at(peer))?;
+        Some(format!(
+            "this node knows no other member, but its disk may be from before the group has grown, \
+             and {}; if that is no member, remove it from the peers",
+            self.explain_absence(peer)
+        ))
+    }
+
+    /// Returns a reason to wait until the group has reached this process at its address. A clone
+    /// may claim the address of its original, but the group's connections do not arrive there.
+    fn unconfirmed_address(&self, value: &RegisterValue) -> Option<String> {
+        let me = self.me;
+        if self.at_own_address.iter().any(|node| node.process == me.process) {
+            return None;
+        }
+
+        if self.group().any(|node| node.process != me.process) {
+            Some(format!("the other nodes of the group cannot reach this node at {}", me.address))
+        } else {
+            let missing = self.explain_missing_voters(value);
+            Some(format!("this node waits for the others in its group: {missing}"))
+        }
+    }
+
+    fn membership(&self, value: &RegisterValue, voter: VoterId) -> Membership {
+        if !is_recorded(value, &self.me.address, InstanceId(self.me.instance), voter) {
+            return Membership::Missing;
+        }
+
+        // If a newer value were recorded, at least one voter of every majority would hold it.
+        let has_majority = self.missing_voters(value).len() * 2 < value.voters.len();
+        if has_majority { Membership::Confirmed } else { Membership::Presumed }
+    }
+
+    /// Returns the nodes of this group that have answered, followed by this node.
+    fn group(&self) -> impl Iterator<Item = &Description> {
+        self.others.values().filter(|node| node.group == self.me.group).chain([self.me])
+    }
+
+    fn newest_value(&self) -> Option<RegisterValue> {
+        self.group().filter_map(Description::accepted).max_by_key(RegisterValue::order)
+    }
+
+    fn has_vote_at(&self, address: &str) -> bool {
+        let node = self.others.get(address);
+        node.is_some_and(|node| node.group == self.me.group && node.vote.is_some())
+    }
+
+    /// Returns the addresses of each voter that has not answered.
+    fn missing_voters<'v>(&self, value: &'v RegisterValue) -> Vec<&'v [String]> {
+        value
+            .voters
+            .iter()
+            .filter(|(voter, _)| self.group().all(|node| node.voter() != Some(*voter)))
+            .map(|(_, addresses)| addresses)
+            .collect()
+    }
+
+    fn explain_missing_voters(&self, value: &RegisterValue) -> String {
+        let addresses = self.missing_voters(value).into_iter().filter_map(<[String]>::first);
+        addresses.map(|address| self.explain_absence(address)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Describes what is at an address where a voter was expected.
+    fn explain_absence(&self, address: &str) -> String {
+        match self.others.get(address).map(Description::group) {
+            None => format!("{address} does not answer"),
+            Some(None) => format!("{address} is empty"),
+            Some(Some(group)) => format!("{address} is another node, of group {group}"),
+        }
+    }
+}
+
+/// Returns whether a value has both the vote and the replica of a node at its address. A primary
+/// records them one after the other, and may fail in between.
 pub(super) fn is_recorded(
     value: &RegisterValue,
     address: &String,
@@ -133,8 +239,11 @@ pub(super) fn is_recorded(
         None => replica.is_some_and(|replica| replica.kind.is_learner()),
     };
 
+    // The node's replica, if it has one, must be at this address, and no other replica may be.
     let mut replicas = value.config.replicas.iter();
-    has_its_vote && replicas.all(|it| it.addresses.contains(address) == (it.instance == instance))
+    has_its_vote
+        && replicas
+            .all(|replica| replica.addresses.contains(address) == (replica.instance == instance))
 }
 
 /// Returns whether `other` proves that the only voter of `value` was rolled back to the time before
@@ -144,20 +253,6 @@ pub(super) fn is_rolled_back_first_node(value: &RegisterValue, other: &RegisterV
     value.voters.len() == 1
         && value.config.epoch.number > other.config.epoch.number
         && value.config.version < other.config.version
-}
-
-fn newest_value<'a>(nodes: impl Iterator<Item = &'a Description>) -> Option<RegisterValue> {
-    let values = nodes.filter_map(Description::accepted);
-    values.max_by_key(|value| (value.config.epoch.number, value.config.version))
-}
-
-/// Says what is at the address of a voter that is missing.
-fn absence(address: &str, others: &Survey) -> String {
-    match others.get(address).map(Description::group) {
-        None => format!("{address} does not answer"),
-        Some(None) => format!("{address} is empty"),
-        Some(Some(group)) => format!("{address} is another node, of group {group}"),
-    }
 }
 
 #[cfg(test)]
@@ -189,7 +284,8 @@ mod tests {
 
     #[test]
     fn a_node_of_another_group_neither_stops_a_member_nor_counts_for_it() {
-        let (me, stranger) = (member("a", 1, true), member("b", 2, true));
+        let me = member("a", 1, true);
+        let stranger = member("b", 2, true);
         let with_group = survey([stranger.clone(), member("c", 1, true)]);
         assert_eq!(step(&me, &with_group), begin(Membership::Confirmed));
         assert!(matches!(step(&me, &survey([stranger])), FormationStep::Wait(_)));
@@ -202,7 +298,7 @@ mod tests {
         assert_eq!(step(&me, &survey([member("a", 1, true)])), begin(Membership::Missing));
     }
 
-    /// The node used to stop asking here, and no primary could stream to it ever again.
+    /// If the node stopped asking here, no primary could stream to it ever again.
     #[test]
     fn a_node_that_has_moved_is_no_member_while_only_its_vote_has_the_new_address() {
         let mut value = first(1);
@@ -217,7 +313,8 @@ mod tests {
     /// Both would act as the same replica, and each would lose what only the other one has.
     #[test]
     fn a_copy_does_not_begin_whichever_address_it_claims() {
-        let (original, others) = (member("b", 1, true), survey([member("a", 1, true)]));
+        let original = member("b", 1, true);
+        let others = survey([member("a", 1, true)]);
         let copy = Description { process: 7, ..original.clone() };
         let step_with = |me: &Description, at_own_address: &[Description]| {
             next_step(&Findings { me, others: &others, at_own_address, previous_address: None })
@@ -233,9 +330,11 @@ mod tests {
 
     /// Returns a member whose vote has accepted these voters in this epoch and version.
     fn holding(address: &str, voters: usize, epoch: u64, version: u64) -> Description {
-        let (mut node, mut value) = (member(address, 1, true), first(1));
+        let mut node = member(address, 1, true);
+        let mut value = first(1);
         value.voters = value.voters.iter().take(voters).map(|(id, at)| (id, at.to_vec())).collect();
-        (value.config.epoch.number, value.config.version.0) = (epoch, version);
+        value.config.epoch.number = epoch;
+        value.config.version.0 = version;
         node.vote.as_mut().unwrap().accepted = value.clone();
         node
     }
@@ -249,7 +348,8 @@ mod tests {
         first_node.terms.peers.truncate(1);
         assert!(!waits(step(&first_node, &survey([]))), "nothing tells it of the others");
 
-        let (grown, other) = (holding("b", 3, 1, 9), holding("c", 3, 1, 9));
+        let grown = holding("b", 3, 1, 9);
+        let other = holding("c", 3, 1, 9);
         let others = survey([holding("a", 1, 2, 3), other]);
         assert!(matches!(step(&grown, &others), FormationStep::Contradict(_)));
         // The first node has restarted before it accepted the first value that names this node.

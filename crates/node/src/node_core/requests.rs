@@ -132,8 +132,13 @@ impl NodeCore {
         wanted.map(|(id, _)| *id).collect()
     }
 
+    /// Returns when a request that begins now, or has just made progress, times out.
+    pub(super) fn request_deadline(&self) -> Micros {
+        self.now.plus(self.options.write_timeout)
+    }
+
     fn begin_init(&mut self, id: RequestId) {
-        let deadline = self.now.plus(self.options.write_timeout);
+        let deadline = self.request_deadline();
         self.requests.insert(id, Pending::Init { deadline });
 
         // What prevented a bootstrap before the request may have been removed since.
