@@ -1,5 +1,7 @@
-//! Commands that are too large for one request. A node forwards their parts back to back, and the
-//! primary joins them for each connection.
+//! Splits and reassembles commands that are too large for one request.
+//!
+//! A node forwards the parts of a command back to back, so the primary needs only one buffer for
+//! each connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,13 +29,18 @@ pub(crate) struct CommandPart {
     bytes: Bytes,
 }
 
-/// Returns the requests that replace a write which is too large. The last one gets its answer.
+/// Splits an oversized write into parts, or returns `None` if the request can be sent as it is. The
+/// response to the last part is the response to the write.
 pub(crate) fn split(request: &NodeRequest) -> Option<impl Iterator<Item = NodeRequest>> {
     let NodeRequest::Write { name, required_version, forwarding, command } = request else {
         return None;
     };
     let total = command.len();
-    let part = move |offset| {
+    if total <= MAX_MESSAGE_BYTES {
+        return None;
+    }
+
+    Some((0..total).step_by(MAX_MESSAGE_BYTES).map(move |offset| {
         let bytes = command.slice(offset..total.min(offset + MAX_MESSAGE_BYTES));
         NodeRequest::WritePart(CommandPart {
             name: *name,
@@ -43,15 +50,16 @@ pub(crate) fn split(request: &NodeRequest) -> Option<impl Iterator<Item = NodeRe
             total,
             bytes,
         })
-    };
-    (total > MAX_MESSAGE_BYTES).then(|| (0..total).step_by(MAX_MESSAGE_BYTES).map(part))
+    }))
 }
 
+/// The incomplete command of each connection.
 #[derive(Default)]
 pub(crate) struct PartialCommands(Arc<Mutex<BTreeMap<ConnectionId, BytesMut>>>);
 
 impl PartialCommands {
-    /// Returns the write that this part completes. A part out of order discards its command.
+    /// Adds a part, and returns the write if it is now complete. A part that arrives out of order
+    /// discards its command.
     pub(crate) fn add(
         &self,
         CommandPart { name, required_version, forwarding, offset, total, bytes }: CommandPart,
@@ -60,19 +68,31 @@ impl PartialCommands {
     ) -> Option<NodeRequest> {
         let mut commands = self.0.lock();
         let received = commands.entry(caller.id()).or_insert_with(|| {
-            let (commands, caller) = (Arc::clone(&self.0), caller.clone());
-            tasks.spawn(async move {
-                caller.closed().await;
-                commands.lock().remove(&caller.id());
-            });
+            self.discard_on_close(caller.clone(), tasks);
             BytesMut::new()
         });
+
+        // LIMIT: a peer cannot keep growing the buffer beyond the largest record.
         if offset != received.len() || offset > MAX_RECORD_BYTES as usize {
             *received = BytesMut::new();
             return None;
         }
+
         received.extend_from_slice(&bytes);
-        let command = (received.len() == total).then(|| std::mem::take(received).freeze())?;
+        if received.len() != total {
+            return None;
+        }
+
+        let command = std::mem::take(received).freeze();
         Some(NodeRequest::Write { name, required_version, forwarding, command })
+    }
+
+    /// Frees the buffer of a connection when the connection closes.
+    fn discard_on_close(&self, caller: ClientHandle, tasks: &Handle) {
+        let commands = Arc::clone(&self.0);
+        tasks.spawn(async move {
+            caller.closed().await;
+            commands.lock().remove(&caller.id());
+        });
     }
 }

@@ -1,9 +1,11 @@
-//! A write through a node that is not the primary, and how its outcome is learned if the primary
-//! never answers.
+//! Forwards a write to the primary, and learns its outcome even if the primary never answers.
 //!
-//! The node that forwards a write names it, and says in which epoch it must be appended at the
-//! latest. Its own replica then either applies a record with that name, and so has the reply, or
-//! applies the beginning of a later epoch, after which the write can never appear.
+//! The forwarding node tags the write with an id, and with the last epoch in which it may be
+//! appended. The node then watches its own replica, where one of two things happens:
+//!
+//! - The replica applies a record with that id, which yields the reply.
+//! - The replica applies the start of a later epoch. The write can then never appear, so it is safe
+//!   to retry.
 
 use bytes::Bytes;
 use outrigger_replica::{ReadToken, Replica, SyncLevel};
@@ -22,7 +24,7 @@ use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Forwarding {
     pub(crate) reply: ReplyId,
-    /// The primary refuses the write in any later epoch, because it may have been repeated by then.
+    /// The primary refuses the write in any later epoch, because the sender may have retried it.
     pub(crate) last_epoch: u64,
 }
 
@@ -34,6 +36,7 @@ struct LogWatch<R> {
 }
 
 impl<S: ReplicatedState> Shared<S> {
+    /// Makes one attempt to write a command through the primary.
     pub(crate) async fn forward_write(
         &self,
         name: Option<WriteName>,
@@ -41,7 +44,7 @@ impl<S: ReplicatedState> Shared<S> {
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        // A write with a name can be repeated at once, which is sooner than its outcome is known.
+        // A named write is safe to retry at once, which is faster than waiting for its outcome.
         let watch = if name.is_none() { self.watch_log() } else { None };
         let forwarding = watch.as_ref().map(LogWatch::forwarding);
         let command = Bytes::copy_from_slice(command);
@@ -50,7 +53,8 @@ impl<S: ReplicatedState> Shared<S> {
         let answer = self.forwarder.forward(&self.local, &request, deadline);
         let Some(mut watch) = watch else { return attempt_of(answer.await) };
 
-        // While the epoch lasts, the answer comes sooner and costs less than a look at the log.
+        // The log is consulted only after the epoch has ended. Until then, the primary's answer is
+        // faster and cheaper.
         let mut status = self.local.status.subscribe();
         let learned = async {
             status.wait_for(|status| status.epoch > watch.last_epoch).await.ok()?;
@@ -65,11 +69,13 @@ impl<S: ReplicatedState> Shared<S> {
             return attempt;
         }
 
+        // The primary has left the write in doubt, but the log may still settle it.
         let learned = timeout_at(deadline, watch.outcome()).await;
         learned.ok().flatten().unwrap_or(attempt)
     }
 
-    /// Returns `None` if this node gets no log, or if a write needs more than a commit.
+    /// Prepares to find a write in the local log. Returns `None` if this node receives no log, or
+    /// if the sync level demands more than a commit, which the local log cannot prove.
     fn watch_log(&self) -> Option<LogWatch<S::Reply>> {
         let running = self.running()?;
         let config = self.local.shard_config()?;
@@ -96,7 +102,8 @@ impl<R> LogWatch<R> {
     async fn outcome(&mut self) -> Option<Attempt<R>> {
         let mut applied = Lsn::ZERO;
         loop {
-            // ORDER: read before the reply, which is handed out before its record counts as applied.
+            // ORDER: the position is read before the reply. A reply is delivered before its record
+            // counts as applied, so no write up to this position can be missed.
             applied = self.replica.applied(applied.saturating_add(1)).await.ok()?;
 
             if let Some((reply, end)) = self.ticket.try_take() {

@@ -1,8 +1,8 @@
-//! Requests that a node passes on to its primary.
+//! Forwards requests from a node to its primary.
 //!
-//! The connection names the group and the primary's instance, so a node that has inherited the
-//! primary's address refuses it. All requests share one connection, and one attempt to open it,
-//! because a failover under load would otherwise open one for each waiting write.
+//! The connection is addressed to the group and the primary's instance, so a node that has taken
+//! over the primary's address refuses it. All requests share one connection and one attempt to open
+//! it, because a failover under load would otherwise open a connection for each pending write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::command_parts::split;
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::local_node::LocalNode;
+use crate::node_core::NodeStatus;
 
-/// Time that a replaced primary still has for an answer at least, because after a switchover it
-/// answers every write. In all it has the takeover time.
+/// The shortest wait for an answer from a deposed primary. The wait pays off after a switchover,
+/// where the old primary still answers every write.
 const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause after an attempt to connect has failed, before the next one can begin.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
@@ -31,7 +32,7 @@ pub(crate) struct Forwarder {
     tasks: Handle,
     tls: Option<Tls>,
     latest: Mutex<Option<ConnectAttempt>>,
-    /// Keeps the parts of two commands from mixing.
+    /// Keeps the parts of two commands from interleaving.
     sending_parts: Mutex<()>,
 }
 
@@ -39,6 +40,17 @@ struct ConnectAttempt {
     target: RpcTarget,
     /// `None` while it is in progress.
     outcome: watch::Receiver<Option<ConnectOutcome>>,
+}
+
+impl ConnectAttempt {
+    /// Returns whether the attempt is still in progress, or its connection is still open.
+    fn is_usable(&self) -> bool {
+        match &*self.outcome.borrow() {
+            None => true,
+            Some(Ok(connection)) => !connection.is_closed(),
+            Some(Err(_)) => false,
+        }
+    }
 }
 
 impl Forwarder {
@@ -63,41 +75,33 @@ impl Forwarder {
             return NodeResponse::NotWritten("this node does not serve yet".to_owned());
         }
 
-        let is_replaced = || local.primary().as_ref() != Some(&primary);
-        let mut replaced = async || while !is_replaced() && status.changed().await.is_ok() {};
+        // Until the request is sent, any failure means that nothing was written.
         let connected = tokio::select! {
             biased;
             connected = timeout_at(deadline, self.connect(&primary)) => connected,
-            () = replaced() => {
+            () = wait_until_replaced(local, &primary, &mut status) => {
                 return NodeResponse::NotWritten("another node has become the primary".to_owned());
             }
         };
-        let Ok(connection) = connected else {
-            return NodeResponse::NotWritten("the primary does not answer".to_owned());
-        };
-        // The connection is kept until the answer has come, even if a newer one replaces it.
-        let sent = connection.and_then(|it| Ok((self.send(&it, request)?, it)));
-        let (pending, connection) = match sent {
-            Ok(sent) => sent,
-            Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
-        };
-        let sent_at = Instant::now();
-        let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
-        // A primary that stands still would keep the request until the deadline. One that is alive
-        // learns the outcome of a write, which is worth the wait if the write cannot be repeated.
-        let abandoned = async {
-            replaced().await;
-            let takeover = local.config.takeover;
-            let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
-            loop {
-                let is_alive = async { is_unrepeatable && answers(&connection, patience).await };
-                if let (false, ()) = tokio::join!(is_alive, sleep(patience)) {
-                    return;
-                }
-                patience = takeover.max(LAST_ANSWER_TIMEOUT);
-            }
+        let connection = match connected {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(RpcError(reason))) => return NodeResponse::NotWritten(reason),
+            Err(_) => return NodeResponse::NotWritten("the primary does not answer".to_owned()),
         };
 
+        // The connection is kept until the answer arrives, even if a newer one replaces it.
+        let pending = match self.send(&connection, request) {
+            Ok(pending) => pending,
+            Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
+        };
+
+        // From here on, a failure leaves the request in doubt. A frozen primary would hold the
+        // request until the deadline, so it is abandoned soon after a failover.
+        let sent_at = Instant::now();
+        let abandoned = async {
+            wait_until_replaced(local, &primary, &mut status).await;
+            grace_period(&connection, request, sent_at, local.config.takeover).await;
+        };
         let answered = tokio::select! {
             biased;
             answered = timeout_at(deadline, pending.wait()) => answered,
@@ -105,6 +109,7 @@ impl Forwarder {
                 return NodeResponse::InDoubt("another node has become the primary".to_owned());
             }
         };
+
         match answered {
             Ok(Ok(body)) => NodeResponse::decode(&body).unwrap_or_else(|_| {
                 NodeResponse::InDoubt("the primary sent an unexpected answer".to_owned())
@@ -114,11 +119,17 @@ impl Forwarder {
         }
     }
 
+    /// Sends a request, in several parts if it is too large for one.
     fn send(&self, to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, RpcError> {
-        let send = |request: &NodeRequest| to.request(request.service(), request.encode()?);
-        let Some(mut parts) = split(request) else { return send(request) };
+        let Some(parts) = split(request) else {
+            return to.request(request.service(), request.encode()?);
+        };
+
         let _one_at_a_time = self.sending_parts.lock();
-        let last = parts.try_fold(None, |_, part| send(&part).map(Some))?;
+        let mut last = None;
+        for part in parts {
+            last = Some(to.request(part.service(), part.encode()?)?);
+        }
         last.ok_or_else(|| RpcError("the command has no parts".to_owned()))
     }
 
@@ -128,20 +139,21 @@ impl Forwarder {
         outcome.unwrap_or_else(|| Err(RpcError("this node is closing".to_owned())))
     }
 
-    /// Returns the latest attempt to connect to `target`, or a new one if that is of no use.
+    /// Returns the current attempt to connect to `target`, or starts one if none is usable.
     fn attempt(&self, target: &RpcTarget) -> watch::Receiver<Option<ConnectOutcome>> {
-        let is_usable = |attempt: &&ConnectAttempt| {
-            let is_open =
-                |outcome: &ConnectOutcome| outcome.as_ref().is_ok_and(|it| !it.is_closed());
-            attempt.target == *target && attempt.outcome.borrow().as_ref().is_none_or(is_open)
-        };
         let mut latest = self.latest.lock();
-        if let Some(attempt) = latest.as_ref().filter(is_usable) {
+        if let Some(attempt) = &*latest
+            && attempt.target == *target
+            && attempt.is_usable()
+        {
             return attempt.outcome.clone();
         }
+
         let (publish, outcome) = watch::channel(None);
         *latest = Some(ConnectAttempt { target: target.clone(), outcome: outcome.clone() });
-        let (target, tls) = (target.clone(), self.tls.clone());
+
+        let target = target.clone();
+        let tls = self.tls.clone();
         self.tasks.spawn(async move {
             let connected = RpcConnection::connect(&target, tls.as_ref()).await;
             if connected.is_err() {
@@ -150,6 +162,41 @@ impl Forwarder {
             publish.send_replace(Some(connected.map(Arc::new)));
         });
         outcome
+    }
+}
+
+/// Waits until this node no longer regards `primary` as its primary.
+async fn wait_until_replaced(
+    local: &LocalNode,
+    primary: &RpcTarget,
+    status: &mut watch::Receiver<NodeStatus>,
+) {
+    while local.primary().as_ref() == Some(primary) {
+        if status.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Returns when it is no longer worth waiting for a deposed primary to answer `request`.
+async fn grace_period(
+    connection: &RpcConnection,
+    request: &NodeRequest,
+    sent_at: Instant,
+    takeover: Duration,
+) {
+    // An unnamed write is not safe to retry. A live primary eventually learns its outcome, so the
+    // wait is extended for as long as that primary responds.
+    let is_unrepeatable = matches!(request, NodeRequest::Write { name: None, .. });
+    let mut patience = takeover.saturating_sub(sent_at.elapsed()).max(LAST_ANSWER_TIMEOUT);
+
+    loop {
+        let probe = async { is_unrepeatable && answers(connection, patience).await };
+        let (should_extend, ()) = tokio::join!(probe, sleep(patience));
+        if !should_extend {
+            return;
+        }
+        patience = takeover.max(LAST_ANSWER_TIMEOUT);
     }
 }
 
@@ -172,7 +219,8 @@ mod tests {
             target(vec![port.local_addr().unwrap().to_string()], ClusterId(1), InstanceId(1));
         let forwarder = Arc::new(Forwarder::new(Handle::current(), None));
         let connect = |_| {
-            let (forwarder, primary) = (Arc::clone(&forwarder), primary.clone());
+            let forwarder = Arc::clone(&forwarder);
+            let primary = primary.clone();
             async move { forwarder.connect(&primary).await.is_err() }
         };
         let requests: tokio::task::JoinSet<_> = (0..200).map(connect).collect();

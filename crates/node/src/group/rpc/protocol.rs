@@ -1,4 +1,4 @@
-//! Requests between the nodes of a group.
+//! The requests that a node accepts from its peers and from administrators, and its responses.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(crate) enum NodeRequest {
         command: Bytes,
     },
     WritePart(CommandPart),
-    /// Confirm that the node is the primary, and tell how far the log is committed.
+    /// Confirm that the node is the primary, and return how far the log is committed.
     ReadIndex,
     /// Change the members of the group, if the node is the primary.
     Change(MemberChange),
@@ -37,7 +37,7 @@ pub(crate) enum NodeRequest {
     Report,
     /// Become the primary by a switchover.
     TakeOver,
-    /// The same, at the request of the primary.
+    /// Become the primary by a switchover, at the request of the primary.
     Succeed,
     /// Force a recovery, which starts the next generation of the group.
     ForcePrimary(ForceRequest),
@@ -52,7 +52,8 @@ pub(crate) enum NodeRequest {
 }
 
 impl NodeRequest {
-    /// Returns the request that a core makes of another node; `None` if only its own node can.
+    /// Converts a request of the core for sending. Returns `None` for a request that a core never
+    /// sends to another node.
     pub(crate) fn of_core(request: Request) -> Option<Self> {
         Some(match request {
             Request::Describe => Self::Describe,
@@ -113,19 +114,19 @@ pub(crate) enum NodeResponse {
     },
     /// The members, or their roles, are as requested.
     Changed,
-    /// They cannot change in this way, or the command of a write cannot be decoded.
+    /// The requested change is not allowed, or the command of a write cannot be decoded.
     Refused(String),
     Forced(NewGeneration),
     Report(Box<NodeReport>),
-    /// The node that is to be removed is no member.
+    /// The node that is to be removed is not a member.
     NoMember,
 }
 
-/// Why the removal of a node that is no member fails.
+/// Why the removal of a node that is not a member fails.
 pub(crate) const NO_MEMBER: &str = "the group has no member at this address";
 
 impl NodeResponse {
-    /// Returns the response as a core takes it; `None` if it answers no request of a core.
+    /// Converts a response for the core. Returns `None` if no request of a core has this response.
     pub(crate) fn into_core(self) -> Option<Response> {
         Some(match self {
             Self::Description(node) => Response::Description(node),
@@ -155,7 +156,7 @@ impl From<Response> for NodeResponse {
     }
 }
 
-/// A [`ReadToken`] without the names of its fields, because every forwarded write gets one.
+/// A [`ReadToken`] encoded without field names, to keep the response to each forwarded write small.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WireToken(u64, u128, u64);
 

@@ -1,4 +1,6 @@
-//! Requests at the port of a node: votes, forwarded writes, and those of administrators.
+//! Serves the requests that reach a node: votes, forwarded writes and administration.
+//!
+//! The handlers run on the network thread, so they pass anything that may wait to the node's tasks.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +23,7 @@ use crate::group::owner::read_index;
 use crate::node_core::{Input, Request};
 use crate::state_machine::WriteName;
 
-/// The part of a node that knows its state machine.
+/// Accepts forwarded writes, so that [`NodeRequests`] need not know the type of the state.
 pub(crate) trait NodeService: Send + Sync {
     /// Writes an encoded command, if this node is the primary.
     fn write_encoded(
@@ -59,7 +61,8 @@ impl NodeRequests {
     }
 
     pub(crate) fn services(self: &Arc<Self>) -> Services {
-        let (votes, others) = (Arc::clone(self), Arc::clone(self));
+        let votes = Arc::clone(self);
+        let others = Arc::clone(self);
         Services::default()
             .serve(move |request, reply| votes.vote(request, reply))
             .serve(move |request, reply| others.answer(request, reply))
@@ -78,14 +81,15 @@ impl NodeRequests {
         self.respond_later(reply, async move { inbox.request(request).await.into() });
     }
 
-    /// Answers a candidate. Only other threads wait for the vote, because it waits for the disk.
+    /// Answers a request for this node's vote, in a task if the answer has to wait for the disk.
     fn vote(&self, request: VoterRequest, reply: Reply<VoterRequest>) {
         *self.local.asked_at.lock() = Instant::now();
 
         // A new connection of the primary has to be watched, which the network thread cannot do.
         let is_watched = *self.primary_connection.lock() == Some(reply.caller().id());
-        let may_answer = |is_from_primary: bool| is_watched || !is_from_primary;
-        if let Some(vote) = self.local.vote.try_handle(&request, may_answer) {
+        let vote =
+            self.local.vote.try_handle(&request, |is_from_primary| is_watched || !is_from_primary);
+        if let Some(vote) = vote {
             return reply.send(&Ok(vote));
         }
 
@@ -100,6 +104,8 @@ impl NodeRequests {
 
             let caller = reply.caller().clone();
             reply.send(&Ok(vote.reply));
+
+            // Only the first request on a connection starts to watch it.
             if vote.is_for_primary && connection.lock().replace(caller.id()) != Some(caller.id()) {
                 watch_primary_connection(local, connection, caller).await;
             }
@@ -107,11 +113,12 @@ impl NodeRequests {
     }
 
     fn answer(&self, request: NodeRequest, reply: Reply<NodeRequest>) {
-        // An administrator may reach a node that its group cannot.
+        // A report does not count as contact, because an administrator may reach a node that is cut
+        // off from its group.
         if request != NodeRequest::Report {
             *self.local.asked_at.lock() = Instant::now();
         }
-        let not_primary = || NodeResponse::NotWritten("it has no open replica".to_owned());
+
         let local = Arc::clone(&self.local);
         match request {
             NodeRequest::Describe => self.pass_to_core(reply, Request::Describe),
@@ -121,12 +128,14 @@ impl NodeRequests {
             NodeRequest::Report => self.respond_later(reply, async move {
                 NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
             }),
-            NodeRequest::ForcePrimary(it) => self.pass_to_core(reply, Request::ForcePrimary(it)),
+            NodeRequest::ForcePrimary(request) => {
+                self.pass_to_core(reply, Request::ForcePrimary(request))
+            }
             NodeRequest::Fence(fence) => self.pass_to_core(reply, Request::Fence(fence)),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
             NodeRequest::Write { name, required_version, forwarding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
-                    return reply.send(&not_primary());
+                    return reply.send(&no_open_replica());
                 };
                 self.respond_later(
                     reply,
@@ -140,8 +149,9 @@ impl NodeRequests {
                 }
             }
             NodeRequest::ReadIndex => {
-                let Some(member) = local.member() else { return reply.send(&not_primary()) };
-                let (replica, limit) = (member.replica().clone(), local.config.write_timeout);
+                let Some(member) = local.member() else { return reply.send(&no_open_replica()) };
+                let replica = member.replica().clone();
+                let limit = local.config.write_timeout;
                 self.respond_later(reply, async move { read_index(&replica, limit).await });
             }
             NodeRequest::Change(change) => self.pass_to_core(reply, Request::Change(change)),
@@ -157,8 +167,12 @@ impl NodeRequests {
     }
 }
 
-/// Tells the vote and the core when the primary's connection closes, which reveals a killed process
-/// at once.
+fn no_open_replica() -> NodeResponse {
+    NodeResponse::NotWritten("it has no open replica".to_owned())
+}
+
+/// Notifies the vote and the core when the primary's connection closes, so that a killed primary is
+/// detected without waiting for a timeout.
 async fn watch_primary_connection(
     local: Arc<LocalNode>,
     latest: Arc<Mutex<Option<ConnectionId>>>,
@@ -168,7 +182,7 @@ async fn watch_primary_connection(
     local.inbox.send(Input::ReplicaChanged);
 
     tokio::task::spawn_blocking(move || {
-        // Another connection may have taken its place meanwhile.
+        // The primary may have reconnected meanwhile.
         if let Some(host) = local.vote.host.lock().as_mut()
             && *latest.lock() == Some(caller.id())
         {
@@ -182,6 +196,7 @@ fn is_from_primary(local: &LocalNode, caller: &ClientHandle) -> bool {
         Some(PeerIdentity::Instance { id, .. }) => {
             local.shard_config().is_some_and(|config| config.primary == *id)
         }
+        // An administrator may choose a successor too, and without TLS callers are not identified.
         _ => true,
     }
 }
