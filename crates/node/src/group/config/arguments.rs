@@ -1,6 +1,6 @@
-//! The command line of a node, for programs that have none of their own.
+//! A ready-made command line for programs that embed a node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 
@@ -54,26 +54,13 @@ struct Arguments {
 }
 
 impl NodeConfig {
-    /// Reads the configuration from the command line. After `--help` or a mistake, it prints the
-    /// usage and exits the process. Needs the feature `clap`.
+    /// Reads the configuration from the command line. After `--help` or a usage error, it prints
+    /// the usage and exits the process. Needs the feature `clap`.
     #[must_use]
     pub fn from_args() -> Self {
-        let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-        let name = program.file_name().unwrap_or_default().display();
-        let start = |node| {
-            format!(
-                "  {} --dir /tmp/{name}/{node} --address 127.0.0.1:700{node} --clients \
-                 127.0.0.1:710{node} \\\n    --peers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003",
-                program.display()
-            )
-        };
-        let starts = [1, 2, 3].map(start).join("\n");
-        let help = format!(
-            "Three nodes on this machine, each in a terminal of its own. The last option \
-             bootstraps their group,\nso leave it out after the first start:\n{starts} --init"
-        );
-        let matches = Arguments::command().after_help(help).get_matches();
+        let matches = Arguments::command().after_help(example_help()).get_matches();
         let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+
         Self {
             init: given.init,
             import: given.import,
@@ -93,4 +80,23 @@ impl NodeConfig {
             ..Self::new(given.dir, given.address, given.peers)
         }
     }
+}
+
+/// Returns the end of `--help`, with the commands that start a group on one machine.
+fn example_help() -> String {
+    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let starts = [1, 2, 3].map(|node| start_command(&program, node)).join("\n");
+    format!(
+        "Three nodes on this machine, each in a terminal of its own. The last option bootstraps \
+         their group,\nso leave it out after the first start:\n{starts} --init"
+    )
+}
+
+fn start_command(program: &Path, node: u8) -> String {
+    let name = program.file_name().unwrap_or_default().display();
+    format!(
+        "  {} --dir /tmp/{name}/{node} --address 127.0.0.1:700{node} --clients \
+         127.0.0.1:710{node} \\\n    --peers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003",
+        program.display()
+    )
 }

@@ -1,8 +1,10 @@
-//! Configuration of a node.
+//! The configuration of a node, with its defaults and its validation.
 
 #[cfg(feature = "clap")]
 mod arguments;
 
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::storage::archive;
 use crate::error::Error;
 use crate::node_core::BootstrapTerms;
 use crate::settings::{ReplicaSettings, Settings};
@@ -36,12 +39,12 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The directory of all files of this node.
+    /// The directory that holds all files of this node.
     pub data_dir: PathBuf,
-    /// The address of this node, `host:port`, as `peers` has it.
+    /// The address of this node, `host:port`, exactly as it appears in `peers`.
     pub address: String,
-    /// The address that the group knows, if this node has moved. By setting it you promise that the
-    /// node is no copy. Without it, a node that has moved waits until it is added at its new
+    /// The node's old address, if it has moved. By setting this you confirm that the node was moved
+    /// and not cloned. Without it, a node that has moved waits until it is added at its new
     /// address. Default: none.
     #[serde(default)]
     pub previous_address: Option<String>,
@@ -52,8 +55,8 @@ pub struct NodeConfig {
     /// Whether this node bootstraps a group with its peers as soon as all of them answer and are
     /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
     ///
-    /// Set it for the first start only. If it stays, nodes that have lost their disks bootstrap a
-    /// second, empty group beside the survivors of the first. Default `false`.
+    /// Set it for the first start only. If it stays set, nodes that have lost their disks bootstrap
+    /// a second, empty group beside the survivors of the first. Default `false`.
     #[serde(default)]
     pub init: bool,
     /// Existing data that a new group begins with: the directory of a closed database for a state
@@ -69,16 +72,18 @@ pub struct NodeConfig {
     /// are witnesses, which only vote. Default: all of them.
     #[serde(default)]
     pub replicas: Option<usize>,
-    /// What a group with two replicas does while one of them is down: with 1 the other one answers
-    /// writes alone, and with 2 they wait. More replicas always commit on a majority. A group
-    /// records this at bootstrap, and when a witness is added or the last one is removed.
+    /// How a group with two replicas behaves while one of them is down. With 1, the remaining
+    /// replica acknowledges writes alone; with 2, writes wait. A group with more replicas always
+    /// commits on a majority. The group records this value at bootstrap, when a witness is added,
+    /// and when the last witness is removed.
     ///
-    /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose answered writes.
+    /// Default: 2, or 1 if there is a witness. With 1, the loss of one disk can lose acknowledged
+    /// writes.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
-    /// How much less than its primary a mirror may have applied, in bytes of log space. Beyond that
-    /// it counts for no commit, so writes wait if they need it. This bounds what a new primary has
-    /// to apply before it serves. Default 128 MiB.
+    /// How far a mirror may lag behind its primary in applying the log, in bytes of log space. A
+    /// mirror that lags further does not count towards commits, so writes that need it wait. This
+    /// bounds what a new primary has to apply before it serves. Default 128 MiB.
     #[serde(default = "max_apply_lag_bytes")]
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be silent before another node takes over, or unable to work before
@@ -97,8 +102,8 @@ pub struct NodeConfig {
     /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
     #[serde(default = "max_pending_writes")]
     pub max_pending_writes: usize,
-    /// The largest encoded command that this node accepts, in bytes. It has to be 128 bytes below
-    /// both a quarter of a log segment and 16 MiB. Default 1,000,000.
+    /// The largest encoded command that this node accepts, in bytes. It must be at least 128 bytes
+    /// less than both a quarter of `segment_bytes` and 16 MiB. Default 1,000,000.
     #[serde(default = "max_command_bytes")]
     pub max_command_bytes: usize,
     /// The newest version of your commands that this program can apply. Raise it in each release
@@ -112,7 +117,7 @@ pub struct NodeConfig {
     /// release. Default: a hash of the executable.
     #[serde(default)]
     pub build: Option<String>,
-    /// The settings of its replica. In a file, their keys stand beside the others.
+    /// The settings of the node's replica. In a file, their keys are at the top level.
     #[serde(flatten, deserialize_with = "crate::settings::deserialize")]
     pub settings: ReplicaSettings,
     /// The address at which this node serves clients. The others learn it, so that they can
@@ -120,23 +125,23 @@ pub struct NodeConfig {
     /// Default: none.
     #[serde(default)]
     pub client_address: Option<String>,
-    /// The directory with the certificate of this host, as `outrigger cert` makes it. Then the
-    /// nodes use TLS 1.3, and accept only each other. Needs the feature `tls`. Default: none.
+    /// The directory with this host's certificate, as created by `outrigger cert`. If it is set,
+    /// the nodes use TLS 1.3 and authenticate each other. Needs the feature `tls`. Default: none.
     #[serde(default)]
     pub tls: Option<PathBuf>,
-    /// Whether to listen on other addresses than loopback without TLS. Then every host that reaches
-    /// the port can read and write the state. Default `false`.
+    /// Whether the node may listen on a non-loopback address without TLS. Any host that can reach
+    /// the port can then read and write the state. Default `false`.
     #[serde(default)]
     pub plaintext: bool,
-    /// The progress that a write waits for: `"durable"` (default), or `"applied"` on both replicas
-    /// of a pair; a group with that level accepts no third one. Lower levels are refused, because
-    /// only a committed command has a reply. An [`Engine`](crate::Engine) chooses the level of each
-    /// commit itself, so its node refuses `"applied"` too.
+    /// What a write waits for: `"durable"` (default), or `"applied"` on both replicas of a pair. A
+    /// group that uses `"applied"` accepts no third replica. Lower levels are refused, because only
+    /// a committed command has a reply. An [`Engine`](crate::Engine) chooses the level of each
+    /// commit itself, so its node also refuses `"applied"`.
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
-    /// The size of a file of the log, a power of two from 4 MiB to 1 GiB. An empty node has two of
-    /// them, and a command has to fit into a quarter of one. All nodes need the same value, which
-    /// cannot change after the bootstrap. Default 4 MiB.
+    /// The size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an empty log has
+    /// two segments, and a command must fit into a quarter of one. All nodes need the same value,
+    /// which cannot change after bootstrap. Default 4 MiB.
     #[serde(default = "segment_bytes")]
     pub segment_bytes: u64,
     /// The options of the sockets that carry the log.
@@ -146,21 +151,21 @@ pub struct NodeConfig {
     /// `cloud`. Default: none.
     #[cfg(feature = "archive")]
     pub archive: Option<String>,
-    /// The file with the key that encrypts it. Default: none.
+    /// The file with the key that encrypts the archive. Default: none.
     #[cfg(feature = "archive")]
     pub archive_key_file: Option<PathBuf>,
-    /// The pause between two uploads of log. Default `"5s"`.
+    /// The interval at which the log is uploaded to the archive. Default `"5s"`.
     #[serde(default = "crate::settings::archive::archive_interval", with = "humantime_serde")]
     #[cfg(feature = "archive")]
     pub archive_interval: Duration,
-    /// How far back any moment can be restored. Default `"14d"`.
+    /// How far back a point-in-time restore can go. Default `"14d"`.
     #[serde(
         default = "crate::settings::archive::archive_keep",
         deserialize_with = "crate::settings::archive::archive_retention"
     )]
     #[cfg(feature = "archive")]
     pub archive_keep: Duration,
-    /// The number of snapshots that stay, however old they are. Default 2.
+    /// The number of snapshots that the archive keeps regardless of their age. Default 2.
     #[serde(default = "crate::settings::archive::archive_keep_snapshots")]
     #[cfg(feature = "archive")]
     pub archive_keep_snapshots: usize,
@@ -214,7 +219,7 @@ macro_rules! builders {
 }
 
 impl NodeConfig {
-    /// Returns the default configuration of a node with these files, this address and these peers.
+    /// Returns the default configuration for a node with this directory, address and peers.
     #[must_use]
     pub fn new(
         data_dir: impl Into<PathBuf>,
@@ -286,7 +291,8 @@ impl NodeConfig {
     #[cfg(feature = "archive")]
     builders! {
         with_archive(archive: impl Into<String>) => Some(archive.into());
-        with_archive_key_file(archive_key_file: impl Into<PathBuf>) => Some(archive_key_file.into());
+        with_archive_key_file(archive_key_file: impl Into<PathBuf>)
+            => Some(archive_key_file.into());
         with_archive_interval(archive_interval: Duration) => archive_interval;
         with_archive_keep(archive_keep: Duration) => archive_keep;
         with_archive_keep_snapshots(archive_keep_snapshots: usize) => archive_keep_snapshots;
@@ -297,60 +303,80 @@ impl NodeConfig {
         (max_record_bytes(self.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
     }
 
+    /// Validates the configuration, and returns the first error that it finds.
     pub(super) fn check(&self) -> Result<(), Error> {
-        let invalid = |cause: String| {
-            Error::config(&self.data_dir, Error::NO_LINE, cause)
-                .with_advice("correct the configuration of the node")
-        };
-        if !self.peers.contains(&self.address) {
-            return Err(invalid(format!("{} is not one of the peers", self.address)));
+        self.check_peers()?;
+        self.check_replication()?;
+        self.check_limits()?;
+        if self.import.is_some() && archive::restore_hash(self).is_some() {
+            return Err(self.invalid("a group begins with `import` or `restore`, not both"));
         }
-        let twice = self
-            .peers
-            .iter()
-            .enumerate()
-            .find(|(at, peer)| self.peers.iter().take(*at).any(|other| other == *peer));
-        if let Some((_, peer)) = twice {
-            return Err(invalid(format!("{peer} is listed twice among the peers")));
-        }
-        if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
-            return Err(invalid(format!("{} peers are too many", self.peers.len())));
-        }
-        if self.min_in_sync.is_some_and(|count| !matches!(count, 1 | 2)) {
-            return Err(invalid("`min_in_sync` must be 1 or 2".to_owned()));
-        }
-        if self.replicas == Some(0) {
-            return Err(invalid("a group needs a node that holds the data".to_owned()));
-        }
-        if self.sync_level < SyncLevel::Durable {
-            return Err(invalid("a reply needs the sync level durable or applied".to_owned()));
-        }
-        if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
-            return Err(invalid(
-                "`segment_bytes` is no power of two from 4 MiB to 1 GiB".to_owned(),
-            ));
-        }
-        if self.max_pending_writes == 0 {
-            return Err(invalid("`max_pending_writes` must be at least 1".to_owned()));
-        }
-        let most = self.largest_command();
-        if self.max_command_bytes > most {
-            return Err(invalid(format!(
-                "`max_command_bytes` exceeds {most}, the most that the log allows"
-            )));
-        }
-        if self.import.is_some() && super::storage::archive::restore_hash(self).is_some() {
-            return Err(invalid("a group begins with `import` or `restore`, not both".to_owned()));
-        }
+
         let listen = [self.listen_address().to_owned()];
         crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
+
+        // Otherwise an empty node would notice bad archive settings only after joining a group.
         #[cfg(feature = "archive")]
-        super::storage::archive::open(self)?;
-        self.settings.check().map_err(|error| invalid(error.to_string()))
+        archive::open(self)?;
+
+        self.settings.check().map_err(|error| self.invalid(error))
     }
 
-    /// A snapshot frees many segments at once, and each one that is deleted instead of reused has
-    /// to be filled with zeros again.
+    fn check_peers(&self) -> Result<(), Error> {
+        if !self.peers.contains(&self.address) {
+            return Err(self.invalid(format!("{} is not one of the peers", self.address)));
+        }
+
+        let mut seen = BTreeSet::new();
+        for peer in &self.peers {
+            if !seen.insert(peer) {
+                return Err(self.invalid(format!("{peer} is listed twice among the peers")));
+            }
+        }
+
+        // Every peer of a new group votes.
+        if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
+            return Err(self.invalid(format!("{} peers are too many", self.peers.len())));
+        }
+        Ok(())
+    }
+
+    fn check_replication(&self) -> Result<(), Error> {
+        if self.min_in_sync.is_some_and(|count| !matches!(count, 1 | 2)) {
+            return Err(self.invalid("`min_in_sync` must be 1 or 2"));
+        }
+        if self.replicas == Some(0) {
+            return Err(self.invalid("a group needs a node that holds the data"));
+        }
+        if self.sync_level < SyncLevel::Durable {
+            return Err(self.invalid("a reply needs the sync level durable or applied"));
+        }
+        Ok(())
+    }
+
+    fn check_limits(&self) -> Result<(), Error> {
+        if !is_segment_bytes(self.segment_bytes) || self.segment_bytes < segment_bytes() {
+            return Err(self.invalid("`segment_bytes` is no power of two from 4 MiB to 1 GiB"));
+        }
+        if self.max_pending_writes == 0 {
+            return Err(self.invalid("`max_pending_writes` must be at least 1"));
+        }
+
+        let most = self.largest_command();
+        if self.max_command_bytes > most {
+            let cause = format!("`max_command_bytes` exceeds {most}, the most that the log allows");
+            return Err(self.invalid(cause));
+        }
+        Ok(())
+    }
+
+    fn invalid(&self, cause: impl Display) -> Error {
+        Error::config(&self.data_dir, Error::NO_LINE, cause)
+            .with_advice("correct the configuration of the node")
+    }
+
+    /// Returns how many freed segments the log keeps for reuse. A snapshot frees many at once, and
+    /// each one that is deleted must later be replaced by a new, zero-filled file.
     pub(super) fn spare_segments(&self) -> usize {
         let freed = self.settings.checkpoint_bytes.div_ceil(self.segment_bytes);
         usize::try_from(freed + 1).unwrap_or(usize::MAX)
@@ -361,8 +387,8 @@ impl NodeConfig {
     }
 
     pub(super) fn bootstrap_terms(&self) -> BootstrapTerms {
-        let import = self.import.as_ref().map(|it| xxh3_64(it.as_os_str().as_encoded_bytes()));
-        let restore = super::storage::archive::restore_hash(self).or(import);
+        let import = self.import.as_ref().map(|path| xxh3_64(path.as_os_str().as_encoded_bytes()));
+        let restore = archive::restore_hash(self).or(import);
         BootstrapTerms {
             peers: self.peers.clone(),
             replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),

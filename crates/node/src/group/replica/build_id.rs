@@ -10,7 +10,8 @@ use std::sync::{LazyLock, OnceLock};
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-/// Where `/proc` exists, it has the running program even after an upgrade has replaced its file.
+/// `/proc/self/exe` is preferred, because it refers to the running program even after an upgrade
+/// has replaced the file.
 static EXECUTABLE: LazyLock<io::Result<File>> = LazyLock::new(|| {
     File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))
 });
@@ -55,7 +56,7 @@ fn hash_file(file: &File) -> io::Result<u64> {
     Ok(hasher.digest())
 }
 
-/// An unknown build must not pass for that of another process.
+/// Returns a random id, so that an unknown build is not mistaken for that of another process.
 fn unique_id(error: &io::Error) -> u64 {
     tracing::warn!(
         %error,

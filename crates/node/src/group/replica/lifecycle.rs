@@ -1,8 +1,8 @@
-//! The work on a node's files: creating, opening, closing and replacing its replica.
+//! The jobs that create, open, close and replace the replica of a node.
 //!
 //! The core decides which job is due, and one task carries the jobs out in order. Whenever the
-//! replica is closed, a [`RequestPort`] listens in its place, so that the node goes on voting,
-//! reporting and forwarding writes.
+//! replica is closed, a [`RequestPort`] listens in its place, so that the node can still vote,
+//! report and forward writes.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -23,7 +23,7 @@ use crate::error::{Error, ErrorKind};
 use crate::group::control::Control;
 use crate::group::control::inbox::Message;
 use crate::group::rpc::requests::NodeRequests;
-use crate::group::storage::directory;
+use crate::group::storage::{archive, directory, import};
 use crate::group::{Shared, blocking_task};
 use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
 use crate::process::{build_runtime, replica_error};
@@ -38,8 +38,8 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<S: ReplicatedState> Shared<S> {
-    /// Opens the replica of a node that has a vote, or else the port that stands in for it, and
-    /// starts the control task.
+    /// Starts the node's tasks. An active node with a vote first opens its replica, so that the
+    /// caller sees any error. Any other node only listens for requests.
     pub(crate) fn start(
         self: &Arc<Self>,
         standing: Standing,
@@ -47,6 +47,8 @@ impl<S: ReplicatedState> Shared<S> {
     ) -> Result<(), Error> {
         let local = &self.local;
         let vote = local.vote.acceptor();
+
+        // A node that has left its generation must not vote in it again.
         let is_active = standing.is_active();
         if !is_active {
             local.vote.close();
@@ -60,7 +62,8 @@ impl<S: ReplicatedState> Shared<S> {
             directory::create_replica(&local.config, local.instance, &vote)?;
             let result = self.open_replica();
             control.step(Input::FilesDone { job: FileJob::OpenReplica, result: result.clone() });
-            // The core goes on without a replica only if it can fetch another one.
+
+            // The error is fatal only if the core cannot rebuild the replica from the primary.
             if local.status.borrow().failed.is_some() {
                 result?;
             }
@@ -78,6 +81,7 @@ impl<S: ReplicatedState> Shared<S> {
         *self.closing.borrow()
     }
 
+    /// Runs `work`, but cancels it and returns `None` if the node starts closing.
     pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut closing = self.closing.subscribe();
         tokio::select! {
@@ -121,6 +125,7 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::Withdraw => blocking_task(move || shared.withdraw()).await,
             FileJob::DiscardVote => blocking_task(move || shared.discard_vote()).await,
             FileJob::CloseReplica { outvoted_at } => self.close_replica(outvoted_at).await,
+            // The jobs above release resources, so they run even while the node is closing.
             _ if self.is_closing() => return None,
             FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
             FileJob::CreateVote(vote) => blocking_task(move || shared.create_vote(*vote)).await,
@@ -144,14 +149,13 @@ impl<S: ReplicatedState> Shared<S> {
         Some(result)
     }
 
+    /// Imports or restores the initial state of a new group, if the configuration asks for one.
     async fn stage_first_state(&self) -> Result<(), Error> {
         let config = self.local.config.clone();
         let options = Arc::clone(&self.options);
         blocking_task(move || match &config.import {
-            Some(from) => {
-                crate::group::storage::import::stage::<S>(from, &config.data_dir, &options)
-            }
-            None => crate::group::storage::archive::stage(&config, &store_opener::<S>(&options)),
+            Some(from) => import::stage::<S>(from, &config.data_dir, &options),
+            None => archive::stage(&config, &store_opener::<S>(&options)),
         })
         .await
     }
@@ -168,31 +172,39 @@ impl<S: ReplicatedState> Shared<S> {
         Ok(())
     }
 
+    /// Opens the replica. If that fails, the request port listens in its place.
     fn open_replica(&self) -> Result<(), Error> {
-        let dir = &self.local.config.data_dir;
-        let opened = DirLock::acquire(dir).map_err(Error::from).and_then(|lock| {
-            rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
-            drop(lock);
-
-            let found = directory::read_identity(dir)?.map(|identity| identity.cluster);
-            if let Some(found) = found.filter(|found| Some(*found) != self.local.group()) {
-                let cause = format!("its replica is of generation {found}");
-                return Err(Error::path(dir, cause, "").with_kind(ErrorKind::OtherGeneration));
-            }
-
-            let local = Arc::clone(&self.local);
-            StoreError::catch(|| {
-                Running::open(local, &self.options, self.control.handle(), || self.close_port())
-            })
-        });
-
-        match opened {
+        match self.open_running() {
             Ok(running) => {
                 *self.running.write() = Some(running);
                 Ok(())
             }
-            Err(error) => self.open_port().and(Err(error)),
+            Err(error) => {
+                self.open_port()?;
+                Err(error)
+            }
         }
+    }
+
+    fn open_running(&self) -> Result<Arc<Running<S>>, Error> {
+        let dir = &self.local.config.data_dir;
+        let lock = DirLock::acquire(dir)?;
+        rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
+        // The replica takes this lock itself.
+        drop(lock);
+
+        // After a forced recovery, the replica must be admitted to its vote's generation first.
+        if let Some(identity) = directory::read_identity(dir)?
+            && Some(identity.cluster) != self.local.group()
+        {
+            let cause = format!("its replica is of generation {}", identity.cluster);
+            return Err(Error::path(dir, cause, "").with_kind(ErrorKind::OtherGeneration));
+        }
+
+        let local = Arc::clone(&self.local);
+        StoreError::catch(|| {
+            Running::open(local, &self.options, self.control.handle(), || self.close_port())
+        })
     }
 
     /// Closes the replica, listens in its place, and waits until its store is closed too.
@@ -213,6 +225,8 @@ impl<S: ReplicatedState> Shared<S> {
         Ok(())
     }
 
+    /// Leaves the current generation: stops voting, fences the replica, and reports its log to the
+    /// core.
     async fn stand_down(self: Arc<Self>, standing: Standing) -> Result<(), Error> {
         let shared = Arc::clone(&self);
         let saved = standing.clone();
@@ -222,7 +236,8 @@ impl<S: ReplicatedState> Shared<S> {
         })
         .await?;
 
-        // ORDER: the log is read only when the replica acknowledges no more, even after a restart.
+        // ORDER: the log is read only once the replica can no longer acknowledge writes, even after
+        // a restart. Otherwise the report could miss a commit.
         Arc::clone(&self).close_replica(None).await?;
         let inbox = self.local.inbox.clone();
         let report = blocking_task(move || self.fence_replica(&standing)).await;
@@ -235,11 +250,12 @@ impl<S: ReplicatedState> Shared<S> {
         let lock = DirLock::acquire(dir)?;
         rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
 
-        // The best log is of no use beside a state that does not open.
+        // A replica whose store does not open must not become the primary, however good its log.
         drop(Running::<S>::open_store(&dir.join("store"), &self.options)?);
         generation::fence_replica(dir, &lock, standing)
     }
 
+    /// Moves the closed replica into the generation of the primary at these addresses.
     async fn admit(self: Arc<Self>, primary: Vec<String>) -> Result<(), Error> {
         let local = &self.local;
         let group = local.group().unwrap_or_default();
@@ -265,6 +281,8 @@ impl<S: ReplicatedState> Shared<S> {
     ) -> Result<(), Error> {
         let local = &self.local;
         let dir = &local.config.data_dir;
+
+        // The old files are kept if they may hold commits that the primary lacks.
         let keep_old = risk != RebuildRisk::None;
         if keep_old {
             tracing::warn!("the old files will stay in `set-aside` until you remove them");
@@ -287,14 +305,16 @@ impl<S: ReplicatedState> Shared<S> {
 
         let mut is_cancelled = local.is_fetch_cancelled.subscribe();
         let rebuilding = async {
+            let fetch = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind);
             tokio::select! {
                 biased;
                 _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
                     Err(Error::new(ErrorKind::NotPrimary, "this node no longer follows the source"))
                 }
-                fetched = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind) => fetched,
+                fetched = fetch => fetched,
             }
         };
+
         let rebuilt = build_runtime()?.block_on(self.unless_closed(rebuilding));
         rebuilt.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, "the node is closing")))
     }
@@ -308,7 +328,7 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     fn discard_vote(&self) -> Result<(), Error> {
-        // ORDER: the vote goes before the replica is closed, which may take long.
+        // ORDER: the vote is removed before the replica is closed, which may take long.
         self.local.vote.close();
         if let Err(error) = directory::discard_vote(&self.local.config.data_dir) {
             tracing::error!(%error, "this node may serve old data again; do not restart it");
@@ -316,12 +336,14 @@ impl<S: ReplicatedState> Shared<S> {
         self.withdraw()
     }
 
+    /// Closes everything, and unlocks the directory even if closing fails.
     fn shut(&self) -> Result<(), Error> {
         let closed = self.withdraw();
         self.local.unlock();
         closed
     }
 
+    /// Listens for requests in place of the replica, unless the port is already open.
     fn open_port(&self) -> Result<(), Error> {
         let local = &self.local;
         let mut port = self.port.lock();
@@ -358,13 +380,14 @@ impl<S: ReplicatedState> Drop for Shared<S> {
     }
 }
 
+/// Carries out the core's jobs one at a time, and reports each result to the core.
 async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: UnboundedReceiver<FileJob>) {
     while let Some(job) = jobs.recv().await {
         // Only the embedder's handles keep a node alive between two jobs.
         let Some(shared) = weak.upgrade() else { return };
         let inbox = shared.local.inbox.clone();
 
-        // Jobs open, import, verify and drop stores. A panic there must not end this task.
+        // Jobs call the embedder's store. A panic there must fail the job and not this task.
         let mut work = Box::pin(shared.execute(job.clone()));
         let outcome = std::future::poll_fn(move |context| {
             match StoreError::catch(|| Ok(work.as_mut().poll(context))) {
@@ -378,14 +401,16 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
     }
 }
 
+/// Closes a replica. A state that a majority has outvoted is marked first, so that it does not open
+/// again after a restart.
 fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: Option<Lsn>) {
     if let Some(at) = outvoted_at {
         running.member.state_mismatch.update(|findings| findings.mark_outvoted(at));
     }
 
-    // A replica gives up its port before its last checkpoint, and the vote is out of reach until
-    // then. With the state saved already, that takes only a moment. A primary must not wait, because
-    // no mirror takes over meanwhile. If saving fails, closing reports it.
+    // A closing replica releases its port before its last checkpoint, and the vote is unreachable
+    // until that checkpoint is done. Saving the state beforehand keeps this gap short. A primary
+    // skips the step, because it would delay the failover. If saving fails, `close` reports it.
     if running.member.replica().status().role == Role::Mirror {
         running.member.replica().checkpoint(&*running.store).ok();
     }
@@ -394,7 +419,7 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
     }
 }
 
-/// Closes a store once its last reader has left. Many databases cannot be opened twice.
+/// Closes a store once its last reader is done, because many databases cannot be opened twice.
 async fn release<T: Send + Sync + 'static>(store: Option<Arc<T>>) {
     while store.as_ref().is_some_and(|store| Arc::strong_count(store) > 1) {
         sleep(RELEASE_INTERVAL).await;

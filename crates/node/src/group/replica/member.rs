@@ -1,4 +1,7 @@
-//! The open replica of a node, as its core sees it and gives it orders.
+//! The adapter between a node's core and its open replica.
+//!
+//! It turns the replica's status into a [`ReplicaView`], passes the core's orders to the replica,
+//! and routes the replica's configuration requests back to the core.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -17,10 +20,12 @@ use crate::error::{Error, ErrorKind};
 use crate::group::control::inbox::Inbox;
 use crate::group::local_node::LocalNode;
 use crate::group::rpc::requests::NodeRequests;
+use crate::group::storage::archive;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
 use crate::node_core::{Input, RebuildNeed, ReplicaOrder, ReplicaView, StateHash, set_group_times};
 use crate::state_machine::ReplicatedState;
 
+/// An open replica, independent of the type of its state.
 pub(crate) struct Member {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) host: ReplicaHost,
@@ -70,7 +75,7 @@ impl Member {
         self.replica().fail_on_panic(|| store.is_busy()) == Some(true)
     }
 
-    /// Returns what the replica shows, and why it has failed if it has.
+    /// Returns the core's view of the replica, and the replica's failure if there is one.
     pub(crate) fn observe(&self) -> (ReplicaView, Option<(FailureCause, String)>) {
         let status = self.replica().status();
         let Findings { round, build, differs_at, .. } = self.state_mismatch.findings();
@@ -123,7 +128,7 @@ impl Member {
             ReplicaOrder::HostFault(fault) => replica.set_host_fault(fault),
             ReplicaOrder::StoreBusy(is_busy) => replica.set_store_busy(is_busy),
             ReplicaOrder::RequestSwitchover { max_pause } => {
-                // The core repeats the request.
+                // An error can be ignored, because the core repeats the request.
                 replica.request_switchover(replica.instance(), max_pause).ok();
             }
             ReplicaOrder::ConfirmPrimary { id, limit } => {
@@ -138,8 +143,7 @@ impl Member {
         }
     }
 
-    /// Closes the replica: what is pending becomes durable, and the state is saved. The node's vote
-    /// stays open.
+    /// Closes the replica, after flushing its log and saving its state. The node's vote stays open.
     pub(crate) fn close(&self) -> Result<(), Error> {
         self.local.set_member(Weak::new());
         self.state_mismatch.close();
@@ -149,7 +153,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // ORDER: before the host unlocks the directory.
+        // ORDER: writes to the file must stop before the host unlocks the directory.
         self.state_mismatch.close();
     }
 }
@@ -171,6 +175,7 @@ fn open_host<S: ReplicatedState>(
     // slower tick saves idle CPU. The cost is that a record for which no caller waits is written
     // later.
     options.tick = Duration::from_millis(500);
+
     options.core.log.spare_segments = config.spare_segments();
     options.metrics = crate::group::metrics::of_replica(locked.identity().cluster);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
@@ -183,7 +188,7 @@ fn open_host<S: ReplicatedState>(
         services: requests.services(),
         connections: None,
     };
-    let host = crate::group::storage::archive::open_host(config, locked, parts)?;
+    let host = archive::open_host(config, locked, parts)?;
 
     let inbox = local.inbox.clone();
     host.replica().on_event(move |_| {
@@ -193,7 +198,7 @@ fn open_host<S: ReplicatedState>(
     Ok(host)
 }
 
-/// Passes the requests of a replica to the client of the voters in the node's core.
+/// The replica's [`ConfigStore`]. It passes each request to the node's core, which asks the voters.
 struct CoreAsConfigStore {
     instance: InstanceId,
     inbox: Inbox,

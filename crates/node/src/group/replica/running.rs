@@ -1,5 +1,6 @@
-//! The open files of a node, and the writes to them. They are replaced as a whole when the node
-//! gets another replica.
+//! An open replica together with its store, and the path of a write on the primary.
+//!
+//! A rebuild replaces both as a unit, so a caller never sees a new log with an old store.
 
 use std::future::Future;
 use std::path::Path;
@@ -7,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use outrigger_wal::Epoch;
+use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -52,6 +54,7 @@ impl<S: ReplicatedState> Running<S> {
         let commit_seconds =
             crate::group::metrics::commit_seconds(member.replica().metric_labels());
         super::state_mismatch::watch(&member, tasks);
+
         let state = OpenState::new(member.replica().clone(), Arc::clone(&store));
         let running = Arc::new(Self { state, member, store, commit_seconds });
         let service = Arc::downgrade(&running);
@@ -84,6 +87,7 @@ impl<S: ReplicatedState> Running<S> {
         deadline: Instant,
         execution: Execution,
     ) -> Attempt<S::Reply> {
+        // A replica that runs an older program could not apply the command.
         if required_version > 0 {
             match self.member.local.status.borrow().command_version {
                 Some(lowest) if lowest >= required_version => {}
@@ -104,6 +108,35 @@ impl<S: ReplicatedState> Running<S> {
         }
         attempt
     }
+
+    /// Writes a command that another node has forwarded.
+    async fn write_forwarded(
+        &self,
+        name: Option<WriteName>,
+        required_version: u32,
+        forwarding: Option<Forwarding>,
+        command: &[u8],
+    ) -> NodeResponse {
+        let deadline = Instant::now() + self.member.local.config.write_timeout;
+        let Some(epoch) = self.serving_epoch() else {
+            return NodeResponse::NotWritten("the primary does not serve".to_owned());
+        };
+
+        // The sender retries the write once it sees a later epoch, so accepting it now could apply
+        // the command twice.
+        if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
+            return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
+        }
+        let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
+            return NodeResponse::Overloaded;
+        };
+
+        let forwarded = forwarding.map(|forwarding| forwarding.reply);
+        let command = Write { command, name, forwarded };
+        let attempt =
+            self.write(epoch, command, required_version, deadline, Execution::Background).await;
+        response_of(attempt)
+    }
 }
 
 impl<S: ReplicatedState> NodeService for Running<S> {
@@ -114,44 +147,33 @@ impl<S: ReplicatedState> NodeService for Running<S> {
         forwarding: Option<Forwarding>,
         command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + self.member.local.config.write_timeout;
-            let Some(epoch) = self.serving_epoch() else {
-                return NodeResponse::NotWritten("the primary does not serve".to_owned());
-            };
-            if forwarding.is_some_and(|forwarding| forwarding.last_epoch < epoch.number) {
-                return NodeResponse::NotWritten("the primary has begun a new epoch".to_owned());
-            }
-            let Ok(_permit) = self.member.local.write_permits.try_acquire() else {
-                return NodeResponse::Overloaded;
-            };
+        Box::pin(
+            async move { self.write_forwarded(name, required_version, forwarding, &command).await },
+        )
+    }
+}
 
-            let forwarded = forwarding.map(|forwarding| forwarding.reply);
-            let command = Write { command: &command, name, forwarded };
-            match self
-                .write(epoch, command, required_version, deadline, Execution::Background)
-                .await
-            {
-                Attempt::Replied(reply, token) => match encode_message(&reply) {
-                    Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
-                        NodeResponse::Written(reply.into(), token.into())
-                    }
-                    Ok(reply) => NodeResponse::ReplyLost(format!(
-                        "its reply has {} bytes, so only the primary can return it",
-                        reply.len()
-                    )),
-                    Err(error) => NodeResponse::ReplyLost(error.to_string()),
-                },
-                Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
-                Attempt::Overloaded => NodeResponse::Overloaded,
-                Attempt::SessionEnded => NodeResponse::SessionEnded,
-                Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
-                Attempt::OlderReplica { required, lowest } => {
-                    NodeResponse::OlderReplica { required, lowest }
-                }
-                Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
-                Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
+/// Converts the outcome of a forwarded write into the response for its sender.
+fn response_of<R: Serialize>(attempt: Attempt<R>) -> NodeResponse {
+    match attempt {
+        Attempt::Replied(reply, token) => match encode_message(&reply) {
+            Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
+                NodeResponse::Written(reply.into(), token.into())
             }
-        })
+            Ok(reply) => NodeResponse::ReplyLost(format!(
+                "its reply has {} bytes, so only the primary can return it",
+                reply.len()
+            )),
+            Err(error) => NodeResponse::ReplyLost(error.to_string()),
+        },
+        Attempt::ReplyLost(reason) => NodeResponse::ReplyLost(reason),
+        Attempt::Overloaded => NodeResponse::Overloaded,
+        Attempt::SessionEnded => NodeResponse::SessionEnded,
+        Attempt::InvalidCommand(reason) => NodeResponse::Refused(reason),
+        Attempt::OlderReplica { required, lowest } => {
+            NodeResponse::OlderReplica { required, lowest }
+        }
+        Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
+        Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
     }
 }

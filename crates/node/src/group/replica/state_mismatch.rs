@@ -1,10 +1,16 @@
-//! The tasks that begin a comparison of the states on the primary, and tell the core of its result.
-//! They end with their replica.
+//! Detects state mismatches by comparing the fingerprints of the replicas.
+//!
+//! 1. The primary starts a round by logging a mark.
+//! 2. Each replica fingerprints its state when it applies the mark.
+//! 3. The primary announces its own fingerprint.
+//! 4. Each node records whether its fingerprint differs, and notifies its core.
+//!
+//! The tasks of this module stop when their replica closes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_replica::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
+use outrigger_replica::{AnnouncedFingerprint, Fingerprint, FingerprintRound, Replica};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -22,28 +28,42 @@ const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 const BUSY_LIMIT: Duration = Duration::from_secs(600);
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Starts the tasks that lead the rounds and record their results.
 pub(crate) fn watch(member: &Arc<Member>, tasks: &Handle) {
+    spawn_recorder(member, tasks);
+    spawn_leader(member, tasks);
+}
+
+/// Records the progress of each round, and notifies the core.
+fn spawn_recorder(member: &Member, tasks: &Handle) {
     let inbox = member.local.inbox.clone();
     let build = member.local.build;
-    let state_mismatch = Arc::clone(&member.state_mismatch);
+    let file = Arc::clone(&member.state_mismatch);
     let mut rounds = member.replica().fingerprint_rounds();
+
     tasks.spawn(async move {
         while rounds.changed().await.is_ok() {
             let round = rounds.borrow_and_update().clone();
-            let state_mismatch = Arc::clone(&state_mismatch);
-            let record = move || {
+            let file = Arc::clone(&file);
+
+            // Both hashing the executable and saving the findings may wait for the disk.
+            let recorded = spawn_blocking(move || {
                 let build = build.value();
-                state_mismatch.update(|findings| findings.on_round(round, build));
-            };
-            if spawn_blocking(record).await.is_ok() {
+                file.update(|findings| findings.on_round(round, build));
+            });
+            if recorded.await.is_ok() {
                 inbox.send(Input::ReplicaChanged);
             }
         }
     });
+}
 
+/// Leads a round whenever one is due and this node is the primary.
+fn spawn_leader(member: &Arc<Member>, tasks: &Handle) {
     let mut due = member.replica().fingerprints_due();
     let mut rounds = member.replica().fingerprint_rounds();
     let member = Arc::downgrade(member);
+
     tasks.spawn(async move {
         while due.changed().await.is_ok() {
             if let Some(cost) = lead_round(&member, &mut rounds).await {
@@ -58,35 +78,44 @@ async fn lead_round(
     member: &Weak<Member>,
     rounds: &mut watch::Receiver<FingerprintRound>,
 ) -> Option<Duration> {
-    let replica = || Some(member.upgrade()?.replica().clone());
-    let is_alone = replica()?.status().config?.replicas.len() < 2;
+    // A lone replica has nothing to compare with, and needs a round only to clear an old mismatch.
+    let is_alone = replica_of(member)?.status().config?.replicas.len() < 2;
     if is_alone && member.upgrade()?.state_mismatch.findings().differs_at.is_none() {
         return None;
     }
 
-    let is_over = |round: &FingerprintRound| round.own != Fingerprint::Running;
     rounds.wait_for(is_over).await.ok()?;
 
-    // During a snapshot, a state in memory is hashed without a clone, and writes would wait for
-    // that. If the store is busy all the time, they have to.
-    let is_busy = || Some(member.upgrade()?.is_store_busy());
-    let idle = async {
-        while is_busy() == Some(true) {
-            sleep(BUSY_INTERVAL).await;
-        }
-    };
-    timeout(BUSY_LIMIT, idle).await.ok();
-    let at = replica()?.request_fingerprints().ok()?;
+    // During a snapshot, a state in memory is hashed without a clone, which blocks writes. The
+    // round therefore waits for an idle store, but not forever.
+    timeout(BUSY_LIMIT, wait_until_idle(member)).await.ok();
+    let at = replica_of(member)?.request_fingerprints().ok()?;
 
-    // Waiting for the commit would keep the replica of a dropped node open. So this waits for the
-    // round itself, and gives up in the end, because the mark is lost if the primary changes.
+    // Waiting for the mark to commit would keep the replica of a dropped node open, so this waits
+    // for the round instead. It needs a timeout, because a failover may lose the mark.
     timeout(BEGIN_LIMIT, rounds.wait_for(|round| round.at >= at)).await.ok()?.ok()?;
     let round = rounds.wait_for(is_over).await.ok()?.clone();
 
     if let Some(value) = round.own.value() {
         let build = member.upgrade()?.local.build;
         let build = spawn_blocking(move || build.value()).await.ok()?;
-        replica()?.announce_fingerprint(round.at, AnnouncedFingerprint { value, build }).ok()?;
+        replica_of(member)?
+            .announce_fingerprint(round.at, AnnouncedFingerprint { value, build })
+            .ok()?;
     }
     Some(round.cost)
+}
+
+async fn wait_until_idle(member: &Weak<Member>) {
+    while member.upgrade().is_some_and(|member| member.is_store_busy()) {
+        sleep(BUSY_INTERVAL).await;
+    }
+}
+
+fn replica_of(member: &Weak<Member>) -> Option<Replica> {
+    Some(member.upgrade()?.replica().clone())
+}
+
+fn is_over(round: &FingerprintRound) -> bool {
+    round.own != Fingerprint::Running
 }

@@ -1,4 +1,5 @@
-//! What comparisons have found about a node's state, and the file that keeps it over a restart.
+//! The results of fingerprint comparisons, and the file that preserves a state mismatch across a
+//! restart.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::state_machine::STATE_MISMATCH_FILE;
 
-/// The word before the LSN in the file, if a majority has another state.
+/// Precedes the LSN in the file if a majority has a different state.
 const OUTVOTED: &str = "outvoted ";
 
 pub(crate) struct StateMismatchFile {
@@ -22,7 +23,8 @@ pub(crate) struct StateMismatchFile {
 impl StateMismatchFile {
     pub(crate) fn open(store_dir: &Path) -> Self {
         let path = store_dir.join(STATE_MISMATCH_FILE);
-        // The file exists only after a state mismatch, which the next comparison would find again.
+
+        // A read error counts as no mismatch, because the next comparison would find it again.
         let findings = std::fs::read_to_string(&path).map(|text| Findings::parse(&text));
         Self { path: Mutex::new(Some(path)), findings: Mutex::new(findings.unwrap_or_default()) }
     }
@@ -31,7 +33,7 @@ impl StateMismatchFile {
         self.findings.lock().clone()
     }
 
-    /// Changes the findings, which may wait for the disk.
+    /// Changes the findings and saves them. This may block on the disk.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Findings)) {
         let path = self.path.lock();
         let Some(path) = &*path else { return };
@@ -66,11 +68,11 @@ pub(crate) struct Findings {
     pub(crate) round: FingerprintRound,
     /// The build of this program, once it has taken part in a round.
     pub(crate) build: u64,
-    /// Where the last complete round has found a difference from the primary's state.
+    /// The LSN at which the last complete round found a mismatch with the primary's state.
     pub(crate) differs_at: Option<Lsn>,
-    /// Whether a majority has another state there. No later round changes that.
+    /// Whether a majority has a different state at `differs_at`. No later round clears this.
     is_outvoted: bool,
-    /// The latest round in which a majority had this state, whatever the primary had.
+    /// The latest round in which a majority agreed with this state, even if the primary did not.
     upheld_at: Option<Lsn>,
 }
 
@@ -99,11 +101,13 @@ impl Findings {
         self.is_outvoted = true;
     }
 
+    /// Updates `differs_at` from the latest round and the latest verdict of a majority.
     fn judge(&mut self) {
         if self.is_outvoted {
             return;
         }
 
+        // Different builds may compute different fingerprints for the same state.
         if let Some(own) = self.round.own.value()
             && let Some(announced) = self.round.announced
             && announced.build == self.build
@@ -111,16 +115,18 @@ impl Findings {
             self.differs_at = (own != announced.value).then_some(self.round.at);
         }
 
-        // A majority also settles an earlier difference, which a primary of another build cannot.
+        // Agreement with a majority clears an earlier mismatch, even if the primary runs another
+        // build.
         self.differs_at.take_if(|at| Some(*at) <= self.upheld_at);
     }
 
-    /// Returns where the state was found to differ from a majority's. It must not be used again.
+    /// Returns the LSN at which a majority outvoted this state. Such a state must not be used
+    /// again.
     pub(crate) fn outvoted_at(&self) -> Option<Lsn> {
         self.differs_at.filter(|_| self.is_outvoted)
     }
 
-    /// Returns the contents of the file, if there has to be one.
+    /// Returns the contents of the file, or `None` if there is no mismatch to record.
     pub(crate) fn text(&self) -> Option<String> {
         let prefix = if self.is_outvoted { OUTVOTED } else { "" };
         self.differs_at.map(|at| format!("{prefix}{}\n", at.0))

@@ -1,7 +1,7 @@
-//! The archive of a group, and the restore of a new group from one.
+//! Archives the log of a group, and restores a new group from an archive.
 //!
-//! Only the first peer restores, and only when it bootstraps the group. It is the first primary,
-//! and the others get a base backup from it.
+//! Only the first peer restores, and only during bootstrap. It becomes the first primary, and the
+//! other nodes get a base backup from it.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use outrigger_archive::{
     Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
 };
 use outrigger_replica::{DataPart, Identity};
-use outrigger_wal::disk::{move_to, remove_all};
+use outrigger_wal::disk::{DiskError, move_to, remove_all};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,93 +27,109 @@ use crate::state_machine::ReplicatedState;
 /// Returns the archive that a node writes, with its options.
 pub(crate) fn open(config: &NodeConfig) -> Result<Option<(Archive, ArchiveOptions)>, Error> {
     let Some(url) = config.archive.clone() else { return Ok(None) };
+
+    // A restored group is a new group, and must not write into the archive of the old one.
     if config.restore.as_ref().is_some_and(|restore| restore.from == url) {
         return Err(ArchiveError::Foreign.into());
     }
+
     let options = archive_options(
         config.archive_interval,
         config.archive_keep,
         config.archive_keep_snapshots,
     );
     options.check()?;
-    Ok(Some((
-        Archive::open(&Location { url, key_file: config.archive_key_file.clone() })?,
-        options,
-    )))
+
+    let archive = Archive::open(&Location { url, key_file: config.archive_key_file.clone() })?;
+    Ok(Some((archive, options)))
 }
 
-/// Reads the first state of a new group from its archive, if it has one. An interrupted call
-/// resumes.
+/// Downloads the initial state of a new group, if `restore` is set. After an interruption, the next
+/// call resumes the download.
 pub(crate) fn stage(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
     let dir = &config.data_dir;
     let staging = bootstrap_dir(dir);
-    let unusable = |cause: &str, advice| Err(Error::path(dir, cause.to_owned(), advice));
-    let Restore { from, to, key_file } = match config.restore.clone() {
-        None if staging.exists() => {
+
+    let Some(Restore { from, to, key_file }) = config.restore.clone() else {
+        // Bootstrapping an empty group now would hide that the intended state is missing.
+        if staging.exists() {
             let advice = "give the option `restore` or `import` again, or remove the directory";
-            return unusable("holds an unfinished restore or import", advice);
+            return Err(Error::path(dir, "holds an unfinished restore or import", advice));
         }
-        None => return Ok(()),
-        Some(_) if super::import::staging(dir).exists() => {
-            let advice = "give the option `import` again, or remove the directory";
-            return unusable("holds an unfinished import", advice);
-        }
-        Some(_) if !DataPart::store(dir).is_vacant() => {
-            let advice = "a restore overwrites nothing, so choose an empty directory";
-            return unusable("has a store from a start without `restore`", advice);
-        }
-        Some(restore) => restore,
+        return Ok(());
     };
+    check_can_restore(dir)?;
+
     let archive = Archive::open(&Location { url: from, key_file })?;
     let plan = Inventory::read(&archive)?.plan(&to)?;
     let [shard] = plan.shards.as_slice() else {
         let cause = "the archive has several shards, so only a cluster can be restored from it";
         return Err(ArchiveError::NotRestorable(cause.to_owned()).into());
     };
+
     tracing::info!(time = %plan.time, bytes = shard.bytes(), "restoring from the archive");
     Ok(restore::stage(&archive, shard, &staging, &**open_store, &[], &mut |_| {})?)
 }
 
-/// Creates the replica of an initial member from what [`stage`] has read. Returns `false` if the
+/// Refuses a directory that already holds a state from another source.
+fn check_can_restore(dir: &Path) -> Result<(), Error> {
+    if super::import::staging(dir).exists() {
+        let advice = "give the option `import` again, or remove the directory";
+        return Err(Error::path(dir, "holds an unfinished import", advice));
+    }
+    if !DataPart::store(dir).is_vacant() {
+        let advice = "a restore overwrites nothing, so choose an empty directory";
+        return Err(Error::path(dir, "has a store from a start without `restore`", advice));
+    }
+    Ok(())
+}
+
+/// Creates the replica of the first primary from what [`stage`] has read. Returns `false` if the
 /// group begins with the empty state. The call can be repeated after a crash.
 pub(crate) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
     let staging = bootstrap_dir(dir);
-    let failed = |cause| Error::file("cannot be moved", &staging, std::io::Error::other(cause));
+
+    // After a crash, the state may already have been moved.
     if is_staged(&staging) {
         move_to(&staging.join(STAGING_DIR), &staging.with_file_name(STAGING_DIR))
-            .map_err(failed)?;
+            .map_err(|cause| move_error(&staging, cause))?;
     }
     if !is_staged(dir) {
         return Ok(false);
     }
-    remove_all(&staging).map_err(failed)?;
+
+    remove_all(&staging).map_err(|cause| move_error(&staging, cause))?;
     create_replica(dir, identity)?;
     Ok(true)
 }
 
-/// A state in the archive of another group.
+fn move_error(staging: &Path, cause: DiskError) -> Error {
+    Error::file("cannot be moved", staging, std::io::Error::other(cause))
+}
+
+/// The archived state of another group, from which a new group starts.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Restore {
     /// The URL of the archive.
     pub from: String,
-    /// Default `"latest"`.
+    /// The point to restore to. Default `"latest"`.
     #[serde(default)]
     pub to: Target,
-    /// The file with its key. Default: none.
+    /// The file with the archive's encryption key. Default: none.
     pub key_file: Option<PathBuf>,
 }
 
 impl Restore {
-    /// Names a state in the archive at this location.
+    /// Selects the state at `to` in the archive at this location.
     #[must_use]
     pub fn new(Location { url, key_file }: Location, to: Target) -> Self {
         Self { from: url, to, key_file }
     }
 }
 
-/// Returns what the initial members compare to be sure that they name the same first state.
+/// Returns a hash of `restore`, with which the peers check that they agree on the initial state.
 pub(crate) fn restore_hash(config: &NodeConfig) -> Option<u64> {
     let Restore { from, to, .. } = config.restore.as_ref()?;
     Some(xxh3_64(format!("{from} {to}").as_bytes()))
@@ -127,6 +143,7 @@ pub(crate) fn open_host(
 ) -> Result<ReplicaHost, Error> {
     let archive = open(config)?;
     parts.options.is_archived = archive.is_some();
+
     let host = locked.open(parts)?;
     if let Some((archive, options)) = archive {
         host.start_archiver(archive, options, outrigger_archive::Claimant::Replica)?;
@@ -136,7 +153,8 @@ pub(crate) fn open_host(
 
 /// Returns why this node cannot archive at present.
 pub(crate) fn trouble(local: &LocalNode) -> Option<String> {
-    let failure = local.member()?.host.archiver()?.status().failure.filter(|it| !it.is_over)?;
+    let failure =
+        local.member()?.host.archiver()?.status().failure.filter(|failure| !failure.is_over)?;
     Some(format!("its archive has been failing since {}: {}", failure.since, failure.cause))
 }
 
@@ -151,17 +169,20 @@ impl<S: ReplicatedState> Node<S> {
         holds_data.then(|| archiver.status())
     }
 
-    /// Names the present state in the archive, and returns when it can be restored.
+    /// Creates a named restore point at the current state, and returns once it can be restored.
     ///
     /// # Errors
-    /// This node is not the primary, the name is taken, or the archive lags for longer than a write
-    /// may take.
+    /// This node is not the primary or has no archive, the name is taken, or the archive does not
+    /// catch up within [`NodeConfig::write_timeout`].
     pub async fn create_restore_point(&self, name: impl Into<String>) -> Result<(), Error> {
-        let archiver = self.shared.local.member().and_then(|it| it.host.archiver());
-        let archiver =
-            archiver.ok_or_else(|| ArchiveError::Config("the node has no archive".to_owned()))?;
-        let (name, max_wait) = (name.into(), self.shared.local.config.write_timeout);
-        Ok(outrigger_archive::detached(move || archiver.create_restore_point(&name, max_wait))
-            .await?)
+        let local = &self.shared.local;
+        let Some(archiver) = local.member().and_then(|member| member.host.archiver()) else {
+            return Err(ArchiveError::Config("the node has no archive".to_owned()).into());
+        };
+
+        let name = name.into();
+        let max_wait = local.config.write_timeout;
+        outrigger_archive::detached(move || archiver.create_restore_point(&name, max_wait)).await?;
+        Ok(())
     }
 }

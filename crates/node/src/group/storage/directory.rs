@@ -1,9 +1,10 @@
-//! The directory of a node: its vote, and the creation of its replica.
+//! The data directory of a node: opening it, and creating its vote and its replica.
 //!
-//! The vote is what makes a node part of a group, so it is created first, and a replica that is
-//! missing after a crash is created at the next start. It lives in `vote/` with a lock of its own,
-//! which the node holds for as long as it is open. The lock of the directory itself belongs to the
-//! replica, and passes to a rebuild and back.
+//! The vote is what makes a node part of a group, so it is created first. If a crash leaves a vote
+//! without a replica, the next start creates the replica.
+//!
+//! There are two locks. The node holds the lock of `vote/` for as long as it is open. The lock of
+//! the data directory itself is held by the replica, or by a rebuild while the replica is closed.
 
 use std::path::{Path, PathBuf};
 
@@ -26,11 +27,11 @@ use crate::voter_host::{VoterHost, vote_slots};
 use crate::{data_dir, ownership, release};
 
 pub(crate) const VOTE_DIR: &str = "vote";
-/// The directory in which a restored first state waits for the bootstrap. Until then the node is
-/// empty, and may still join a group instead.
+/// The directory that holds an imported or restored state until the group is bootstrapped. Until
+/// then the node counts as empty, and may still join another group instead.
 const BOOTSTRAP_DIR: &str = "bootstrap";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
-/// A bootstrap names the id, so it has to survive a restart.
+/// The peers record this id during bootstrap, so it must survive a restart.
 const INSTANCE_FILE: &str = "instance";
 
 /// What a node finds in its directory.
@@ -43,41 +44,45 @@ pub(crate) struct NodeFiles {
     pub(crate) standing: Standing,
 }
 
-/// Locks the directory of a node, which is created if it is missing.
+/// Locks and reads the directory of a node, and creates it if it is missing.
 pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFiles, Error> {
-    let (dir, vote_dir) = (&config.data_dir, config.data_dir.join(VOTE_DIR));
+    let dir = &config.data_dir;
+    let vote_dir = dir.join(VOTE_DIR);
     data_dir::create_dir(dir)?;
+
     // ORDER: locking writes a file, so the names are checked first.
     if !vote_dir.exists() && !dir.join("control-0").exists() {
         check_names_are_free(dir)?;
     }
+
     let _replica_lock = DirLock::acquire(dir)?;
     release::check_release(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
     rebuild::settle_interrupted_rebuild(dir, OpenStore::clone(open_store))?;
-    let vote = match VoterFile::open(vote_slots(&vote_dir), Rules::all()) {
-        Ok(file) => Some(VoterHost::new(file)),
-        Err(outrigger_replica::ConfigError::VoterLost { .. }) => None,
-        Err(error) => {
-            return Err(Error::slots(dir, error, "move the directory away; the node joins again"));
-        }
-    };
-    let (instance, replica_group) = match read_identity(dir)? {
+
+    let vote = open_vote(dir)?;
+    let identity = read_identity(dir)?;
+    let instance = match identity {
         Some(Identity { segment_bytes, .. }) if segment_bytes != config.segment_bytes => {
             let cause =
                 format!("its log has other segments; set `segment_bytes` to {segment_bytes}");
             return Err(Error::config(dir, Error::NO_LINE, cause));
         }
-        Some(identity) => (identity.instance, Some(identity.cluster)),
+        Some(identity) => identity.instance,
         None => {
+            // Beside a vote, any data is left from the interrupted creation of the replica.
             if vote.is_none() {
                 check_empty(config, open_store)?;
             }
-            (first_instance(config)?, None)
+            first_instance(config)?
         }
     };
-    if let (Some(vote), Some(group)) = (&vote, replica_group)
+
+    // The generations may differ, because a forced recovery replaces the vote before the replica.
+    let replica_group = identity.map(|identity| identity.cluster);
+    if let Some(vote) = &vote
+        && let Some(group) = replica_group
         && !vote.acceptor().cluster().is_same_cluster(group)
     {
         return Err(Error::path(
@@ -93,6 +98,17 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         remove_standing(dir)?;
     }
     Ok(NodeFiles { lock, instance, replica_group, vote, standing })
+}
+
+/// Opens the vote of a node, or returns `None` if it has none.
+fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
+    match VoterFile::open(vote_slots(&dir.join(VOTE_DIR)), Rules::all()) {
+        Ok(file) => Ok(Some(VoterHost::new(file))),
+        Err(outrigger_replica::ConfigError::VoterLost { .. }) => Ok(None),
+        Err(error) => {
+            Err(Error::slots(dir, error, "move the directory away; the node joins again"))
+        }
+    }
 }
 
 /// Returns the path of [`BOOTSTRAP_DIR`], which is on the disk of the store.
@@ -127,7 +143,8 @@ pub(crate) fn save_standing(dir: &Path, standing: &Standing) -> Result<(), Error
     file.save(&body).map_err(|error| Error::at(dir, error))
 }
 
-/// Removes a standing that a new vote has voided. It would count again if that vote were lost.
+/// Removes a standing that a new vote has superseded, because it would take effect again if that
+/// vote were lost.
 fn remove_standing(dir: &Path) -> Result<(), Error> {
     standing_slots(dir).files().iter().try_for_each(|file| data_dir::remove_entry(file))
 }
@@ -140,40 +157,52 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
     }
 }
 
-/// Refuses a new directory in which somebody else uses a name whose contents a node replaces.
+/// Refuses a new directory that holds foreign data under a name that the node would overwrite.
 fn check_names_are_free(dir: &Path) -> Result<(), Error> {
-    // A start that failed early leaves its lock, which holds a process id.
-    let is_pid = |text: String| text.trim().bytes().all(|byte| byte.is_ascii_digit());
-    let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME)).is_ok_and(is_pid);
-    let mut names = ownership::ENTRIES.into_iter().chain(["store", "wal", BOOTSTRAP_DIR]);
-    let is_taken = |name: &&str| is_in_use(&dir.join(name)) && !(*name == LOCK_NAME && is_own_lock);
-    let Some(name) = names.find(is_taken) else {
-        return Ok(());
-    };
-    Err(Error::path(
-        dir,
-        format!("is not the directory of a node, and `{name}` in it has other data"),
-        "a node begins with an empty state, so choose an empty directory",
-    ))
+    // A start that failed early leaves its lock file, which holds only a process id.
+    let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME))
+        .is_ok_and(|text| text.trim().bytes().all(|byte| byte.is_ascii_digit()));
+
+    for name in ownership::ENTRIES.into_iter().chain(["store", "wal", BOOTSTRAP_DIR]) {
+        if is_in_use(&dir.join(name)) && !(name == LOCK_NAME && is_own_lock) {
+            return Err(Error::path(
+                dir,
+                format!("is not the directory of a node, and `{name}` in it has other data"),
+                "a node begins with an empty state, so choose an empty directory",
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn is_in_use(path: &Path) -> bool {
-    !DataPart::is_preparation(path)
-        && path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some())
+    if DataPart::is_preparation(path) {
+        return false;
+    }
+
+    match path.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        // A file, or a directory that cannot be listed, may hold anything.
+        Err(_) => path.exists(),
+    }
 }
 
-/// Refuses a directory that belongs to no group and holds data all the same. Its node would tell
-/// its peers that it is empty, and a rebuild would replace that data.
+/// Refuses a directory that holds data but belongs to no group. The node would report itself as
+/// empty to its peers, and a rebuild would then overwrite that data.
 fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error> {
-    let (dir, store) = (&config.data_dir, config.data_dir.join("store"));
-    // A restore puts its own store here, so the place has to stay free.
-    let has_state =
-        if config.bootstrap_terms().restore.is_some() && DataPart::store(dir).is_vacant() {
-            false
-        } else {
-            let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
-            opened.applied() > Lsn::ZERO
-        };
+    let dir = &config.data_dir;
+    let store = dir.join("store");
+
+    // Opening a store creates it, but a restore or an import needs its place to stay vacant.
+    let awaits_state =
+        config.bootstrap_terms().restore.is_some() && DataPart::store(dir).is_vacant();
+    let has_state = if awaits_state {
+        false
+    } else {
+        let opened = open_store(&store).map_err(|error| Error::at(store, error))?;
+        opened.applied() > Lsn::ZERO
+    };
+
     if has_state || is_in_use(&dir.join("wal")) {
         return Err(Error::path(
             dir,
@@ -188,12 +217,18 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
 fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
     let path = instance_file(&config.data_dir);
     let text = std::fs::read_to_string(&path).unwrap_or_default();
-    // Machines are often cloned from one on which the program has run. They differ in the address.
-    let own = text.trim_end().split_once(' ').filter(|(_, address)| *address == config.address);
-    if let Some(instance) = own.and_then(|(instance, _)| instance.parse().ok()) {
+
+    // A machine may be cloned after the program has run on it. The clone has a different address,
+    // and must not inherit the id.
+    if let Some((instance, address)) = text.trim_end().split_once(' ')
+        && address == config.address
+        && let Ok(instance) = instance.parse()
+    {
         return Ok(instance);
     }
-    let (instance, new) = (InstanceId(data_dir::random()?), path.with_extension("new"));
+
+    let instance = InstanceId(data_dir::random()?);
+    let new = path.with_extension("new");
     write_private(&new, format!("{instance} {}\n", config.address))
         .and_then(|()| replace(&new, &path).map_err(std::io::Error::other))
         .map_err(|cause| Error::file("cannot be written", &path, cause))?;
@@ -204,7 +239,8 @@ fn instance_file(dir: &Path) -> PathBuf {
     dir.join(VOTE_DIR).join(INSTANCE_FILE)
 }
 
-/// Creates the vote of a node. A node that has one is refused, unless it is of an earlier generation.
+/// Creates the vote of a node. This fails if a vote exists, unless that vote belongs to an earlier
+/// generation.
 ///
 /// # Durability
 /// The vote is durable when this returns.
@@ -217,7 +253,7 @@ pub(crate) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
 
 /// Removes a closed vote. The node then counts only after a primary has accepted a new one.
 pub(crate) fn discard_vote(dir: &Path) -> Result<(), Error> {
-    vote_slots(&dir.join(VOTE_DIR)).files().iter().try_for_each(|it| data_dir::remove_entry(it))
+    vote_slots(&dir.join(VOTE_DIR)).files().iter().try_for_each(|file| data_dir::remove_entry(file))
 }
 
 /// Creates the replica of a node that has a vote, unless it exists.
@@ -228,22 +264,34 @@ pub(crate) fn create_replica(
 ) -> Result<(), Error> {
     let dir = &config.data_dir;
     if read_identity(dir)?.is_none() {
-        let identity = identity(config, vote.cluster(), instance);
-        let is_first_node = vote.accepted().config.primary == instance;
-        let has_first_state = is_first_node
-            && (super::import::create_replica(dir, identity)?
-                || super::archive::create_restored_replica(dir, identity)?);
-        if !has_first_state {
-            // An empty primary would hide that the state was lost with the disk of the store.
-            if is_first_node && config.bootstrap_terms().restore.is_some() {
-                let advice = "empty the directories of all nodes, and start them again";
-                return Err(Error::path(dir, "has lost its restored or imported state", advice));
-            }
-            Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
-        }
+        init_replica(config, instance, vote)?;
     }
+
     // A later replica in this directory would be empty, so it must not get the same id.
     data_dir::remove_entry(&instance_file(dir))
+}
+
+fn init_replica(config: &NodeConfig, instance: InstanceId, vote: &Acceptor) -> Result<(), Error> {
+    let dir = &config.data_dir;
+    let identity = identity(config, vote.cluster(), instance);
+
+    // Only the first primary has an imported or restored state. The other nodes fetch it later.
+    if vote.accepted().config.primary == instance {
+        if super::import::create_replica(dir, identity)?
+            || super::archive::create_restored_replica(dir, identity)?
+        {
+            return Ok(());
+        }
+
+        // An empty primary would hide that the state was lost with the disk of the store.
+        if config.bootstrap_terms().restore.is_some() {
+            let advice = "empty the directories of all nodes, and start them again";
+            return Err(Error::path(dir, "has lost its restored or imported state", advice));
+        }
+    }
+
+    Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
+    Ok(())
 }
 
 pub(crate) const fn identity(
@@ -270,7 +318,8 @@ mod tests {
     /// Returns a new vote, and a request that it has to save.
     fn new_vote(dir: &Path) -> (VoterHost, VoterRequest) {
         fs::create_dir(dir.join(VOTE_DIR)).unwrap();
-        let (cluster, from) = (ClusterId(1), first(1).config.primary);
+        let cluster = ClusterId(1);
+        let from = first(1).config.primary;
         let voter = first_voter(from);
         let vote = create_vote(dir, Acceptor::create(cluster, voter, first(1)).unwrap()).unwrap();
         let request = PaxosRequest::Prepare { epoch: Epoch { number: 1, nonce: 1 } };
@@ -279,7 +328,8 @@ mod tests {
 
     #[test]
     fn a_vote_that_cannot_be_saved_logs_that_once_and_answers_nobody() {
-        let (dir, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let log = tempfile::NamedTempFile::new().unwrap();
         let (mut vote, request) = new_vote(dir.path());
         fs::remove_dir_all(dir.path().join(VOTE_DIR)).unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap()));

@@ -1,7 +1,7 @@
-//! The bootstrap of a group from existing data.
+//! Bootstraps a group from existing data.
 //!
-//! As with a restore, only the first peer reads the data, and the others fetch the state from it.
-//! It works on a copy, so the original stays as it is whatever happens.
+//! As with a restore, only the first peer reads the data, and the other nodes fetch the state from
+//! it. The import works on a copy, so the original is never modified.
 
 use std::path::{Path, PathBuf};
 
@@ -17,13 +17,13 @@ use crate::state_machine::ReplicatedState;
 /// The LSN of an imported state.
 const START: Lsn = seeded_log_start(Lsn::ZERO);
 
-/// Returns the directory of the copy. It outlives the store in it, to show after a crash that the
-/// log has to begin at [`START`].
+/// Returns the directory that holds the copy. It remains after the store has been moved out of it,
+/// so that a node that crashes then still knows that its log must begin at [`START`].
 pub(crate) fn staging(dir: &Path) -> PathBuf {
     bootstrap_dir(dir).join("import")
 }
 
-/// Copies the first state of a new group. An interrupted call begins again.
+/// Copies the initial state of a new group. After an interruption, the next call starts over.
 pub(crate) fn stage<S: ReplicatedState>(
     from: &Path,
     dir: &Path,
@@ -33,22 +33,28 @@ pub(crate) fn stage<S: ReplicatedState>(
         let advice = "an import overwrites nothing, so choose an empty directory";
         return Err(Error::path(dir, "has a store from a start without `import`", advice));
     }
+
     remove_all(&staging(dir)).map_err(disk_error)?;
     S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
         Error::path(from, format_args!("cannot be imported: {error}"), "").with_source(error)
     })
 }
 
-/// Creates the replica of an initial member from what [`stage`] has copied. Returns `false` if
+/// Creates the replica of the first primary from what [`stage`] has copied. Returns `false` if
 /// there is no import. The call can be repeated after a crash.
 pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
     if !staging(dir).exists() {
         return Ok(false);
     }
-    let (_lock, store) = (DirLock::acquire(dir)?, staging(dir).join("store"));
+
+    let _lock = DirLock::acquire(dir)?;
+
+    // After a crash, the store may already have been moved.
+    let store = staging(dir).join("store");
     if store.exists() {
         DataPart::store(dir).move_in(&store).map_err(disk_error)?;
     }
+
     create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
         .map_err(|error| replica_error(dir, error))?;
     remove_all(&bootstrap_dir(dir)).map_err(disk_error)?;

@@ -1,4 +1,4 @@
-//! What `archive` does for a node that is built without the feature `archive`.
+//! Replaces the `archive` module when the crate is built without the feature `archive`.
 
 use std::path::Path;
 
@@ -36,7 +36,8 @@ pub(crate) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, E
     refuse_restore(dir).map(|()| false)
 }
 
-/// A group that was bootstrapped without the restored state would hide that it is missing.
+/// Refuses a directory with an unfinished restore or import, because bootstrapping an empty group
+/// would hide that the intended state is missing.
 fn refuse_restore(dir: &Path) -> Result<(), Error> {
     if bootstrap_dir(dir).exists() || DataPart::store(dir).work_dir().join(RESTORED_DIR).exists() {
         let advice =
