@@ -1,8 +1,8 @@
 //! Administration of a group by a process that is not one of its nodes.
 //!
-//! Every node reports its own state. A report never changes anything, and each change can be
-//! repeated. A change goes to the node that gave a report, by its group and instance, so it cannot
-//! reach another one that has the same address by then.
+//! Every node reports its own state. Asking for a report changes nothing, and every change is safe
+//! to retry. A change is addressed to the group and instance in a report, so it cannot reach a
+//! different node that has since taken over the address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,13 +23,13 @@ use crate::node_core::{MemberChange, NewGeneration, target};
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 impl NodeReport {
-    /// Returns the id of its group; `None` if the node is empty.
+    /// Returns the id of the node's group, or `None` if the node is empty.
     #[must_use]
     pub fn group(&self) -> Option<ClusterId> {
         self.group.map(ClusterId)
     }
 
-    /// Returns whether both nodes belong to one group, in whichever generations.
+    /// Returns whether both nodes belong to the same group, even if their generations differ.
     #[must_use]
     pub fn is_same_group(&self, other: &Self) -> bool {
         self.group().zip(other.group()).is_some_and(|(own, its)| own.is_same_cluster(its))
@@ -44,23 +44,23 @@ impl NodeReport {
 /// The reports of all nodes of a group.
 #[derive(Clone, Debug)]
 pub struct GroupState {
-    /// Each node by its address: its report, or why it gave none. A node of another group is here
-    /// too, if it was asked or has the address of a member.
+    /// The report of each node by address, or the reason why there is none. This includes a node of
+    /// another group if the caller listed it, or if it answers at the address of a member.
     pub nodes: BTreeMap<String, Result<NodeReport, String>>,
-    /// The group's report of the newest epoch, of its primary if that answers.
+    /// The report with the newest epoch. It comes from the primary, if the primary answers.
     pub newest: NodeReport,
     tls: Option<Tls>,
 }
 
 impl GroupState {
-    /// Asks these nodes, and then the other members of their group. If they belong to several
-    /// groups, it is the one to which most of them belong.
+    /// Collects reports from `peers`, and then from the other members of their group. If the peers
+    /// belong to several groups, the group with the most peers is chosen.
     ///
     /// # Errors
     /// None of these nodes answers.
     pub async fn read(peers: &[String], tls: Option<&Tls>) -> Result<Self, Error> {
         let mut nodes = reports(tls, peers.to_vec()).await;
-        let Some(mut known) = representative(&nodes) else {
+        let Some(known) = representative(&nodes) else {
             let causes = nodes.into_values().filter_map(Result::err);
             return Err(Error::peer(
                 peers.join(","),
@@ -69,26 +69,10 @@ impl GroupState {
                 "give the nodes' own addresses with --peers, and --tls if they use it",
             ));
         };
-        // An empty node only names its peers, which may name further members.
-        for _ in 0..if known.group.is_some() { 1 } else { 2 } {
-            let others = known.members.iter().filter(|address| !nodes.contains_key(*address));
-            nodes.extend(reports(tls, others.cloned().collect()).await);
-            let of_group = nodes.values().flatten().filter(|node| node.is_same_group(&known));
-            let newest = match known.group {
-                Some(_) => of_group.max_by_key(|node| (node.group, node.recency())).cloned(),
-                None => representative(&nodes),
-            };
-            known = newest.unwrap_or(known);
-        }
-        // A node may have been asked under another name than the one by which its group knows it.
-        let rename = |(asked, report): (String, Result<NodeReport, String>)| match &report {
-            Ok(node) if node.group == known.group => (node.address.clone(), report),
-            _ => (asked, report),
-        };
-        let (answered, silent): (Vec<_>, Vec<_>) =
-            nodes.into_iter().map(rename).partition(|(_, report)| report.is_ok());
-        let silent = silent.into_iter().filter(|(address, _)| known.members.contains(address));
-        Ok(Self { nodes: silent.chain(answered).collect(), newest: known, tls: tls.cloned() })
+
+        let newest = discover_members(tls, &mut nodes, known).await;
+        let nodes = by_member_address(nodes, &newest);
+        Ok(Self { nodes, newest, tls: tls.cloned() })
     }
 
     /// Returns the reports of the nodes that belong to the group.
@@ -105,7 +89,7 @@ impl GroupState {
     /// Adds the new node at `address`, as [`Node::add_node`](crate::Node::add_node) does.
     ///
     /// # Errors
-    /// No primary answers, it refuses, or the time is over.
+    /// No primary answers, the primary refuses the change, or `limit` expires.
     pub async fn add_node(
         &self,
         address: String,
@@ -120,11 +104,15 @@ impl GroupState {
     /// # Errors
     /// As [`GroupState::add_node`], or the group has no member at this address.
     pub async fn remove_node(&self, address: String, limit: Duration) -> Result<(), Error> {
-        if let Some(mirror) = self.mirror_in_sync().filter(|_| self.primary() == Some(&address)) {
+        // The primary switches over first, and its successor then records the removal.
+        if self.primary() == Some(&address)
+            && let Some(mirror) = self.mirror_in_sync()
+        {
             self.switch_over(mirror, limit).await?;
             let state = Self::read(&self.newest.members, self.tls.as_ref()).await?;
             return state.change(MemberChange::Remove { address }, limit).await;
         }
+
         self.change(MemberChange::Remove { address }, limit).await
     }
 
@@ -138,8 +126,8 @@ impl GroupState {
     }
 
     /// Forces a recovery without the nodes in `lost`, as
-    /// [`Node::force_primary`](crate::Node::force_primary) does. `limit` is the time to wait for
-    /// it, after which it goes on without this call.
+    /// [`Node::force_primary`](crate::Node::force_primary) does. This call waits for at most
+    /// `limit`; the recovery itself continues after that.
     ///
     /// # Errors
     /// As that method, or no survivor answers.
@@ -149,8 +137,11 @@ impl GroupState {
         limit: Duration,
     ) -> Result<NewGeneration, Error> {
         self.check_unambiguous()?;
-        let survivor = self.reports().find(|it| it.group.is_some() && !lost.contains(&it.address));
+
+        let survivor =
+            self.reports().find(|node| node.group.is_some() && !lost.contains(&node.address));
         let mut node = survivor.ok_or_else(|| Error::refused("no survivor answers"))?.target();
+        // The survivor changes its generation during the request, and a retry must reach it.
         node.cluster = node.cluster.any_generation();
 
         let request = NodeRequest::ForcePrimary(force_request(lost)?);
@@ -165,26 +156,32 @@ impl GroupState {
         force_outcome(answer.unwrap_or_else(NodeResponse::InDoubt))
     }
 
-    /// Bootstraps a group, as [`Node::init`](crate::Node::init) does. `limit` is the time for
-    /// which the node may be unreachable; the nodes limit the time of the bootstrap themselves.
+    /// Bootstraps a group, as [`Node::init`](crate::Node::init) does. `limit` is how long the
+    /// contacted node may be unreachable. The nodes apply their own timeout to the bootstrap.
     ///
     /// # Errors
     /// A peer does not answer, is not empty, or has other settings.
     pub async fn init(&self, limit: Duration) -> Result<(), Error> {
         let empty = self.nodes.values().flatten().find(|node| node.group.is_none());
-        // The empty node may have lost its disk, and not know the rest of its group as peers.
-        if let (Some(empty), Some(group), 1..) = (empty, self.newest.group(), self.newest.epoch) {
+
+        // An empty node beside an established group may have lost its disk. If its own peers omit
+        // the rest of that group, it would bootstrap a second one.
+        if let Some(empty) = empty
+            && let Some(group) = self.newest.group()
+            && self.newest.epoch > 0
+        {
             return Err(Error::refused(format!(
                 "{} is empty, but {} belongs to group {group}, so no group was bootstrapped",
                 empty.address, self.newest.address
             )));
         }
+
         let node = empty.unwrap_or(&self.newest).target();
         outcome(&node, self.ask_until_answered(&node, &NodeRequest::Init, limit).await)
     }
 
-    /// Repeats a request for as long as the node has not been unreachable for `limit`. A node closes
-    /// its connections whenever its replica takes or leaves the port.
+    /// Retries a request until the node answers, or has been unreachable for `limit`. Retries are
+    /// normal here, because a node drops its connections whenever its replica opens or closes.
     async fn ask_until_answered(
         &self,
         node: &RpcTarget,
@@ -212,7 +209,7 @@ impl GroupState {
     /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails.
     ///
     /// # Errors
-    /// The node is no mirror of this group that is in sync, does not answer, or does not catch up.
+    /// The node is not an in-sync mirror of this group, does not answer, or does not catch up.
     pub async fn switch_over(&self, address: &str, limit: Duration) -> Result<(), Error> {
         execute(self.tls.as_ref(), &self.node_at(address)?, &NodeRequest::TakeOver, limit).await
     }
@@ -231,20 +228,25 @@ impl GroupState {
         execute(self.tls.as_ref(), &self.newest.target(), &NodeRequest::Change(change), limit).await
     }
 
-    /// Refuses a change if a node of another group answers at an address that this group does not
-    /// claim. Somebody has named that node, and may mean its group.
+    /// Refuses a change if a node of another group answers at an address that is not a member's.
+    /// Only the caller can have listed that address, so the change may be meant for that group.
     fn check_unambiguous(&self) -> Result<(), Error> {
-        let outside = self.nodes.iter().filter(|(at, _)| !self.newest.members.contains(at));
-        let mut groups = outside.filter_map(|(at, node)| Some((at, node.as_ref().ok()?.group()?)));
         let own = self.newest.group().unwrap_or_default();
-        match groups.find(|(_, group)| !group.is_same_cluster(own)) {
-            Some((address, group)) => Err(Error::refused(format!(
-                "{address} belongs to group {group}, and {} to another one; name the nodes of \
+
+        for (address, report) in &self.nodes {
+            if !self.newest.members.contains(address)
+                && let Ok(node) = report
+                && let Some(group) = node.group()
+                && !group.is_same_cluster(own)
+            {
+                return Err(Error::refused(format!(
+                    "{address} belongs to group {group}, and {} to another one; name the nodes of \
                      one group only",
-                self.newest.address
-            ))),
-            None => Ok(()),
+                    self.newest.address
+                )));
+            }
         }
+        Ok(())
     }
 }
 
@@ -257,19 +259,70 @@ async fn execute(
     outcome(node, ask_within(tls, node, request, limit).await)
 }
 
+/// Adds the reports of the members that `known` lists, and returns the group's newest report.
+async fn discover_members(
+    tls: Option<&Tls>,
+    nodes: &mut Reports,
+    mut known: NodeReport,
+) -> NodeReport {
+    // An empty node lists only its peers, so it takes a second round to reach their members.
+    let rounds = if known.group.is_some() { 1 } else { 2 };
+
+    for _ in 0..rounds {
+        let unasked = known.members.iter().filter(|address| !nodes.contains_key(*address));
+        let answers = reports(tls, unasked.cloned().collect()).await;
+        nodes.extend(answers);
+
+        let of_group = nodes.values().flatten().filter(|node| node.is_same_group(&known));
+        let newest = match known.group {
+            Some(_) => of_group.max_by_key(|node| (node.group, node.recency())).cloned(),
+            None => representative(nodes),
+        };
+        known = newest.unwrap_or(known);
+    }
+    known
+}
+
+/// Keys the reports by the addresses that the group uses, since the caller may have used aliases.
+fn by_member_address(nodes: Reports, newest: &NodeReport) -> Reports {
+    let mut keyed = Reports::new();
+    for (asked, report) in nodes {
+        match &report {
+            Ok(node) if node.group == newest.group => {
+                keyed.insert(node.address.clone(), report);
+            }
+            Ok(_) => {
+                keyed.insert(asked, report);
+            }
+            // The same member may have answered under an alias, and that report takes precedence.
+            Err(_) if newest.members.contains(&asked) => {
+                keyed.entry(asked).or_insert(report);
+            }
+            // A silent address outside the group has no bearing on the group's health.
+            Err(_) => {}
+        }
+    }
+    keyed
+}
+
 /// Returns the newest report of the group to which most of these nodes belong, in its latest
 /// generation.
 fn representative(nodes: &Reports) -> Option<NodeReport> {
-    let answers = || nodes.values().flatten();
-    let weight = |node: &&NodeReport| {
-        let companions = answers().filter(|other| other.group == node.group).count();
-        let claimed = node.members.iter().filter(|address| nodes.contains_key(*address)).count();
-        (node.group.is_some(), companions, claimed, node.role == NodeRole::Primary)
-    };
-    let largest = answers().max_by_key(weight)?.group();
+    let answers = nodes.values().flatten();
+    let largest = answers.clone().max_by_key(|node| weight(node, nodes))?.group();
 
-    // The nodes that an earlier generation has left behind may be more than the survivors.
-    let is_kin = |group: &ClusterId| largest.is_some_and(|it| it.is_same_cluster(*group));
-    let group = answers().filter_map(NodeReport::group).filter(is_kin).max().map(|it| it.0);
-    answers().filter(|node| node.group == group).max_by_key(|node| node.recency()).cloned()
+    // After a forced recovery, the nodes of the old generation may outnumber the survivors.
+    let latest = answers
+        .clone()
+        .filter_map(NodeReport::group)
+        .filter(|group| largest.is_some_and(|largest| largest.is_same_cluster(*group)))
+        .max();
+    answers.filter(|node| node.group() == latest).max_by_key(|node| node.recency()).cloned()
+}
+
+/// Ranks a node by how likely its group is the one that the caller means.
+fn weight(node: &NodeReport, nodes: &Reports) -> (bool, usize, usize, bool) {
+    let answering = nodes.values().flatten().filter(|other| other.group == node.group).count();
+    let asked = node.members.iter().filter(|address| nodes.contains_key(*address)).count();
+    (node.group.is_some(), answering, asked, node.role == NodeRole::Primary)
 }

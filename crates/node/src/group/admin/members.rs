@@ -13,29 +13,29 @@ use crate::handle::RETRY_INTERVAL;
 use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
 use crate::state_machine::ReplicatedState;
 
-/// How much longer a node waits for a change of the members than the primary does.
+/// How much longer than the primary a forwarding node waits for a membership change.
 const CHANGE_MARGIN: Duration = Duration::from_secs(2);
 
-/// One member of a group, as [`Node::members`] finds it.
+/// The status of one member of a group, as returned by [`Node::members`].
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// The address by which its group knows it.
+    /// The address by which the group knows the member.
     pub address: String,
-    /// Its role; `None` if it does not answer.
+    /// The member's role, or `None` if it does not answer.
     pub role: Option<NodeRole>,
-    /// Whether it does its full part in the group; `None` if it does not answer.
+    /// Whether the member is ready, or `None` if it does not answer.
     pub readiness: Option<Readiness>,
-    /// Whether it is in the recorded set and its log has caught up, so that it can take over;
-    /// `None` if that is unknown, because no primary answers.
+    /// Whether the member is in the in-sync set and has caught up, so that it can take over. `None`
+    /// if that is unknown because no primary answers.
     pub is_in_sync: Option<bool>,
-    /// How much less it has applied than the member that has applied most, in bytes of log space;
-    /// `None` if it holds no data or does not answer.
+    /// How far the member's applied position lags behind the most advanced member's, in bytes of
+    /// log space. `None` if it holds no data or does not answer.
     pub lag_bytes: Option<u64>,
-    /// The [`command_version`](crate::NodeConfig::command_version) that it has announced last, even
-    /// if it does not answer; `None` if it holds no data.
+    /// The [`command_version`](crate::NodeConfig::command_version) that the member last announced,
+    /// which is known even if it does not answer. `None` if it holds no data.
     pub command_version: Option<u32>,
-    /// Why it has failed, cannot write or is not up to date, or what it waits for.
+    /// Why the member has failed, cannot write or is out of date, or what it is waiting for.
     pub trouble: Option<String>,
 }
 
@@ -45,40 +45,46 @@ impl<S: ReplicatedState> Node<S> {
     /// empty node knows no members.
     pub async fn members(&self) -> Vec<MemberStatus> {
         let local = &self.shared.local;
-        let (members, group) = (local.members(), local.group().map(|group| group.0));
+        let members = local.members();
+        let group = local.group().map(|group| group.0);
+
+        // A node of another group may have taken over a member's address.
         let mut nodes = reports(local.tls(), members.clone()).await;
         nodes.retain(|_, node| node.as_ref().is_ok_and(|node| node.group == group));
+
         let newest = nodes.values().flatten().max_by_key(|node| node.recency());
         let applied = nodes.values().flatten().map(|node| node.applied).max().unwrap_or(0);
         let replicas = local.newest_value().map(|value| value.config.replicas).unwrap_or_default();
 
-        let status = |address: String| {
-            let at_address = replicas.iter().filter(|it| it.addresses.contains(&address));
+        let mut statuses = Vec::new();
+        for address in members {
+            let at_address = replicas.iter().filter(|replica| replica.addresses.contains(&address));
             let node = nodes.get(&address).and_then(|node| node.as_ref().ok());
-            let replica = newest.and_then(|newest| newest.replicas.get(&address));
-            MemberStatus {
+            let holds_data = newest.is_some_and(|newest| newest.replicas.contains_key(&address));
+
+            statuses.push(MemberStatus {
                 role: node.map(|node| node.role),
                 readiness: node.map(|node| node.readiness),
                 is_in_sync: newest.and_then(|newest| newest.is_in_sync(&address)),
-                lag_bytes: replica.and(node).map(|node| applied - node.applied),
+                lag_bytes: node.filter(|_| holds_data).map(|node| applied - node.applied),
                 command_version: at_address.map(|replica| replica.command_version).min(),
                 trouble: node.and_then(|node| node.trouble.clone().or(node.waiting.clone())),
                 address,
-            }
-        };
-        members.into_iter().map(status).collect()
+            });
+        }
+        statuses
     }
 
-    /// Adds a new node to the group: one that was started with an empty directory, and with nodes
-    /// of this group among its peers. It also turns a witness or a read replica into a replica, and
-    /// takes back a node that was named as lost.
+    /// Adds a node to the group. Start the new node first, with an empty directory and with a
+    /// member of this group among its peers. This call also turns a witness or a read replica into
+    /// a full replica, and readmits a node that a forced recovery declared lost.
     ///
-    /// This returns when the node is recorded, and [`Node::members`] shows how it catches up. Any
-    /// node accepts it; with TLS only the primary does, because the certificate of a host gives no
-    /// right to administer another node.
+    /// It returns once the change is recorded; use [`Node::members`] to watch the node catch up.
+    /// Without TLS, call it on any node. With TLS, call it on the primary, because a host's
+    /// certificate does not permit it to administer another node.
     ///
     /// # Errors
-    /// [`WriteError::NotWritten`] or [`WriteError::InDoubt`]. The call can be repeated after both.
+    /// [`WriteError::NotWritten`] or [`WriteError::InDoubt`]. It is safe to retry after either.
     ///
     /// # Cancel safety
     /// If the future is dropped, the change may be partly recorded. Repeating the call finishes it.
@@ -95,7 +101,7 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// As [`Node::add_node`]. The removal is refused if the group has no member at this
-    /// address, or if the other nodes could not go on.
+    /// address, or if the remaining nodes could not operate without it.
     ///
     /// # Cancel safety
     /// As [`Node::add_node`].
@@ -103,55 +109,61 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.change(MemberChange::Remove { address: address.into() }).await
     }
 
-    /// Makes the mirror at `address` the primary. Writes wait meanwhile, and none fails, except
-    /// those of a [`PrimaryGuard`](crate::PrimaryGuard), whose epoch ends. Any node accepts this;
-    /// with TLS only the primary and that mirror do.
+    /// Makes the mirror at `address` the primary. Writes wait during the switchover. Only those of
+    /// a [`PrimaryGuard`](crate::PrimaryGuard) fail, because its epoch ends. Without TLS, call this
+    /// on any node. With TLS, call it on the primary or on that mirror.
     ///
     /// # Errors
-    /// The node is no mirror that is in sync, does not answer, or does not catch up.
+    /// The node is not an in-sync mirror, does not answer, or does not catch up.
     ///
     /// # Cancel safety
     /// If the future is dropped, the switchover may or may not happen.
     pub async fn switch_over(&self, address: &str) -> Result<(), Error> {
         let local = &self.shared.local;
-        let (member, config) = local.member().zip(local.shard_config()).ok_or_else(no_replica)?;
-        let mirror = config.replicas.iter().find(|it| it.addresses.iter().any(|at| at == address));
-        let mirror = mirror
+        let member = local.member().ok_or_else(no_replica)?;
+        let config = local.shard_config().ok_or_else(no_replica)?;
+        let mirror = config
+            .replicas
+            .iter()
+            .find(|replica| replica.addresses.iter().any(|known| known == address))
             .ok_or_else(|| Error::refused(format!("the group has no replica at {address}")))?;
+
         let node =
             target(mirror.addresses.clone(), local.group().unwrap_or_default(), mirror.instance);
         if mirror.instance == local.instance {
             return outcome(&node, Ok(local.inbox.request(Request::TakeOver).await.into()));
         }
+
+        // With TLS, `TakeOver` needs an administrator's certificate, and `Succeed` the primary's.
         let request =
             if member.is_primary() { NodeRequest::Succeed } else { NodeRequest::TakeOver };
         outcome(&node, ask_within(local.tls(), &node, &request, local.config.write_timeout).await)
     }
 
-    /// Forces a recovery: starts the next generation of the group without the nodes at the
-    /// addresses in `lost`. Use it when a majority is lost for good. Any survivor accepts it, also
-    /// a witness.
+    /// Forces a recovery, which starts a new generation of the group without the nodes at the
+    /// addresses in `lost`. Use it when a majority is permanently lost. Call it on any survivor,
+    /// including a witness.
     ///
-    /// Every other member has to answer. The survivors close their replicas, and the one with the
-    /// best log becomes the primary. A write is lost only if every replica that has acknowledged it
-    /// is named as lost, or has lost its data.
+    /// Every member that is not in `lost` must answer. The survivors close their replicas, and the
+    /// one with the best log becomes the primary. A write is lost only if every replica that
+    /// acknowledged it is in `lost` or has lost its data.
     ///
-    /// The caller has to make sure that the named nodes are off. If they run all the same, they may
-    /// go on answering writes, which the new generation never sees. They stand down as soon as they
-    /// reach a survivor, and return only by [`Node::add_node`].
+    /// You must make sure that the lost nodes are stopped. If they are still running, they may keep
+    /// acknowledging writes that the new generation never sees. They stop serving as soon as they
+    /// reach a survivor, and can rejoin only through [`Node::add_node`].
     ///
     /// # Errors
-    /// - [`ErrorKind::Refused`] if a member neither answers nor is named, a named one answers, or no
-    ///   survivor holds the data. Nothing has changed then.
-    /// - [`ErrorKind::Timeout`] if the forced recovery was interrupted. The survivors may then be
-    ///   fenced, and serve nothing until a repeated call succeeds.
+    /// - [`ErrorKind::Refused`] if a member outside `lost` does not answer, a member in `lost` does
+    ///   answer, or no survivor holds the data. Nothing has changed in that case.
+    /// - [`ErrorKind::Timeout`] if the recovery was interrupted. The survivors may already be
+    ///   fenced, and then serve nothing until a retry succeeds.
     ///
     /// # Durability
-    /// Writes need only the new primary's disk, until another replica has caught up.
+    /// Until another replica has caught up, writes are durable only on the new primary.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the forced recovery goes on. It waits for as long as a survivor
-    /// takes to close its replica, which includes a call of `apply` that is running.
+    /// If the future is dropped, the recovery continues. It waits for every survivor to close its
+    /// replica, and therefore for any running call of `apply`.
     pub async fn force_primary(
         &self,
         lost: impl IntoIterator<Item = impl Into<String>>,
@@ -185,7 +197,8 @@ pub(crate) fn force_outcome(response: NodeResponse) -> Result<NewGeneration, Err
 }
 
 impl<S: ReplicatedState> Shared<S> {
-    /// Changes the members here if this node is the primary, or else at the primary.
+    /// Changes the members locally if this node is the primary, and forwards the change otherwise.
+    /// Retries until the write timeout, so that the call survives a failover.
     async fn change(&self, change: MemberChange) -> Result<(), WriteError> {
         let deadline = Instant::now() + self.local.config.write_timeout;
         let was_member = match &change {
@@ -198,19 +211,19 @@ impl<S: ReplicatedState> Shared<S> {
             let response = if self.local.member().is_some_and(|member| member.is_primary()) {
                 self.local.inbox.request(Request::Change(change.clone())).await.into()
             } else if self.local.tls().is_some() {
-                let reason = "with TLS, only the primary and an administrator's certificate can change the \
-                              members";
+                let reason = "with TLS, only the primary and an administrator's certificate can \
+                              change the members";
                 return Err(WriteError::NotWritten { reason: reason.to_owned() });
             } else {
                 let request = NodeRequest::Change(change.clone());
-                // The primary's own answer comes at its deadline.
+                // The primary may answer only at its own deadline, and that answer has the reason.
                 self.forwarder.forward(&self.local, &request, deadline + CHANGE_MARGIN).await
             };
 
             may_be_changed |= matches!(response, NodeResponse::InDoubt(_));
             match response {
                 NodeResponse::Changed => return Ok(()),
-                // An earlier attempt of this call has removed it.
+                // An earlier attempt of this call has removed the node.
                 NodeResponse::NoMember if was_member && may_be_changed => return Ok(()),
                 NodeResponse::NoMember => {
                     return Err(WriteError::NotWritten { reason: NO_MEMBER.to_owned() });

@@ -1,21 +1,24 @@
-//! What a node tells an administrator about itself.
+//! The report that a node gives an administrator about itself, and how reports are collected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::rpc::{RpcConnection, RpcError};
-use outrigger_net::{ReplicaInfo, ReplicaKind, ShardConfig, Tls};
-use outrigger_replica::{Fitness, ReadLevel, Role, StreamState};
+use outrigger_net::{ReplicaKind, ShardConfig, Tls};
+use outrigger_replica::{Fitness, ReadLevel, Role, StreamState, StreamStatus};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::group::local_node::LocalNode;
+use crate::group::replica::member::Member;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
+use crate::group::storage::archive;
 use crate::node_core::{NodeRole, NodeStatus, Readiness, anybody_at};
 use crate::release::Release;
 
-/// Time that a node has for its report once it is connected, which takes long at a distance.
+/// How long a node may take to report. Connecting does not count, because it takes several round
+/// trips to a distant node.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of one node, as it sees it.
@@ -23,69 +26,55 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[non_exhaustive]
 #[cfg_attr(not(feature = "admin"), expect(unreachable_pub, reason = "`admin` exports it"))]
 pub struct NodeReport {
-    /// The address by which its group knows it.
+    /// The address by which the group knows the node.
     pub address: String,
     pub(crate) group: Option<u128>,
     pub(crate) instance: u128,
-    /// Its role.
+    /// The node's current role in its group.
     pub role: NodeRole,
-    /// Whether it does its full part in its group.
+    /// Whether the node is ready, and if not, why.
     pub readiness: Readiness,
-    /// The number of the newest epoch that it knows.
+    /// The number of the newest epoch that the node knows.
     pub epoch: u64,
-    /// The LSN up to which it has applied commands.
+    /// The LSN up to which the node has applied the log.
     pub applied: u64,
     /// The addresses of all nodes of the group; for an empty node, those of its peers.
     pub members: Vec<String>,
-    /// The addresses of the nodes that hold the data, and whether each has caught up as a member.
-    /// Only the primary knows that of a member, so any other node reports `None`.
+    /// The addresses of the nodes that hold the data, and whether each is in sync. Only the primary
+    /// knows whether a replica in the in-sync set has caught up, so other nodes report `None` for
+    /// such a replica.
     pub replicas: BTreeMap<String, Option<bool>>,
     /// The addresses of the members that vote.
     pub voters: Vec<String>,
-    /// The addresses of the replicas that are not meant to be in sync.
+    /// The addresses of the read replicas, which never join the in-sync set.
     pub read_replicas: Vec<String>,
     /// The number of replicas on which the group promises to keep every write.
     pub min_in_sync: usize,
-    /// Whether commits leave out replicas that should count, as at the start of a generation.
+    /// Whether a full replica is missing from the in-sync set, as after a forced recovery.
     pub is_short_of_copies: bool,
-    /// Whether it is the primary, even if it cannot commit yet.
+    /// Whether the node is the primary, even if it cannot commit yet.
     pub is_primary: bool,
-    /// Why it or its store fails, why it cannot write or archive, or that its state is stale or has
-    /// a state mismatch.
+    /// The node's most serious problem, such as a failure, a full disk, a state mismatch, a stale
+    /// state or a failing archive.
     pub trouble: Option<String>,
-    /// What it waits for before it can work.
+    /// What the node is waiting for before it can work.
     pub waiting: Option<String>,
-    /// Why the latest comparison could not check its state. That is no fault.
+    /// Why the latest comparison of fingerprints could not check this node. This is not a fault.
     pub not_compared: Option<String>,
-    /// The version of Outrigger in its program.
+    /// The version of Outrigger that the node runs.
     pub version: String,
 }
 
 impl NodeReport {
-    /// Returns the report after trying what a write needs. A linearizable read shows that enough
-    /// members follow this primary and that it applies commands, and the probe shows that the
-    /// disk takes them.
+    /// Returns the report of a node, after checking that a write could succeed.
     pub(crate) async fn checked(local: &LocalNode) -> Self {
-        let mut trouble = None;
-        if let Some(member) = local.member() {
-            let replica = member.replica();
-            if member.host.disk_wait(&replica.status()) > local.config.settings.disk_probe_timeout {
-                trouble = Some("its disk accepts no writes".to_owned());
-            } else if let Some(need) = replica.status().needs_base_backup {
-                trouble = Some(format!("it cannot follow the primary: {}", need.reason));
-            } else if member.is_serving()
-                && (replica
-                    .readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4)
-                    .await
-                    .is_err()
-                    || matches!(replica.status().fitness, Fitness::Blocked(_)))
-            {
-                trouble =
-                    Some("writes wait for a replica that is silent or does not apply".to_owned());
-            }
-        }
+        let obstacle = match local.member() {
+            Some(member) => write_obstacle(&member).await,
+            None => None,
+        };
+
         let report = Self::of(local);
-        Self { trouble: report.trouble.or(trouble), ..report }
+        Self { trouble: report.trouble.or(obstacle), ..report }
     }
 
     /// Returns whether the node at `address` is a member that has caught up; `None` if this node
@@ -96,7 +85,7 @@ impl NodeReport {
         self.replicas.get(address).copied().unwrap_or(Some(false))
     }
 
-    /// Returns the key by which the best informed of a group's reports is the greatest.
+    /// Returns a sort key under which the most up-to-date report of a group is the greatest.
     pub(crate) const fn recency(&self) -> (u64, bool) {
         (self.epoch, self.is_primary)
     }
@@ -104,30 +93,26 @@ impl NodeReport {
     pub(crate) fn of(local: &LocalNode) -> Self {
         let node = local.status.borrow().clone();
         let value = local.newest_value();
-        // Without a majority the replica learns no configuration, just when somebody needs to know
-        // who was in sync.
-        let config = local.shard_config().or_else(|| Some(value.clone()?.config.into()));
-        let replica = local.member().map(|member| member.replica().status());
-        let replicas = config.iter().flat_map(|config| &config.replicas);
-        let read_replicas = replicas.clone().filter(|it| it.kind == ReplicaKind::ReadReplica);
-        let voters = value.iter().flat_map(|value| value.voters.iter());
 
-        // Only the primary has streams, and so only it knows whether a member lags.
+        // Without a majority the replica learns no configuration. That is when an administrator
+        // most needs to know who was in sync, so fall back on the newest value that the node has
+        // seen.
+        let config = local.shard_config().or_else(|| Some(value.clone()?.config.into()));
+        let voters = value.iter().flat_map(|value| value.voters.iter());
+        let read_replicas = config
+            .iter()
+            .flat_map(|config| &config.replicas)
+            .filter(|replica| replica.kind == ReplicaKind::ReadReplica)
+            .filter_map(|replica| replica.addresses.first().cloned());
+
+        let replica = local.member().map(|member| member.replica().status());
         let streams = local.member().map(|member| member.replica().streams()).unwrap_or_default();
         let is_primary = replica.as_ref().is_some_and(|replica| replica.role == Role::Primary);
-        let is_caught_up = |replica: &ReplicaInfo| {
-            if !replica.is_member {
-                return Some(false);
-            }
-            let stream = streams.iter().find(|stream| stream.replica == replica.instance);
-            let is_in_sync = stream.is_some_and(|stream| stream.state == StreamState::InSync);
-            is_primary.then_some(is_in_sync || replica.instance == local.instance)
-        };
-        let replicas =
-            replicas.filter_map(|it| Some((it.addresses.first()?.clone(), is_caught_up(it))));
+        let primary_streams = is_primary.then_some(streams.as_slice());
+        let replicas = config.as_deref().map(|config| sync_states(local, config, primary_streams));
 
-        // The status of the node follows that of its replica a moment later.
-        let is_serving = replica.as_ref().is_some_and(|it| it.serving_epoch.is_some());
+        // The node's status trails the replica's by a moment, so the replica takes precedence.
+        let is_serving = replica.as_ref().is_some_and(|replica| replica.serving_epoch.is_some());
         let members = local.members();
         Self {
             address: local.config.address.clone(),
@@ -135,16 +120,16 @@ impl NodeReport {
             instance: local.instance.0,
             role: if is_serving { NodeRole::Primary } else { node.role },
             readiness: node.readiness,
-            epoch: replica.as_ref().map_or(0, |it| it.epoch.number).max(node.epoch),
-            applied: replica.map_or(0, |it| it.applied.0),
+            epoch: replica.as_ref().map_or(0, |replica| replica.epoch.number).max(node.epoch),
+            applied: replica.map_or(0, |replica| replica.applied.0),
             members: if members.is_empty() { local.config.peers.clone() } else { members },
-            replicas: replicas.collect(),
+            replicas: replicas.unwrap_or_default(),
             voters: voters.filter_map(|(_, addresses)| addresses.first().cloned()).collect(),
-            read_replicas: read_replicas.filter_map(|it| it.addresses.first().cloned()).collect(),
+            read_replicas: read_replicas.collect(),
             min_in_sync: config.as_ref().map_or(0, |config| config.required_copies()),
             is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
             is_primary,
-            trouble: trouble(&node).or_else(|| crate::group::storage::archive::trouble(local)),
+            trouble: trouble(&node).or_else(|| archive::trouble(local)),
             waiting: node.waiting.map(|waiting| waiting.reason),
             not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,
@@ -152,7 +137,54 @@ impl NodeReport {
     }
 }
 
-/// Returns whether the recorded set is smaller than the number of full replicas.
+/// Returns what would keep a write from succeeding on this replica, if anything.
+async fn write_obstacle(member: &Member) -> Option<String> {
+    let replica = member.replica();
+    if member.host.disk_wait(&replica.status()) > member.local.config.settings.disk_probe_timeout {
+        return Some("its disk accepts no writes".to_owned());
+    }
+    if let Some(need) = replica.status().needs_base_backup {
+        return Some(format!("it cannot follow the primary: {}", need.reason));
+    }
+    if !member.is_serving() {
+        return None;
+    }
+
+    // A linearizable read shows that enough members follow this primary, and that it applies
+    // commands. The read times out early, so that the report still reaches the caller.
+    let read = replica.readable(ReadLevel::Linearizable, REPORT_TIMEOUT * 3 / 4).await;
+    if read.is_err() || matches!(replica.status().fitness, Fitness::Blocked(_)) {
+        return Some("writes wait for a replica that is silent or does not apply".to_owned());
+    }
+    None
+}
+
+/// Returns the value of [`NodeReport::replicas`]. `streams` is `None` except on the primary.
+fn sync_states(
+    local: &LocalNode,
+    config: &ShardConfig,
+    streams: Option<&[StreamStatus]>,
+) -> BTreeMap<String, Option<bool>> {
+    let mut states = BTreeMap::new();
+    for replica in &config.replicas {
+        let Some(address) = replica.addresses.first() else { continue };
+
+        let is_in_sync = match streams {
+            _ if !replica.is_member => Some(false),
+            // Only the primary's streams show whether a member lags.
+            None => None,
+            Some(_) if replica.instance == local.instance => Some(true),
+            Some(streams) => {
+                let stream = streams.iter().find(|stream| stream.replica == replica.instance);
+                Some(stream.is_some_and(|stream| stream.state == StreamState::InSync))
+            }
+        };
+        states.insert(address.clone(), is_in_sync);
+    }
+    states
+}
+
+/// Returns whether the in-sync set is smaller than the number of full replicas.
 fn is_short_of_copies(config: &ShardConfig) -> bool {
     let full = config.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Full);
     config.members().count() < full.count()
@@ -173,12 +205,13 @@ fn trouble(node: &NodeStatus) -> Option<String> {
         return Some(state_mismatch.to_string());
     }
 
-    // What a node waits for explains better why it is stale.
+    // If the node is waiting for something, that explains more than its staleness does.
     node.stale.filter(|_| node.waiting.is_none()).map(|staleness| staleness.to_string())
 }
 
 pub(crate) type Reports = BTreeMap<String, Result<NodeReport, String>>;
 
+/// Asks all of these nodes for their reports concurrently.
 pub(crate) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Reports {
     let mut asked = JoinSet::new();
     for address in addresses {
