@@ -1,17 +1,18 @@
-//! The checks of an engine across epochs, in a group of three replicas.
+//! Checks an engine across epochs, in a group of three replicas.
 //!
-//! A busy machine may cause further failovers at any time. So no step relies on who the primary is,
-//! and one that fails because its epoch has ended is repeated.
+//! A busy machine may cause extra failovers at any time. No step therefore assumes which node is
+//! the primary, and a step that fails because its epoch has ended is retried.
 
 use std::fmt::Debug;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use outrigger_replica::StateStore;
 
 use super::{PATIENCE, Subject, Verdict, expect_equal, wait_for};
-use crate::node_core::Request;
+use crate::group::replica::running::Running;
+use crate::node_core::{Failure, Request};
 use crate::store_check::MARKER_FILE;
 use crate::{Engine, Node, NodeConfig, PrimaryGuard, StoreRef};
 
@@ -96,19 +97,20 @@ impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
         drop(node);
 
         // Many databases cannot be opened twice.
-        let is_closed = || store.as_ref().is_none_or(|store| store.strong_count() == 0);
-        self.wait_for("the old store to close", || is_closed().then_some(()))?;
+        self.wait_for("the old store to close", || {
+            store.as_ref().is_none_or(|store| store.strong_count() == 0).then_some(())
+        })?;
         Ok(config)
     }
 
+    /// Reports the node's store as corrupt, and waits until the node has replaced it.
     fn rebuild(&self, node: &Node<Engine<S>>) -> Verdict {
-        let replica = || node.shared.running().as_ref().map(Arc::downgrade);
         let marker = node.shared.local.config.data_dir.join("store").join(MARKER_FILE);
-        let old = self.wait_for("a replica to open", replica)?;
+        let old = self.wait_for("a replica to open", || current_replica(node))?;
 
         node.handle().report_corruption("`check_engine` asks for a rebuild");
         self.wait_for("a rebuild", || {
-            replica().filter(|new| !new.ptr_eq(&old) && !marker.exists())
+            current_replica(node).filter(|new| !new.ptr_eq(&old) && !marker.exists())
         })?;
         Ok(())
     }
@@ -121,26 +123,26 @@ impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
         Ok(())
     }
 
+    /// Runs `step` on the primary, and again on the next primary if a failover made it fail.
     fn on_primary<R>(&self, step: impl Fn(&PrimaryGuard<Engine<S>>) -> Verdict<R>) -> Verdict<R> {
         self.wait_for("a primary that commits", || {
             let guard = self.nodes.iter().find_map(Node::try_primary)?;
             let outcome = step(&guard);
-            let has_epoch_ended = || {
-                let Ok((store, replica)) = guard.store_and_replica() else { return true };
-                StoreRef::last_append(&store, &replica, guard.epoch).is_none()
-            };
-            (outcome.is_ok() || !has_epoch_ended()).then_some(outcome)
+            (outcome.is_ok() || !has_epoch_ended(&guard)).then_some(outcome)
         })?
     }
 
-    /// Gives up at once if a node fails.
+    /// Repeats `attempt` until it returns a value, but fails at once if a node fails.
     fn wait_for<R>(&self, what: &str, attempt: impl Fn() -> Option<R>) -> Verdict<R> {
-        let failure = || self.nodes.iter().find_map(|node| node.status().borrow().failed.clone());
-        let outcome = wait_for(what, || match failure() {
+        let outcome = wait_for(what, || match self.failure() {
             Some(failure) => Err(format!("a node has failed: {failure}").into()),
             None => Ok(attempt()),
         });
         outcome.map_err(|error| format!("{error}; the nodes are {:#?}", self.nodes).into())
+    }
+
+    fn failure(&self) -> Option<Failure> {
+        self.nodes.iter().find_map(|node| node.status().borrow().failed.clone())
     }
 }
 
@@ -150,6 +152,19 @@ impl<S: StateStore, T> Drop for Group<'_, S, T> {
     }
 }
 
+/// The reference is weak, because a rebuild waits until the old store is no longer in use.
+fn current_replica<S: StateStore + 'static>(
+    node: &Node<Engine<S>>,
+) -> Option<Weak<Running<Engine<S>>>> {
+    node.shared.running().as_ref().map(Arc::downgrade)
+}
+
+fn has_epoch_ended<S: StateStore + 'static>(guard: &PrimaryGuard<Engine<S>>) -> bool {
+    let Ok((store, replica)) = guard.store_and_replica() else { return true };
+    StoreRef::last_append(&store, &replica, guard.epoch).is_none()
+}
+
+/// Closes a node without the switchover that [`Node::shutdown`] performs.
 fn close<S: StateStore + 'static>(node: &Node<Engine<S>>) {
     node.shared.closing.send_replace(true);
     node.block_on(node.shared.local.inbox.request(Request::Close));

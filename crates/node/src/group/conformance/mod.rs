@@ -1,4 +1,7 @@
-//! Tests an engine on real nodes.
+//! A conformance test that runs an embedder's engine on real nodes.
+//!
+//! The first stage, [`one_epoch`], checks snapshots and the WAL rule on a pair of nodes. The
+//! second, [`failovers`], takes three nodes through a failover, a restart and a rebuild.
 
 mod failovers;
 mod one_epoch;
@@ -29,11 +32,11 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// - no read, checkpoint or snapshot sees a slow transaction that has not appended its record yet
 /// - a transaction whose epoch ends before its append leaves no trace
 /// - all commits survive a failover, a restart, and a rebuild from a snapshot, and the engine can
-///   go on after each
+///   commit again after each
 /// - a store that runs ahead keeps uncommitted changes out of its checkpoints, snapshots and
 ///   fingerprints, which is the WAL rule
 ///
-/// It cuts no power, so it finds no missing fsync.
+/// It does not simulate a power failure, so it cannot detect a missing fsync.
 ///
 /// - `dir` is an empty directory, and `peers` are three free loopback addresses.
 /// - `execute` runs a transaction that leaves a trace of its number in the store, and returns the
@@ -41,7 +44,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// - `observe` returns the content of a store as your readers would see it.
 ///
 /// # Errors
-/// The first promise that the engine has broken, or the error of a node or of `execute`.
+/// The first check that the engine fails, or the error of a node or of `execute`.
 pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug + Send>(
     engine: &Engine<S>,
     dir: &Path,
@@ -72,6 +75,9 @@ impl<S: StateStore, T> Subject<'_, S, T> {
     fn commit(&self, guard: &PrimaryGuard<Engine<S>>) -> Verdict<T> {
         for _ in 0..TRANSACTIONS_PER_STEP {
             self.execute(guard)?;
+
+            // Unless the store runs ahead, the next transaction sees this one only once it is
+            // applied.
             if !guard.store()?.runs_ahead() {
                 self.settle(guard)?;
             }
@@ -91,8 +97,8 @@ impl<S: StateStore, T> Subject<'_, S, T> {
         Ok(guard.handle().blocking().read(ReadLevel::Linearizable, self.observe)?)
     }
 
-    /// Stops a transaction in its append, with whatever locks it holds there, while `meanwhile`
-    /// runs. Returns the outcomes of both.
+    /// Pauses a transaction in its append, with whatever locks it holds there, and runs
+    /// `meanwhile`. Returns the outcomes of both.
     fn during_transaction<R>(
         &self,
         guard: &PrimaryGuard<Engine<S>>,
@@ -100,6 +106,7 @@ impl<S: StateStore, T> Subject<'_, S, T> {
     ) -> Verdict<(Verdict, R)> {
         let store = guard.store()?;
         let before = StoreRef::begun_appends(&store);
+
         thread::scope(|scope| {
             let stopped = StoreRef::hold_appends(&store);
             let transaction = scope.spawn(|| self.execute(guard));
