@@ -1,4 +1,4 @@
-//! The view of a node and its change feeds for threads without an async runtime.
+//! The blocking API of a node and its change feeds, for threads without an async runtime.
 
 use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
@@ -12,7 +12,7 @@ use crate::node_core::{Failure, NewGeneration};
 use crate::state_machine::ReplicatedState;
 
 impl<S: ReplicatedState> Node<S> {
-    /// Returns the view of this node for threads without an async runtime.
+    /// Returns the blocking API of this node, for threads without an async runtime.
     pub const fn blocking(&self) -> Blocking<&Self> {
         Blocking(self)
     }
@@ -109,7 +109,7 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
 }
 
 impl<S: ReplicatedState> ChangeFeed<S> {
-    /// Returns the view of this feed for threads without an async runtime.
+    /// Returns the blocking API of this feed, for threads without an async runtime.
     pub const fn blocking(&mut self) -> Blocking<&mut Self> {
         Blocking(self)
     }

@@ -13,13 +13,13 @@ impl<S: ReplicatedState> Node<S> {
     /// `protocol`, and returns the stream and the subject of the client's certificate. Needs the
     /// feature `tls`.
     ///
-    /// The node's certificate names no host, so clients verify only its authority. Renewed and
-    /// revoked certificates take effect as they do between nodes.
+    /// The node's certificate is not issued for a DNS name, so clients verify only its certificate
+    /// authority. Renewals and revocations take effect as they do between nodes.
     ///
     /// # Errors
     /// [`ErrorKind::Config`] without [`NodeConfig::tls`](super::NodeConfig::tls), and
-    /// [`ErrorKind::Refused`] if the client shows no valid certificate for this group. If that is
-    /// because the connection has closed or failed, a [`std::io::Error`] is among its sources.
+    /// [`ErrorKind::Refused`] if the client presents no valid certificate for this group. If the
+    /// connection closed or failed, the error's source chain contains a [`std::io::Error`].
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. It has no time limit of its own.
@@ -28,13 +28,15 @@ impl<S: ReplicatedState> Node<S> {
         io: Io,
         protocol: &str,
     ) -> Result<(impl AsyncRead + AsyncWrite + Unpin + use<S, Io>, Subject), Error> {
-        let tls = self.shared.local.tls();
-        let tls =
-            tls.ok_or_else(|| Error::new(ErrorKind::Config, "this node has no certificate"))?;
+        let Some(tls) = self.shared.local.tls() else {
+            return Err(Error::new(ErrorKind::Config, "this node has no certificate"));
+        };
+
         let (stream, peer) = tls
             .accept_protocol(io, protocol.as_bytes())
             .await
             .map_err(|error| Error::refused(&error).with_source(error))?;
+
         let subject = match peer {
             PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
             PeerIdentity::Operator(name) => Subject::Operator(name),

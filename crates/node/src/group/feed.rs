@@ -1,7 +1,7 @@
 //! The change feed: committed commands, read from the log of this node.
 //!
-//! A feed reads the log's files and is known to nobody else, so writes pay nothing for it, and a
-//! slow subscriber holds back neither commits nor the recycling of the log.
+//! A feed reads the log's files without registering with the replica. It therefore adds no work to
+//! a write, and a slow subscriber delays neither commits nor the recycling of the log.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,8 +23,8 @@ use crate::node_core::Timeouts;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
 
-/// A feed waits at least this long before it says that its node is stale, so that a subscriber that
-/// keeps asking does not spin.
+/// How long a feed waits before it reports a stale node, so that a subscriber that retries at once
+/// does not spin.
 const STALE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commands of a group with their LSNs, in the order of `apply`, from [`Node::subscribe`].
@@ -47,18 +47,19 @@ struct Batch<C> {
 
 #[derive(Clone, Copy, Debug)]
 struct Position {
-    /// Commands up to this LSN are not wanted any more.
+    /// The feed skips the commands up to this LSN.
     seen: Lsn,
     /// The start of a block at or before `seen`.
     block: Lsn,
 }
 
 impl<S: ReplicatedState> Node<S> {
-    /// Returns the commands after the LSN `from`, the past ones and those to come. `Lsn::ZERO` is
-    /// the beginning. To resume, on any node with data, pass the LSN of the last command received.
+    /// Returns a feed of all commands after the LSN `from`, both past and future. Pass `Lsn::ZERO`
+    /// to start at the beginning. To resume, on any node that holds the data, pass the LSN of the
+    /// last command received.
     ///
-    /// A command arrives once this node has applied it, so no failover takes it back. A repeated
-    /// [named write](super::WriteOptions::once) arrives once.
+    /// A command is delivered once this node has applied it, so no failover can undo it. A retried
+    /// [named write](super::WriteOptions::once) is delivered once.
     #[must_use]
     pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
         let next = Position { seen: from, block: Lsn::ZERO };
@@ -79,7 +80,7 @@ impl<S: ReplicatedState> ChangeFeed<S> {
     /// - [`ErrorKind::Refused`] for an [`Engine`](crate::Engine), which has no commands
     /// - an error of [`Node::changed`]
     ///
-    /// Another call tries the same position.
+    /// After an error, the next call retries from the same position.
     ///
     /// # Cancel safety
     /// No command is lost if the future is dropped.
@@ -97,8 +98,12 @@ impl<S: ReplicatedState> ChangeFeed<S> {
             if let Some(command) = self.batch.commands.pop_front() {
                 return Poll::Ready(Ok(command));
             }
-            let begin = || Box::pin(next_batch(self.node.clone(), self.batch.next)) as _;
-            let batch = ready!(self.next_batch.get_or_insert_with(begin).as_mut().poll(context));
+
+            // The feed owns the pending read, so a cancelled `recv` loses no progress.
+            let pending = self
+                .next_batch
+                .get_or_insert_with(|| Box::pin(next_batch(self.node.clone(), self.batch.next)));
+            let batch = ready!(pending.as_mut().poll(context));
             self.next_batch = None;
             self.batch = batch?;
         }
@@ -112,6 +117,7 @@ impl<S: ReplicatedState> Stream for ChangeFeed<S> {
         if self.has_ended {
             return Poll::Ready(None);
         }
+
         let item = ready!(self.poll_recv(context));
         self.has_ended = item.is_err();
         Poll::Ready(Some(item))
@@ -126,6 +132,7 @@ impl<S: ReplicatedState> fmt::Debug for ChangeFeed<S> {
     }
 }
 
+/// Waits until the node has applied the log past `from`, and reads the next commands.
 async fn next_batch<S: ReplicatedState>(
     node: Node<S>,
     from: Position,
@@ -142,9 +149,9 @@ async fn next_batch<S: ReplicatedState>(
         let source = Arc::downgrade(&running);
         let batch = blocking_task(move || read_batch(&running, from)).await;
 
-        // A node closes its replica without waiting for feeds, so an error from one that it no
-        // longer has says nothing about its log. `changed` then waits for the next replica, or
-        // says why there will be none.
+        // A node closes its replica without waiting for feeds, so an error from a closed replica
+        // does not mean that the log is corrupt. On the next pass, `changed` waits for a new
+        // replica, or fails if there will be none.
         let current = node.shared.running();
         let is_current = current.is_some_and(|current| Arc::as_ptr(&current) == source.as_ptr());
         if batch.is_ok() || is_current {
@@ -163,7 +170,10 @@ async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
         status.wait_for(|status| !status.readiness.is_ready()).await.ok();
         let since = Instant::now();
 
-        while timeout(STALE_PAUSE, status.wait_for(|it| it.readiness.is_ready())).await.is_err() {
+        while timeout(STALE_PAUSE, status.wait_for(|status| status.readiness.is_ready()))
+            .await
+            .is_err()
+        {
             let status = status.borrow();
             let reason = match (status.stale, &status.waiting) {
                 (Some(staleness), _) => staleness.to_string(),
@@ -177,6 +187,7 @@ async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
     }
 }
 
+/// Reads and decodes the next applied commands. This blocks on the disk.
 fn read_batch<S: ReplicatedState>(
     running: &Running<S>,
     Position { seen, block }: Position,
@@ -186,9 +197,11 @@ fn read_batch<S: ReplicatedState>(
     if seen < start {
         return Err(not_retained(seen));
     }
-    // Bytes within a command may look like a block, so the search begins at a known one.
+
+    // Bytes within a command may look like a block, so reading starts at a known block boundary.
     let segment = Lsn(seen.0 - seen.0 % replica.identity().segment_bytes);
-    let (mut at, mut records) = (block.max(segment).max(start), Vec::new());
+    let mut at = block.max(segment).max(start);
+    let mut records = Vec::new();
     for block in applied_blocks(running, at)? {
         for record in block.records().map_err(|error| unreadable(at, error))? {
             let record = record.map_err(|error| unreadable(at, error))?;
@@ -198,40 +211,52 @@ fn read_batch<S: ReplicatedState>(
         }
         at = block.end();
     }
+
+    // A retried named write may be logged twice, and only the store knows which record it skipped.
     let ends: Vec<_> = records.iter().map(|record| record.end).collect();
     let skipped = S::were_skipped(&running.store, &ends).ok_or_else(|| not_retained(seen))?;
+
     let mut commands = VecDeque::new();
-    for (record, _) in records.iter().zip(skipped).filter(|(_, is_skipped)| !is_skipped) {
-        commands.push_back((record.end, entry::decode(record)?.1));
+    for (record, is_skipped) in records.iter().zip(skipped) {
+        if !is_skipped {
+            let (_, command) = entry::decode(record)?;
+            commands.push_back((record.end, command));
+        }
     }
     Ok(Batch { commands, next: Position { seen: seen.max(at), block: at } })
 }
 
-/// Reads some of the applied blocks from this one on.
+/// Reads a batch of applied blocks, starting with the block at `from`.
 fn applied_blocks<S: ReplicatedState>(
     running: &Running<S>,
     from: Lsn,
 ) -> Result<Vec<Block>, Error> {
     let replica = running.member.replica();
     let mut source = ReplicaSource::new(replica.clone(), Arc::clone(&running.store) as _);
-    let (to, log) = (replica.status().applied, replica.identity().log);
-    // A large block comes in several parts.
-    let (mut blocks, mut begun) = (Vec::new(), Bytes::new());
+    let to = replica.status().applied;
+    let log = replica.identity().log;
+
+    // A large block arrives in several parts, which accumulate here.
+    let mut partial = Bytes::new();
+    let mut blocks = Vec::new();
     while blocks.is_empty() && from < to {
-        let range = BlockRange { from, skip: begun.len().try_into().unwrap_or(u32::MAX), to };
+        let range = BlockRange { from, skip: partial.len().try_into().unwrap_or(u32::MAX), to };
         let parts = match read_blocks(&mut source, range) {
             TransferResponse::Blocks { bytes, .. } if !bytes.is_empty() => bytes,
             TransferResponse::Blocks { unreadable: block, .. } => {
-                return Err(unreadable(from, block.map_or("it ends there".into(), |it| it.cause)));
+                let cause = block.map_or("it ends there".into(), |block| block.cause);
+                return Err(unreadable(from, cause));
             }
             _ => return Err(not_retained(from)),
         };
+
         for part in parts {
             let at = blocks.last().map_or(from, Block::end);
-            let stored = Bytes::from([std::mem::take(&mut begun), part].concat());
+            let stored = Bytes::from([std::mem::take(&mut partial), part].concat());
             match Block::open(stored.clone(), at, log) {
                 Ok(block) => blocks.push(block),
-                Err(BlockError::TooShort { .. }) => begun = stored,
+                Err(BlockError::TooShort { .. }) => partial = stored,
+                // The segment was recycled during the read, so this is not corruption.
                 Err(_) if at < replica.log_start() => return Err(not_retained(at)),
                 Err(error) => return Err(unreadable(at, error)),
             }

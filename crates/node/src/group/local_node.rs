@@ -1,8 +1,8 @@
-//! The part of a node that exists for as long as it is open: its identity, its vote, and what its
+//! The part of a node that outlives its replica: its identity, its vote, and the state that its
 //! core has published.
 //!
-//! A node has no replica before it enters a group, and none while it is rebuilt. Its group may need
-//! its vote just then, and an administrator its report, so neither depends on the replica.
+//! A node has no replica before it joins a group, or during a rebuild. The group may still need the
+//! node's vote at those times, and an administrator its report, so neither depends on the replica.
 
 use std::sync::{Arc, Weak};
 
@@ -31,12 +31,12 @@ pub(crate) struct LocalNode {
     pub(crate) build: BuildId,
     pub(crate) inbox: Inbox,
     pub(crate) vote: LocalVote,
-    /// Only the control task writes these two.
+    /// Only the control task writes `status` and `outlook`.
     pub(crate) status: watch::Sender<NodeStatus>,
     pub(crate) outlook: RwLock<Outlook>,
-    /// Whether the core has cancelled the last fetch that it has ordered.
+    /// Whether the core has cancelled the latest fetch of the primary's state.
     pub(crate) is_fetch_cancelled: watch::Sender<bool>,
-    /// Each write that waits on this node has a permit.
+    /// Enforces `max_pending_writes`: each pending write holds a permit.
     pub(crate) write_permits: Semaphore,
     /// When another process last sent a request.
     pub(crate) asked_at: Mutex<Instant>,

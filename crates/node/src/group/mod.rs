@@ -1,20 +1,24 @@
-//! A group of nodes that governs itself: it replicates a state machine, and fails over without a
+//! A group of nodes that replicates a state machine or an engine, and fails over without a
 //! coordinator.
 //!
-//! The nodes own the configuration of their shard together, by the same votes that own the
-//! coordinators' catalog ([`outrigger_replica::voters`]). No clock decides about writes.
+//! The nodes agree on their primary and their members by voting ([`outrigger_replica::voters`]).
+//! Timeouts start a failover, but the safety of a write never depends on a clock.
 //!
-//! This module is the I/O of a node, and the path of its writes. [`crate::node_core`] makes its
-//! decisions, and [`crate::handle`] has its reads and guards.
+//! This module does the I/O of a node and carries its writes. [`crate::node_core`] makes the
+//! decisions, and [`crate::handle`] serves reads and guards.
+//!
+//! - `control` steps the core and carries out its actions.
+//! - `replica` opens, closes and rebuilds the node's replica.
+//! - `rpc` answers other nodes, and forwards requests to the primary.
+//! - `storage` manages the data directory and the archive.
+//! - `admin` inspects the group and changes its members.
 //!
 //! # Guarantees
-//! - A write that was answered is durable on a majority of the members, and every later primary has
-//!   it.
-//! - At most one primary answers. An old one that was cut off can commit nothing.
-//! - A group is bootstrapped only on request, and has a random id. Nodes of other groups change
-//!   nothing.
-//! - A primary that has exited, cannot work, or that a majority does not hear, is replaced by a
-//!   member.
+//! - An acknowledged write is durable on a majority of the members, and survives a failover.
+//! - A deposed primary cannot commit.
+//! - A group is bootstrapped only on request. Its id is random, so nodes of other groups cannot
+//!   affect it.
+//! - A member replaces a primary that has exited, cannot work, or is cut off from the majority.
 
 pub(crate) mod admin;
 mod blocking;
@@ -104,13 +108,14 @@ impl Drop for LastHandle {
     }
 }
 
+/// The state that all handles and tasks of a node share.
 struct Shared<S: ReplicatedState> {
     local: Arc<LocalNode>,
     options: Arc<S::Options>,
     /// `None` while the node is empty, is being rebuilt, or is closed. A replica is taken out
     /// before it is closed, so that a feed can tell a closed log from a corrupt one.
     running: RwLock<Option<Arc<Running<S>>>>,
-    /// Listens while no replica does.
+    /// Listens at the node's address while the replica is closed.
     port: Mutex<Option<RequestPort>>,
     /// Interrupts whatever would keep the node from closing.
     closing: watch::Sender<bool>,
@@ -132,10 +137,10 @@ impl<S: ReplicatedState> std::fmt::Debug for Node<S> {
 }
 
 impl<S: ReplicatedState> Node<S> {
-    /// Opens the node. It returns before the group answers; the first write waits for that.
+    /// Opens the node. This does not wait for the rest of the group; the first write does.
     ///
     /// A node with an empty directory joins the group of its peers if that group expects it.
-    /// Otherwise it waits for [`Node::init`], and [`NodeStatus::waiting`] says so.
+    /// Otherwise it waits for [`Node::init`], and [`NodeStatus::waiting`] reports that.
     ///
     /// # Errors
     /// The configuration or the files are invalid, the port is taken, another process uses the
@@ -156,7 +161,7 @@ impl<S: ReplicatedState> Node<S> {
         blocking_task(move || Self::open_with_blocking(config, options)).await
     }
 
-    /// As [`Node::open`], for threads without a runtime. They go on with [`Node::blocking`].
+    /// As [`Node::open`], for threads without a runtime. See also [`Node::blocking`].
     ///
     /// # Errors
     /// As [`Node::open`].
@@ -186,6 +191,7 @@ impl<S: ReplicatedState> Node<S> {
         let (inbox, messages) = Inbox::new();
         let local = Arc::new(LocalNode::new(config, files, inbox)?);
         let control = TaskThread::start("node")?;
+
         let shared = Arc::new(Shared {
             options,
             running: RwLock::default(),
@@ -198,31 +204,32 @@ impl<S: ReplicatedState> Node<S> {
 
         shared.start(standing, messages)?;
         shared.control.handle().spawn(owner::catch_up(Arc::downgrade(&shared)));
+
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         let handle = StateHandle::new(Arc::clone(&shared) as _, last_handle);
         Ok(Self { shared, handle })
     }
 
-    /// Bootstraps a new group of this node and its peers, and returns when this node is a member.
+    /// Bootstraps a new group from this node and its peers, and returns once this node is a member.
     ///
-    /// Every peer has to answer, be empty, and have the same `peers`, `replicas`, `min_in_sync`,
-    /// `segment_bytes`, `import` and `restore`. To begin with fewer nodes, name fewer and add the
-    /// rest with [`Node::add_node`]. Any one node can be asked, or several at once. On a member of
-    /// a group this does nothing.
+    /// Every peer must answer, be empty, and have the same `peers`, `replicas`, `min_in_sync`,
+    /// `segment_bytes`, `import` and `restore`. To start with fewer nodes, list fewer peers and add
+    /// the rest with [`Node::add_node`]. You can call this on any node, or on several at once. It
+    /// does nothing on a node that already belongs to a group.
     ///
-    /// Do not call it at every start all the same. Nodes that have lost their disks look like new
-    /// ones, so they would bootstrap a second, empty group beside the survivors of the first.
+    /// Even so, do not call it at every start. Nodes that have lost their disks look like new ones,
+    /// so they would bootstrap a second, empty group beside the survivors of the first.
     ///
     /// # Errors
-    /// [`ErrorKind::Refused`] if a peer is not empty or has other settings, and
-    /// [`ErrorKind::Timeout`], after which it is safe to ask again, if it has not answered within
-    /// [`NodeConfig::write_timeout`]. The time of a restore does not count.
+    /// - [`ErrorKind::Refused`] if a peer is not empty or has different settings.
+    /// - [`ErrorKind::Timeout`] if a peer does not answer within [`NodeConfig::write_timeout`], not
+    ///   counting the time spent on a restore. It is safe to retry.
     ///
     /// # Durability
-    /// Every peer has durably accepted this bootstrap, and will accept no other.
+    /// On success, every peer has durably accepted this bootstrap, and will accept no other.
     ///
     /// # Cancel safety
-    /// If the future is dropped, a bootstrap that has begun goes on.
+    /// If the future is dropped, a bootstrap that has already begun continues.
     pub async fn init(&self) -> Result<(), Error> {
         match self.shared.local.inbox.request(Request::Init).await {
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),
@@ -231,18 +238,18 @@ impl<S: ReplicatedState> Node<S> {
         }
     }
 
-    /// Writes a command, and returns the reply of the state machine. Any node accepts it: all but
-    /// the primary forward it.
+    /// Writes a command, and returns the reply of the state machine. Any node accepts a write, and
+    /// forwards it to the primary if necessary.
     ///
     /// # Errors
-    /// [`WriteError`] tells whether the command may have taken effect. If the primary changes
-    /// meanwhile, the write waits until the new one's log shows its outcome, and is repeated if it
-    /// was lost. So it ends in doubt only if [`NodeConfig::write_timeout`] is over, or if this node
-    /// has no log to look at, like a witness, and the old primary does not answer.
+    /// The [`WriteError`] shows whether the command may have taken effect. If the primary changes
+    /// during the call, the node looks for the write in the new primary's log, and retries it if it
+    /// was lost. A failover therefore leaves a write in doubt only if [`NodeConfig::write_timeout`]
+    /// expires, or if the old primary does not answer and this node has no log, as on a witness.
     ///
     /// # Durability
     /// When the reply arrives, the command is durable on a majority of the members. Concurrent
-    /// writes share a block of the log, and a lone one takes 4 KiB.
+    /// writes share a block of the log, and a write on its own takes a block of 4 KiB.
     ///
     /// # Cancel safety
     /// If the future is dropped, the command may or may not take effect.
@@ -250,11 +257,11 @@ impl<S: ReplicatedState> Node<S> {
         Ok(self.write_with(command, WriteOptions::new()).await?.reply)
     }
 
-    /// As [`Node::write`], with options. It also returns a token, with which any node reads this
-    /// write.
+    /// As [`Node::write`], with options. It also returns a read token. A read with that token sees
+    /// this write on any replica.
     ///
     /// # Errors
-    /// As [`Node::write`], and those that the [options](WriteOptions) name.
+    /// As [`Node::write`], and the errors documented in [`WriteOptions`].
     pub async fn write_with(
         &self,
         command: S::Command,
@@ -263,8 +270,8 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.write(command, options, None).await
     }
 
-    /// Returns the handle for reads and transactions. An instance of a cluster has the same one, so
-    /// code that takes a handle runs in both.
+    /// Returns the handle for reads and transactions. An instance of a cluster provides the same
+    /// type, so code that takes a handle runs in both a group and a cluster.
     #[must_use]
     pub const fn handle(&self) -> &StateHandle<S> {
         &self.handle
@@ -289,7 +296,7 @@ impl<S: ReplicatedState> Node<S> {
         self.handle.spawn_read(level, look).await
     }
 
-    /// Waits until this node has applied log after `seen`. Short for [`StateHandle::changed`].
+    /// Waits until this node has applied the log past `seen`. Short for [`StateHandle::changed`].
     pub async fn changed(&self, seen: Lsn) -> Result<Lsn, Error> {
         self.handle.changed(seen).await
     }
@@ -305,8 +312,8 @@ impl<S: ReplicatedState> Node<S> {
         self.handle.try_primary()
     }
 
-    /// Takes a snapshot of the state now, and returns when it is durable. Writes go on meanwhile. A
-    /// node also takes snapshots by itself, as its log grows.
+    /// Takes a snapshot of the state now, and returns when it is durable. Writes continue
+    /// meanwhile. A node also takes snapshots automatically as its log grows.
     ///
     /// # Errors
     /// The state machine has failed, or the snapshot cannot be written or read back.
@@ -316,14 +323,14 @@ impl<S: ReplicatedState> Node<S> {
         Ok(())
     }
 
-    /// Returns the status of this node, and notifies of its changes.
+    /// Returns a channel that holds the status of this node and signals when it changes.
     #[must_use]
     pub fn status(&self) -> watch::Receiver<NodeStatus> {
         self.shared.local.status.subscribe()
     }
 
-    /// Waits until this node fails, and returns the reason. The process should then exit, and
-    /// [`Failure::can_restart_help`] tells whether it should start again.
+    /// Waits until this node fails, and returns the reason. The process should then exit. Use
+    /// [`Failure::can_restart_help`] to decide whether to restart it.
     pub async fn failed(&self) -> Failure {
         let mut status = self.status();
         loop {
@@ -340,8 +347,9 @@ impl<S: ReplicatedState> Node<S> {
     /// Other handles to it fail from then on; writes through other nodes do not.
     ///
     /// # Errors
-    /// Something could not be written. The next start then replays the log.
+    /// The state or the log could not be saved. The next start then replays the log.
     pub async fn shutdown(self) -> Result<(), Error> {
+        // The response is ignored, because the node closes even if no mirror could take over.
         let inbox = &self.shared.local.inbox;
         inbox.request(Request::Leave).await;
         self.shared.closing.send_replace(true);
@@ -359,7 +367,10 @@ impl<S: ReplicatedState> Shared<S> {
         self.running.read().clone()
     }
 
-    /// Writes here if this node is the primary, or else at the primary.
+    /// Writes locally if this node is the primary, and forwards the command otherwise.
+    ///
+    /// A guard passes its epoch as `only_in`. Its write is never forwarded, because the caller
+    /// decided on it as the primary of that epoch.
     async fn write(
         &self,
         command: S::Command,
@@ -371,19 +382,23 @@ impl<S: ReplicatedState> Shared<S> {
         let deadline = Instant::now() + self.local.config.write_timeout;
         let command = command.as_slice();
 
-        let attempt = || async move {
-            match self.running().and_then(|it| Some((it.serving_epoch()?, it))) {
-                Some((epoch, running)) if only_in.is_none_or(|only| only == epoch) => {
-                    let own = Write { command, name, forwarded: None };
-                    Some(running.write(epoch, own, required_version, deadline, execution).await)
-                }
-                _ if only_in.is_some() => None,
-                // Boxed, because this large future would otherwise be part of every write.
-                _ => Some(
-                    Box::pin(self.forward_write(name, required_version, command, deadline)).await,
-                ),
+        write_with_retries(name, deadline, || async move {
+            if let Some(running) = self.running()
+                && let Some(epoch) = running.serving_epoch()
+                && only_in.is_none_or(|only| only == epoch)
+            {
+                let own = Write { command, name, forwarded: None };
+                return Some(
+                    running.write(epoch, own, required_version, deadline, execution).await,
+                );
             }
-        };
-        write_with_retries(name, deadline, attempt).await
+            if only_in.is_some() {
+                return None;
+            }
+
+            // Boxed, because this large future would otherwise be part of every write.
+            Some(Box::pin(self.forward_write(name, required_version, command, deadline)).await)
+        })
+        .await
     }
 }

@@ -1,4 +1,4 @@
-//! A node as the owner of the replica behind a [`StateHandle`](crate::StateHandle).
+//! Connects a [`StateHandle`](crate::StateHandle) to the replica of a node.
 //!
 //! For a linearizable read, a mirror asks its primary how far the log is committed, and waits until
 //! it has applied that much (ReadIndex, section 6.4 of Ongaro's dissertation on Raft).
@@ -37,10 +37,12 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
 
     fn check_open(&self) -> Result<(), Error> {
         let failed = self.local.status.borrow().failed.as_ref().map(ToString::to_string);
-        let reason = failed.or_else(|| self.is_closing().then(|| "it was shut down".to_owned()));
-        reason.map_or(Ok(()), |reason| {
-            Err(Error::new(ErrorKind::Closed, format_args!("this node has stopped: {reason}")))
-        })
+        let reason = match failed {
+            Some(failure) => failure,
+            None if self.is_closing() => "it was shut down".to_owned(),
+            None => return Ok(()),
+        };
+        Err(Error::new(ErrorKind::Closed, format_args!("this node has stopped: {reason}")))
     }
 
     fn shows_primary(&self, epoch: Epoch) -> bool {
@@ -96,23 +98,28 @@ impl<S: ReplicatedState> Shared<S> {
             NodeResponse::NotWritten(reason) | NodeResponse::InDoubt(reason) => reason,
             _ => "the primary sent an unexpected answer".to_owned(),
         };
+
         let message = format!("no primary has confirmed what is committed: {reason}");
         Err(Error::new(ErrorKind::Unreachable, message))
     }
 }
 
-/// Answers [`NodeRequest::ReadIndex`]. It is a token, because a bare LSN would also be reached by
-/// a mirror whose log has diverged after a forced failover.
+/// Answers [`NodeRequest::ReadIndex`]. The answer includes the epoch, because a mirror whose log
+/// has diverged could reach the same LSN with different records.
 pub(super) async fn read_index(replica: &Replica, limit: Duration) -> NodeResponse {
-    let confirmed = replica.read_index(limit).await;
-    match confirmed.map(|end| (replica.epoch_at(end), end)) {
-        Ok((Some(epoch), end)) => NodeResponse::ReadIndex(ReadToken { epoch, end }.into()),
-        Ok((None, _)) => NodeResponse::NotWritten("its log is empty".to_owned()),
-        Err(error) => NodeResponse::NotWritten(error.to_string()),
+    let end = match replica.read_index(limit).await {
+        Ok(end) => end,
+        Err(error) => return NodeResponse::NotWritten(error.to_string()),
+    };
+
+    match replica.epoch_at(end) {
+        Some(epoch) => NodeResponse::ReadIndex(ReadToken { epoch, end }.into()),
+        None => NodeResponse::NotWritten("its log is empty".to_owned()),
     }
 }
 
-/// Catches up before anybody reads, so that local reads work even if the primary is gone by then.
+/// Catches up with the primary in the background, so that the first local read works even if the
+/// primary is down by then.
 pub(super) async fn catch_up<S: ReplicatedState>(weak: Weak<Shared<S>>) {
     while let Some(shared) = weak.upgrade() {
         let mut status = shared.local.status.subscribe();
@@ -123,6 +130,8 @@ pub(super) async fn catch_up<S: ReplicatedState>(weak: Weak<Shared<S>>) {
             let attempt = owner.try_readable(ReadLevel::Local, deadline);
             matches!(owner.while_readable(ReadLevel::Local, attempt).await, Ok(Err(_)))
         };
+
+        // This task must not keep the node open while it waits.
         drop(shared);
         if must_retry {
             sleep(PATIENT_INTERVAL).await;

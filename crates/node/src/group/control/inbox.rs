@@ -1,4 +1,4 @@
-//! The queue through which everything reaches the control task of a node.
+//! The queue that delivers inputs and requests to the control task of a node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,8 @@ impl Inbox {
         self.messages.send(Message::Input(input)).ok();
     }
 
-    /// Makes a request of the core. Dropping the future abandons it.
+    /// Sends a request to the core and waits for the response. Dropping the future abandons the
+    /// request.
     pub(crate) async fn request(&self, request: Request) -> Response {
         let id = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
         let (caller, response) = oneshot::channel();
@@ -44,7 +45,8 @@ impl Inbox {
     }
 }
 
-/// Tells the core when a caller leaves, because one that has gone must not cause a bootstrap later.
+/// Notifies the core when a caller stops waiting, so that an abandoned `init` cannot bootstrap a
+/// group much later.
 struct Waiter<'a> {
     inbox: &'a Inbox,
     unanswered: Option<RequestId>,

@@ -1,7 +1,7 @@
-//! The control task of a node. It steps the [`NodeCore`], and carries out its actions.
+//! The control task of a node, which steps the [`NodeCore`] and carries out its actions.
 //!
-//! It decides nothing and never waits for a disk or a peer. Whatever takes time runs in another
-//! task, which reports back through the same queue.
+//! The task makes no decisions, and never waits for a disk or a peer. Slow work runs in other
+//! tasks, which report their results through the [`inbox`].
 
 pub(super) mod inbox;
 pub(super) mod vote;
@@ -42,7 +42,7 @@ pub(super) struct Control {
 }
 
 impl Control {
-    /// `core` has to be created at time zero.
+    /// `core` must have been created at time zero, because its clock starts here.
     pub(super) fn new(
         core: NodeCore,
         local: Arc<LocalNode>,
@@ -59,11 +59,13 @@ impl Control {
         }
     }
 
-    /// Steps the core, and publishes what it shows. The actions wait for [`Control::run`].
+    /// Steps the core and publishes its status. [`Control::run`] carries out the actions later.
     pub(super) fn step(&mut self, input: Input) {
         let now = Micros(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
         let (replica, failure) = self.local.member().map(|member| member.observe()).unzip();
 
+        // The core learns of a failure first, so that it does not act on the input as if the
+        // replica were healthy.
         if let Some((cause, text)) = failure.flatten() {
             let failed = Input::ReplicaFailed { cause, text };
             self.core.step(now, replica.clone(), failed, &mut self.actions);
@@ -105,7 +107,8 @@ impl Control {
     }
 
     fn publish(&self) {
-        // ORDER: whoever is woken by a new primary in the status must find it in the outlook.
+        // ORDER: a task that is woken by a new primary in the status must find that primary in the
+        // outlook.
         let outlook = self.core.outlook();
         let is_new_outlook = *self.local.outlook.read() != outlook;
         if is_new_outlook {
@@ -114,7 +117,7 @@ impl Control {
 
         let status = self.core.status();
         self.local.status.send_if_modified(|shown| {
-            // These change with every write, so they wake nobody.
+            // These change with every write, so they are updated without waking subscribers.
             shown.commit = status.commit;
             shown.applied = status.applied;
 
@@ -132,7 +135,7 @@ impl Control {
             Action::Ask(question) => self.ask(question),
             Action::Respond { id, response } => {
                 if let Some(caller) = self.callers.remove(&id) {
-                    // The caller may have left a moment ago.
+                    // The caller may just have stopped waiting.
                     caller.send(response).ok();
                 }
             }
@@ -156,10 +159,13 @@ impl Control {
                 self.local.is_fetch_cancelled.send_replace(true);
             }
             Action::Files(job) => {
+                // The flag is reset here and not when the job starts, so that a queued fetch can be
+                // cancelled too.
                 if matches!(job, FileJob::FetchState { .. }) {
                     self.local.is_fetch_cancelled.send_replace(false);
                 }
-                // The jobs end only with the node.
+
+                // Sending fails only if the node has been dropped.
                 self.jobs.send(job).ok();
             }
         }
@@ -179,19 +185,8 @@ impl Control {
     }
 
     fn ask_voter(&mut self, addresses: Vec<String>, request: VoterRequest) {
+        let connection = self.voter_connection(addresses, &request);
         let local = &self.local;
-        let connection = match self.voters.get(&request.voter) {
-            Some(connection) if connection.addresses() == addresses => Arc::clone(connection),
-            // A voter that has moved gets another connection.
-            _ => {
-                let identity = directory::identity(&local.config, request.cluster, local.instance);
-                let connection = VoterConnection::new(identity, local.tls().cloned(), addresses);
-                let connection = Arc::new(connection);
-                self.voters.insert(request.voter, Arc::clone(&connection));
-                connection
-            }
-        };
-
         let inbox = local.inbox.clone();
         let connect_limit = Timeouts::new(local.config.takeover).voter_connection;
         tokio::spawn(async move {
@@ -200,6 +195,26 @@ impl Control {
         });
     }
 
+    /// Returns the connection to a voter. It is replaced if the voter has moved.
+    fn voter_connection(
+        &mut self,
+        addresses: Vec<String>,
+        request: &VoterRequest,
+    ) -> Arc<VoterConnection> {
+        if let Some(connection) = self.voters.get(&request.voter)
+            && connection.addresses() == addresses
+        {
+            return Arc::clone(connection);
+        }
+
+        let local = &self.local;
+        let identity = directory::identity(&local.config, request.cluster, local.instance);
+        let connection = Arc::new(VoterConnection::new(identity, local.tls().cloned(), addresses));
+        self.voters.insert(request.voter, Arc::clone(&connection));
+        connection
+    }
+
+    /// Asks this node's own vote, on a blocking thread if the answer has to wait for the disk.
     fn ask_own_voter(&self, request: VoterRequest) {
         if let Some(reply) = self.local.vote.try_handle(&request, |_| true) {
             return self.local.inbox.send(voter_input(request.voter, Some(reply)));
@@ -214,7 +229,7 @@ impl Control {
 }
 
 impl Drop for Control {
-    /// A node without its control task must not go on looking healthy.
+    /// A node without its control task must not keep reporting that it is healthy.
     fn drop(&mut self) {
         if std::thread::panicking() {
             let error = Error::new(ErrorKind::Closed, "the control task of the node has panicked");
@@ -231,26 +246,34 @@ fn voter_input(voter: VoterId, reply: Option<voters::VoterReply>) -> Input {
 }
 
 fn log_changes(before: &NodeStatus, after: &NodeStatus) {
-    if let Some(reason) = after.waiting.as_ref().filter(|_| after.waiting != before.waiting) {
+    if after.waiting != before.waiting
+        && let Some(reason) = &after.waiting
+    {
         tracing::info!(%reason, "this node is waiting");
     }
-    if let Some(reason) = after.stale.filter(|_| after.stale != before.stale) {
+    if after.stale != before.stale
+        && let Some(reason) = after.stale
+    {
         tracing::warn!(%reason, "the state of this node is not up to date");
     }
-    if let Some(reason) =
-        after.state_mismatch.filter(|_| after.state_mismatch != before.state_mismatch)
+    if after.state_mismatch != before.state_mismatch
+        && let Some(reason) = after.state_mismatch
     {
         tracing::error!(%reason, "this replica has a state mismatch");
     }
 
-    if let (None, Some(lead)) = (before.time_ahead, after.time_ahead) {
+    if before.time_ahead.is_none()
+        && let Some(lead) = after.time_ahead
+    {
         tracing::warn!(
             ?lead,
             "the time of the commands is ahead of this node's clock; either the clock of a primary \
              has jumped ahead, or this one is behind"
         );
     }
-    if let (None, Some(reason)) = (&before.failed, &after.failed) {
+    if before.failed.is_none()
+        && let Some(reason) = &after.failed
+    {
         let can_restart_help = reason.can_restart_help();
         tracing::error!(%reason, can_restart_help, "this node has failed");
     }

@@ -1,4 +1,7 @@
-//! The vote of a node. It answers candidates without the node's core, and tells that what it saves.
+//! The vote of a node: its durable share of the group's configuration register.
+//!
+//! The vote answers requests without going through the core, because saving an answer waits for the
+//! disk. It notifies the core of every change that it saves.
 
 use outrigger_replica::ConfigError;
 use outrigger_replica::voters::{Acceptor, VoterReply, VoterRequest};
@@ -10,7 +13,8 @@ use crate::node_core::Input;
 use crate::voter_host::VoterHost;
 
 pub(crate) struct LocalVote {
-    /// `None` until the node enters a group, and after it was closed. A save holds the lock.
+    /// `None` before the node joins a group, and after the vote is closed. The lock is held while
+    /// the vote is saved.
     pub(crate) host: Mutex<Option<VoterHost>>,
     inbox: Inbox,
 }
@@ -26,20 +30,20 @@ impl LocalVote {
     }
 
     pub(crate) fn install(&self, host: VoterHost) {
-        let mut slot = self.host.lock();
+        let mut guard = self.host.lock();
         self.inbox.send(Input::VoteChanged(Box::new(host.acceptor().clone())));
-        *slot = Some(host);
+        *guard = Some(host);
     }
 
-    /// Answers a request, unless that would wait for the disk or `may_answer` forbids it. That is
-    /// told whether the request comes from the primary.
+    /// Answers a request, unless that would wait for the disk or `may_answer` returns `false`. The
+    /// argument of `may_answer` is whether the request comes from the primary.
     pub(crate) fn try_handle(
         &self,
         request: &VoterRequest,
         may_answer: impl FnOnce(bool) -> bool,
     ) -> Option<VoterReply> {
-        let mut slot = self.host.try_lock()?;
-        let host = slot.as_mut()?;
+        let mut guard = self.host.try_lock()?;
+        let host = guard.as_mut()?;
         if may_answer(is_from_primary(host, request)) { host.try_handle(request) } else { None }
     }
 
@@ -56,12 +60,12 @@ impl LocalVote {
         self.change(|host| host.catch_up(others));
     }
 
-    /// Stops voting for good.
+    /// Stops voting until another vote is installed.
     pub(crate) fn close(&self) {
         drop(self.host.lock().take());
     }
 
-    /// Returns the durable state, and blocks while that is being written.
+    /// Returns the durable state. This blocks while the vote is being saved.
     pub(crate) fn acceptor(&self) -> Option<Acceptor> {
         self.host.lock().as_ref().map(|host| host.acceptor().clone())
     }
@@ -70,12 +74,13 @@ impl LocalVote {
         &self,
         change: impl FnOnce(&mut VoterHost) -> Result<T, ConfigError>,
     ) -> Option<T> {
-        let mut slot = self.host.lock();
-        let host = slot.as_mut().filter(|host| !host.has_failed())?;
+        let mut guard = self.host.lock();
+        let host = guard.as_mut().filter(|host| !host.has_failed())?;
         let before = host.acceptor().clone();
         let changed = change(host);
 
-        // ORDER: the core is told under the lock, so it knows at least what any reply has shown.
+        // ORDER: the core is notified under the lock, so it learns of a change before any reply
+        // that reveals the change.
         let after = host.acceptor();
         if after.promised() != before.promised() || after.accepted() != before.accepted() {
             self.inbox.send(Input::VoteChanged(Box::new(after.clone())));
