@@ -1,7 +1,9 @@
-//! The handle of an archive: immutable objects, and manifests that change by compare-and-swap.
+//! Access to an archive, which consists of immutable objects and of manifests that are updated by
+//! compare-and-swap.
 //!
-//! A manifest has a copy, which takes its place if it is lost or corrupt. The copy never goes back,
-//! and lacks only changes whose writer got no answer.
+//! Each manifest has a backup copy, which is used if the manifest is missing or corrupt. The copy
+//! is written second and its revision never decreases, so it contains every update that was
+//! reported as successful.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! The archiver of a replica: threads for its log, for snapshots and retention, and for its lag.
+//! The archiver of a replica: background threads that upload the log, take snapshots, apply
+//! retention and report the archive's lag.
 //!
-//! No commit waits for them. If the archive hangs, the replica itself keeps the budget of the
-//! replication slot.
+//! Commits never wait for these threads. The replica itself enforces the limits of the archive's
+//! replication slot, so they hold even if the archiver hangs.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};

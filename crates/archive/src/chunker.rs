@@ -1,8 +1,9 @@
-//! Where a file is cut into chunks.
+//! Content-defined chunking of snapshot files, with the Gear hash of FastCDC (Xia et al., USENIX
+//! ATC '16).
 //!
-//! The bytes before a cut select it, by the Gear hash of FastCDC (Xia et al., USENIX ATC '16). A
-//! state in memory is one encoded file, in which a longer value moves everything after it. Cuts at
-//! fixed offsets would then make all later chunks new.
+//! The snapshot of an in-memory state is a single file, in which a value that grows shifts
+//! everything after it. With boundaries at fixed offsets, all later chunks would change and have to
+//! be uploaded again.
 
 use xxhash_rust::xxh3::xxh3_64;
 

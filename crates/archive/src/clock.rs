@@ -1,4 +1,7 @@
-//! The defences of a manifest against clocks that jump. This file reads no clock.
+//! Protects retention and point-in-time restore against jumps of the wall clock.
+//!
+//! A manifest tracks the uptime of the shard's primaries, which a jump hardly advances, and the
+//! times that a clock has shown twice. Callers pass in all clock readings.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,11 +1,13 @@
-//! The manifest of a cluster: its owner, the distribution of its rows over time, and its restore
-//! points.
+//! The cluster manifest, which records the archive's owner, the history of the partition map, and
+//! the restore points.
 //!
-//! Shards may be restored to any positions that they had under the same partition map. A move of
-//! rows continues from there, as after a crash. So each map has a *period* between two cuts, and a
-//! restore keeps every shard within it, whatever the clocks say.
+//! A restore is consistent if it puts all shards at positions that they had under the same
+//! partition map. An unfinished row migration then resumes as it would after a crash. Each map
+//! therefore has a *period* that is bounded by two *cuts*, where a cut is one commit position per
+//! shard. A restore keeps every shard within one period, regardless of clock skew.
 //!
-//! A period is *open* while no rows can move. The coordinator closes it before any do.
+//! The latest period is *open* while no rows can move. The coordinator closes it before a migration
+//! starts.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

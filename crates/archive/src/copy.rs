@@ -1,8 +1,9 @@
-//! A copy that a tool such as `rsync` has made of an archive in use.
+//! Support for copies that a tool such as `rsync` has made of a live archive.
 //!
-//! The tool lists the objects first and reads the manifests later, so these name uploads that the
-//! copy lacks. Nothing in the objects tells that from a loss. An archive therefore records where it
-//! is written, and only elsewhere may it end before its manifests say.
+//! The tool lists the objects first and reads the manifests later, so the copied manifests may
+//! refer to uploads that the copy lacks. This looks exactly like data loss. An archive therefore
+//! records the location at which it is written, and its newest objects may be missing only if it is
+//! read from another location.
 
 use crate::archive::Archive;
 use crate::error::Result;

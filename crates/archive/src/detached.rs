@@ -1,4 +1,5 @@
-//! Calls to an archive from async code.
+//! Runs blocking archive calls for async code, on a detached thread that cannot keep the process
+//! from exiting.
 
 use crate::ArchiveError;
 

@@ -1,8 +1,9 @@
-//! The encoding of manifests and indexes, and the limits of what they may claim.
+//! Encoding and size limits of *documents*, which are the manifests and indexes of an archive.
 //!
-//! Without a key, everybody who can write to an archive can forge these. So a document is at most
-//! 16 times as large as its object, and it lists each range of the log and of a file only once.
-//! Writers keep the same limits, so that nothing is archived that a restore would refuse.
+//! Anyone who can write to an unencrypted archive can forge a document, so readers limit the work
+//! that one can cause. A document may decompress to at most 16 times its stored size, and may list
+//! each range of the log or of a file only once. Writers observe the same limits, so that they
+//! never archive anything that a restore would reject.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

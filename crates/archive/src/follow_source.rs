@@ -1,5 +1,7 @@
-//! The source of a second site, as its archive shows it: its history, its expansions, and whether
-//! it still runs.
+//! A second site's view of the cluster that it follows.
+//!
+//! From the source cluster's archive alone, this module determines which history to follow, whether
+//! the source has been expanded, and whether it is still running.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

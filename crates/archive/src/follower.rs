@@ -1,9 +1,13 @@
-//! The follower of a shard at a second site: it repeats the archived log in its own.
+//! Log shipping to a second site: a follower appends the archived records of a source shard to the
+//! local shard's log.
 //!
-//! The primary appends each batch of the source together with its LSN there ([`FollowMark`]). So
-//! each batch takes effect exactly once, also across failovers, and mirrors need nothing special.
-//! A follower only reads the archive. It waits where the source has moved rows, until it is given
-//! the new layout, and it stops where the source has begun a timeline.
+//! The local primary appends each batch together with its source LSN ([`FollowMark`]). Each batch
+//! therefore takes effect exactly once, even across failovers, and mirrors need no special
+//! handling.
+//!
+//! A follower never writes to the archive. When it reaches a point at which the source moved rows
+//! between shards, it waits until it is given the new layout. If the source has started a new
+//! timeline, the follower stops at the end of the old one.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;

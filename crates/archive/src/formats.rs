@@ -1,7 +1,7 @@
 //! The formats of this crate, for their fixtures and fuzz targets.
 //!
-//! Envelope, compression and document are formats of their own here, so that the fuzzer reaches
-//! each layer, and a new release of zstd changes no fixture.
+//! The envelope, the compression and the documents are listed as separate formats, so that the
+//! fuzzer reaches each layer and a zstd upgrade changes no fixture.
 
 use bytes::Bytes;
 use outrigger_replica::format_check::{

@@ -1,8 +1,9 @@
-//! The health of an archive, as its scheduled verification finds it.
+//! Scheduled health checks of an archive.
 //!
-//! A frequent check lists the objects, and a rare one reads them all. What either finds lost is
-//! recorded in the archive, and the frequent check reads those objects again. So corruption that no
-//! listing shows is not forgotten by the next process, and a repair is noticed soon.
+//! A frequent check lists the objects, and an infrequent check reads all of them. Both record
+//! missing and corrupt objects in the archive itself, and the frequent check rereads those objects.
+//! Corruption that a listing cannot show is thus remembered across restarts, and a repair is
+//! noticed quickly.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,6 +1,8 @@
-//! The inventory of an archive: its restorable moments, and the plan for restoring one of them.
+//! The inventory of an archive: which points in time can be restored, and the plan for restoring
+//! one.
 //!
-//! A moment that the archive lacks is refused. It is never replaced by another one silently.
+//! A target that the archive does not cover is an error. The planner never silently substitutes
+//! another target.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

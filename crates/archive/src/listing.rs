@@ -1,4 +1,5 @@
-//! The listing of a shard's objects, which shows missing and truncated ones without reading them.
+//! A listing of a shard's objects and their sizes, used to find missing and truncated objects
+//! without reading them.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
-//! The slow work on a shard's archive: snapshots, and the deletion of what has expired.
+//! Background maintenance of a shard's archive: uploads snapshots and deletes expired objects.
 //!
-//! It runs beside the uploader, on the replica that the manifest names, so it delays no log.
+//! Maintenance is slow, so it runs separately from the uploader and does not delay log uploads. The
+//! manifest records which replica is responsible for it.
 
 use std::collections::BTreeSet;
 

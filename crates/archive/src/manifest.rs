@@ -1,10 +1,12 @@
 //! The manifest of a shard: its timelines, and the names of its objects.
 //!
-//! An object belongs to the archive only once the manifest names it. So a missing object is
-//! corruption, and never the end of the log.
+//! An object belongs to the archive only once the manifest refers to it. A missing object is
+//! therefore corruption, and is never mistaken for the end of the log.
 //!
-//! Each name ends with the manifest's *series* at the upload. A deletion first raises the
-//! series, and touches only older objects. A deleted name never enters a manifest again.
+//! A counter in the manifest, the *series*, keeps garbage collection from racing with uploads. Each
+//! object name ends with the series that was current at its upload. Garbage collection first
+//! increments the series, and then deletes only objects of earlier series. The manifest rejects
+//! uploads of an earlier series, so it never comes to refer to a deleted object.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,9 +1,10 @@
-//! Who may write to an archive.
+//! The ownership check, which keeps other clusters and earlier generations from writing to an
+//! archive.
 //!
-//! An archive belongs to one cluster, and each of its manifests names the latest generation of that
-//! cluster that has written it. A host that was named as lost may still run an earlier generation.
-//! The comparison happens inside the swap of a manifest, so nothing of the earlier generation enters
-//! it after the first change by a later one.
+//! An archive belongs to one cluster, and each manifest records the latest generation that has
+//! written it. After a forced recovery, a host that was declared lost may still be running the old
+//! generation. The check is part of the manifest's compare-and-swap, so the old generation is
+//! fenced as soon as the new one has updated that manifest.
 
 use outrigger_wal::ClusterId;
 

@@ -1,10 +1,11 @@
 //! Creation and deletion of restore points.
 //!
-//! Each shard's manifest pins its position before the cluster's manifest names the point. So a
-//! listed point can be restored, and retention cannot overtake its creation.
+//! A new restore point is first pinned in the manifest of every shard, and only then listed in the
+//! cluster manifest. Retention keeps pinned positions, so every listed point can be restored.
 //!
-//! Deletions are counted. One removes only the pins of creations that began before it, and those
-//! can no longer list their points.
+//! The cluster manifest counts deletions, to resolve races with creations. A creation fails if the
+//! count changes while it runs, and a deletion removes only pins that were made under an earlier
+//! count.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,9 @@
-//! Retention: the snapshots and the log that a manifest stops naming.
+//! Retention policy: removes expired snapshots and log ranges from a manifest, without doing any
+//! I/O.
 //!
-//! Every moment within `keep` stays restorable, and so do the newest snapshots and all restore
-//! points. Age counts by the clock and by the uptime, so a clock that jumps ahead deletes nothing.
-//! This file does no I/O.
+//! Every point in time within `keep` stays restorable, as do the newest snapshots and all restore
+//! points. Data expires only when it is old by both the wall clock and the recorded uptime, so a
+//! clock that jumps ahead cannot cause a deletion.
 
 use crate::manifest::Manifest;
 use crate::options::ArchiveOptions;

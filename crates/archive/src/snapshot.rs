@@ -1,7 +1,7 @@
-//! Snapshots: the files of a store, in chunks that are named by their contents.
+//! Archived snapshots, which hold the files of a store as content-addressed chunks.
 //!
-//! A chunk that the previous snapshot has is not sent again, whichever file it was in. Nor is one
-//! that an interrupted attempt has uploaded.
+//! A chunk is not uploaded again if any file of the previous snapshot contains it, or if an
+//! interrupted attempt has already uploaded it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
-//! A timeline: archived log of one shard that continues without a fork, and its snapshots.
+//! Timelines: unforked stretches of a shard's archived log, together with their snapshots.
 //!
-//! A failover continues the timeline. A new one begins after an accepted loss of data, after log
-//! was recycled before it was archived, after a clock was far ahead, and when a shard begins again
-//! with an empty log. Retention and corruption leave holes in a timeline.
+//! A failover continues the current timeline. A new timeline starts when an administrator has
+//! accepted data loss, when log was recycled before it was archived, when a clock was far ahead, or
+//! when the shard starts over with an empty log. Retention and corruption can leave holes in a
+//! timeline.
 
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;

@@ -1,9 +1,10 @@
-//! The upload of a replica's committed log, in rounds.
+//! Uploads a replica's committed log to the archive, in periodic rounds.
 //!
-//! Every replica runs an uploader, and moves its replication slot by the manifest. The preferred
-//! mirror uploads. If the archive stands still the primary takes over, and after it any replica
-//! that has the log. The primary alone begins timelines and confirms that an idle archive is
-//! complete. Safety does not depend on these roles.
+//! Every replica runs an uploader, which advances the archive's replication slot to the position in
+//! the manifest. Normally only the first in-sync mirror uploads. If archiving stalls, the primary
+//! takes over, and after that any replica that has the missing log. Only the primary starts
+//! timelines and confirms that the archive of an idle shard is up to date. Safety does not depend
+//! on which replica uploads.
 
 use std::time::Duration;
 

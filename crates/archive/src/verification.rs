@@ -1,10 +1,11 @@
-//! The verification of an archive: its objects are read, and the running hashes are followed.
+//! Archive verification: reads the objects, and checks the running hash along the archived log.
 //!
-//! The result is an inventory without the corrupt objects, so it plans only sound restores.
+//! The result is an inventory that omits corrupt objects, so a restore that is planned from it uses
+//! only intact data.
 //!
-//! Retention may delete an object while it is looked for. A manifest gives an object up before
-//! that, and never names it again. So a finding counts only if a manifest that was read afterwards
-//! still names the object.
+//! Retention may delete an object during verification, but only after removing it from the manifest
+//! for good. A missing object is therefore reported only if the manifest, read again afterwards,
+//! still refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! Encoding of fields: little-endian numbers, and lists, texts and bytes after their length.
+//! Binary encoding of fields: little-endian integers, and length-prefixed lists, strings and bytes.
 //!
-//! Messages, records and small files consist of such fields. Each value has one encoding. The
-//! reader accepts any bytes, never reads beyond the end, and allocates nothing for an unverified
-//! length.
+//! Messages, records and small files are built from these fields. Each value has exactly one
+//! encoding. The reader is safe on untrusted input: it never reads past the end, and allocates
+//! nothing for an unverified length.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use outrigger_wal::format::EpochEntry;

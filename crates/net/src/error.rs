@@ -1,8 +1,7 @@
 //! Errors of connections and of the protocol between peers.
 //!
-//! Each message names the problem, the likely cause if it is known, and the consequence. Text from
-//! a peer is printed escaped. Refusals between peers are messages; see
-//! [`crate::message::RefusalReason`].
+//! Text that came from a peer is escaped when it is displayed. When one peer refuses another, it
+//! sends a protocol message with a [`crate::message::RefusalReason`].
 
 use std::io;
 use std::time::Duration;

@@ -1,8 +1,9 @@
-//! Limit of repeated log lines, so that no stranger and no fault fills a disk.
+//! Rate limiting of diagnostic log lines, so that an unauthenticated peer or a recurring fault
+//! cannot fill the disk.
 //!
-//! One place in the code may log 20 lines in 10 s. Further ones are counted, and their number is
-//! logged when the 10 s are over. The limit is applied where the line is written, because the
-//! subscriber of an embedder has none.
+//! Each call site may log 20 lines in 10 s. Further lines are suppressed, and their number is
+//! logged afterwards. The limit is applied at the call site, because the embedder's `tracing`
+//! subscriber cannot be expected to have one.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

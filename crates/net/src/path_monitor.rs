@@ -1,9 +1,9 @@
 //! Path monitor: decides when a connection fails over to another address of its peer.
 //!
-//! A step function for one connection whose peer owes an answer. A path that drops packets is
-//! silent, and so is a peer that is still working on its answer. So the monitor probes a silent
-//! peer, which costs a live peer no disk access and no decision. If the probe stays unanswered and
-//! another address answers, the connection fails over.
+//! The monitor is a state machine without I/O, and runs while a response is outstanding. Silence
+//! alone does not distinguish a path that drops packets from a peer that is still working. So the
+//! monitor sends a probe, which a live peer answers at once without touching its disk. If the probe
+//! goes unanswered and another address responds, the connection fails over.
 //!
 //! A connection is never abandoned before its peer was probed and had time to answer, even if this
 //! process itself was suspended. A connection without another address is never abandoned.

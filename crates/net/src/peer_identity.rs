@@ -1,4 +1,5 @@
-//! Identity of a peer by its certificate, and the check of its greeting against it.
+//! Peer identities from TLS certificates, and the check that a peer's handshake matches its
+//! certificate.
 //!
 //! A certificate names one party by a URI:
 //!
@@ -8,13 +9,13 @@
 //! - `outrigger:client:NAME`: a client
 //! - `outrigger:reader:NAME`: a client that only reads
 //!
-//! The certificate authority signs administrators, clients, and one certificate for each host. The
-//! host's certificate signs its agent and its instances. So an attacker who controls a host cannot
-//! create an administrator.
+//! The certificate authority signs the certificates of administrators, clients and hosts. Each host
+//! in turn signs the certificates of its agent and its instances, and may sign no others. An
+//! attacker who controls a host therefore cannot issue an administrator's certificate.
 //!
 //! A name can end in `@GROUP`, which confines the certificate to the group or cluster whose hosts
-//! have the same suffix. Any other name is rejected. `transport::tls` verifies certificates, and
-//! [`Service`](crate::rpc::Service) says what each identity may do.
+//! have the same suffix. URIs of any other form are rejected. `transport::tls` verifies
+//! certificates, and [`Service`](crate::rpc::Service) defines what each identity may do.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
-//! The socket options that only Linux has. Elsewhere, a connection works without them, as it does
-//! when a kernel rejects them.
+//! Linux-specific socket options. On other systems, connections work without them.
 //!
-//! As in `outrigger-wal`, the platform is a value, so that the tests can run both on Linux.
+//! As in `outrigger-wal`, the platform is chosen at run time, so that tests can also run the
+//! portable code on Linux.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;

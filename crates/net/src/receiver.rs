@@ -1,9 +1,9 @@
-//! Replication stream from a primary, from the replica's side.
+//! The mirror's side of the replication stream.
 //!
-//! A step function for one stream session: handshake, negotiation of the start, stream. It accepts
-//! blocks only from the current session and in the accepted epoch, and verifies each one. The
-//! replica core (`crates/replica`) appends them to the log, which refuses a block that does not
-//! continue it.
+//! The receiver is a state machine without I/O for one stream session: it goes through the
+//! handshake, agrees on a start LSN, and then receives blocks. Blocks are accepted only from the
+//! current stream session and the accepted epoch, and each block is verified. The replica core
+//! (`crates/replica`) appends them to the log, which checks their continuity.
 
 use bytes::Bytes;
 use outrigger_wal::format::Block;

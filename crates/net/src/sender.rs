@@ -1,12 +1,13 @@
-//! Replication stream to one replica, from the primary's side.
+//! The primary's side of the replication stream to one replica.
 //!
-//! A step function: its caller reports what arrived and what was sent, and it returns the next
-//! message. After the `Hello` it is `Probing`. It becomes `Streaming` once the logs agree and the
-//! replica is ready, or `NeedsBaseBackup` if the logs have no common point to continue from.
+//! The sender is a state machine without I/O: the caller reports what was sent and received, and
+//! the sender returns the next message. It starts in `Probing`, and moves to `Streaming` once the
+//! logs agree and the replica is ready. If the logs have no common point to continue from, it moves
+//! to `NeedsBaseBackup`.
 //!
-//! An acknowledgement counts only if it belongs to this stream session and has the primary's
-//! running hash (S1). It must cover only log that was sent, and never move back. The replica core
-//! (`crates/replica`) decides what is committed.
+//! An acknowledgement counts only if it belongs to this stream session and matches the primary's
+//! running hash (safety rule S1). Its LSN must not exceed what was sent, and must never decrease.
+//! The replica core (`crates/replica`) decides what is committed.
 
 use std::collections::VecDeque;
 use std::time::Duration;

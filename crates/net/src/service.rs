@@ -1,7 +1,8 @@
-//! The table of all services: their numbers, who may call them, and what a caller must have named.
+//! The table of RPC services. Each entry has the service's number, who may call it, and whether the
+//! caller's handshake must identify the target cluster and instance.
 //!
-//! Authorization depends on this table alone. It is checked before a request is decoded, so a
-//! caller without the right to a service cannot reach its decoder either.
+//! Authorization depends on this table alone, and happens before a request is decoded. An
+//! unauthorized caller therefore cannot even reach the service's decoder.
 
 /// The kind of a caller, as far as authorization distinguishes them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

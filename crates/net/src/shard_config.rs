@@ -1,8 +1,9 @@
 //! Configuration of a shard: version, epoch, primary and the recorded set of members.
 //!
-//! The configuration store assigns each version one value, which never changes. A record is
-//! committed when a majority of the members holds it durably, as in Raft. For a pair that means
-//! both, so a pair may shrink to its primary after a failure, as Kafka's ISR and PacificA do.
+//! The configuration store never assigns the same version to two different configurations. A record
+//! is committed when a majority of the members holds it durably, as in Raft. With two members a
+//! majority means both, so a pair may drop its failed mirror and continue with the primary alone,
+//! as in Kafka's ISR and PacificA.
 
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 

@@ -1,5 +1,4 @@
-//! Rules for the block that may continue a log. Recovery, `verify` and a mirror that receives
-//! blocks share them.
+//! Continuity checks, which decide whether a block may be the next one in a log.
 //!
 //! A block continues the log if all of this holds:
 //! - It starts at the end of the log, does not cross its segment, and carries the running hash of
@@ -8,8 +7,8 @@
 //! - It belongs to the current epoch, or begins a later one.
 //! - Its durable and commit LSNs are not after its own start.
 //!
-//! So recovery accepts every block that a mirror has made durable. [`Block::open`] checks the block
-//! itself.
+//! Recovery, `verify` and mirrors share these checks, so recovery accepts every block that a mirror
+//! has made durable. [`Block::open`] validates the contents of a single block.
 
 use crate::format::{Block, EpochEntry, SegmentHead};
 use crate::lsn::{LogId, Lsn, RunningHash, ShardId};

@@ -1,6 +1,6 @@
 //! Creation of an empty log.
 //!
-//! The first segment exists completely or not at all, and no existing file is overwritten.
+//! The first segment is created atomically, and an existing log is never overwritten.
 
 use crate::disk::{Dir, Disk, DiskExt, DiskOp, FileId};
 use crate::error::Error;

@@ -1,8 +1,7 @@
-//! Errors of the log. Each message names the problem, its position, the likely cause and the next
-//! step.
+//! Errors of the log.
 //!
-//! Errors inside a single block are in [`crate::format::BlockError`], and those of a disk operation
-//! in [`DiskError`]. Both appear here together with their position.
+//! [`crate::format::BlockError`] describes an invalid block, and [`DiskError`] a failed disk
+//! operation. The errors in this module describe what such a failure means for the log as a whole.
 
 use crate::disk::method_choice::{BACKEND_VARIABLE, UnknownBackend};
 use crate::disk::{DiskError, FileId};

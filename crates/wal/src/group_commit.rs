@@ -1,16 +1,18 @@
 //! Group commit: concurrent writers share one block, and so one fsync.
 //!
 //! A block costs an fsync on every replica, however few records it has. The writers of a committed
-//! block resume one after the other, and most of them write again. If the first one started the next
-//! write, it would travel alone while the others waited for it. So the open block is *held* until the
-//! writers of the previous one have resumed. Nobody waits for a write that may never come, a lone
-//! writer is never held, and neither is a full block.
+//! block resume one after the other, and most of them write again. If the first to resume started
+//! the next write, that fsync would cover only its record, and the other writers would have to wait
+//! for another. The open block is therefore *held* until the writers of the previous block have
+//! resumed, whether or not they write again. A full block is never held, and neither is the block
+//! of a lone writer.
 //!
 //! Hundreds of writers take longer to resume than a block takes to commit, and the disk should not
 //! idle meanwhile. So after the commit, the hold lasts at most as long as that commit took.
 //!
-//! [`GroupCommit`] makes these decisions, under the lock of the [`Appender`](crate::Appender).
-//! [`GroupWait`](crate::GroupWait) is the writer's side, for a [`Wal`](crate::Wal) and for a replica.
+//! [`GroupCommit`] makes these decisions under the lock of the [`Appender`](crate::Appender).
+//! Writers take part through [`GroupWait`](crate::GroupWait), both in a [`Wal`](crate::Wal) and in
+//! a replica.
 
 use std::task::Waker;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Background verification of old segments. It finds bytes that the device has corrupted while
-//! another replica still has them.
+//! Scrubbing: background verification of sealed segments, which finds bit rot while another replica
+//! still has an intact copy.
 //!
 //! [`Scrub`] is a state machine without a clock and without I/O. [`Scrub::next_step`] returns what
 //! to read or how long to wait, and [`Scrub::complete_read`] checks the bytes. It checks the

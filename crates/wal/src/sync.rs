@@ -1,7 +1,7 @@
 //! Synchronization primitives of the log, in one module so that a model checker can replace them.
 //!
-//! `tests/interleavings` compiles [`crate::Watermark`] and `wal/combining_lock` with its own
-//! version of this module, and plays every interleaving.
+//! `tests/interleavings` compiles [`crate::Watermark`] and `wal/combining_lock` against its own
+//! version of this module, and explores their thread interleavings.
 
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 

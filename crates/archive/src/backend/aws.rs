@@ -1,7 +1,8 @@
-//! The settings and credentials for S3, from where the AWS tools take them, and in their order.
+//! Finds S3 settings and credentials, with the same sources and precedence as the AWS tools.
 //!
-//! The variables come first, then the profile in the credentials file and in the config file. If
-//! none has an identity, the client asks for the role of its container or machine.
+//! Environment variables come first, followed by the profile in the credentials file and in the
+//! config file. If none of these provides credentials, the client uses the IAM role of its
+//! container or machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

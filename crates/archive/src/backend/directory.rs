@@ -1,9 +1,10 @@
-//! The files of an archive in a directory. Only the owner can read them, also if the directory
-//! itself is open to others.
+//! Archive storage in a directory. Files are readable only by their owner, even if other users can
+//! access the directory.
 //!
-//! Compare-and-swap needs no lock, so that a suspended process delays no other one.
-//! A writer stages its file, removes the staged files of all others, compares, and renames. Of two
-//! writers, the one that lists later either removes the other's file, or sees its result.
+//! Compare-and-swap takes no lock, so that a suspended process cannot block other writers. A writer
+//! stages its file, lists and removes the staged files of competing writers, compares the current
+//! version, and then renames its file into place. If two writers race, the one that lists last
+//! either removes the other's staged file or sees the other's update, so at most one succeeds.
 
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};

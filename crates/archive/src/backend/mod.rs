@@ -1,7 +1,7 @@
-//! Directories and object stores, through the crate `object_store`.
+//! Storage backend for directories and object stores, built on the crate `object_store`.
 //!
-//! A request is aborted when the store is silent, not when it takes long. It is then repeated with
-//! a new client, which also has the credentials and certificates as they are by then.
+//! A request times out when it stops making progress, so a slow transfer can still finish. The
+//! retry uses a new client, which also picks up renewed credentials and certificates.
 
 #[cfg(feature = "cloud")]
 mod aws;

@@ -1,11 +1,12 @@
-//! Space that a directory keeps for its manifests.
+//! Reserved disk space, which lets an archive directory update its manifests on a full disk.
 //!
-//! Retention and the deletion of a restore point must replace a manifest before they may delete
-//! anything, and a full disk is when they are needed. So two files hold some space, and no object
-//! but a manifest is written until both are complete.
+//! Retention and the deletion of a restore point must update a manifest before they can free any
+//! space. Two placeholder files therefore hold space for manifests, and no other object is written
+//! until both files exist.
 //!
-//! One file would not do. Routine manifests need room too, because they record the uptime by which
-//! objects expire, but whoever has filled the disk may take what they free.
+//! One file is released for routine updates, which record the uptime that makes objects expire.
+//! Whatever has filled the disk may consume that space too, so the other file is released only for
+//! an update that allows a deletion.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};

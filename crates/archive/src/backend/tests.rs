@@ -1,4 +1,4 @@
-//! Stores that hang, are slow or want new credentials, on a simulated clock.
+//! Tests of object stores that hang, are slow or require new credentials, on a simulated clock.
 
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};

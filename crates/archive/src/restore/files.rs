@@ -1,7 +1,7 @@
-//! The download of the files of a snapshot.
+//! Downloads the files of a snapshot.
 //!
-//! Chunks that an earlier attempt has written are checked, and not fetched again.
-//! [`Archive::chunks`] has checked that no name leads out of the directory.
+//! Chunks that an earlier attempt has written are verified and reused. File names cannot escape the
+//! target directory, because [`Archive::chunks`] has validated them.
 
 use std::collections::BTreeSet;
 use std::fs::File;

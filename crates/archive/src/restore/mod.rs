@@ -1,7 +1,7 @@
-//! The restore of one shard: its snapshot, then its log.
+//! Restores one shard by downloading a snapshot and replaying the archived log on top of it.
 //!
-//! A restore only reads the archive. Every byte is verified before a store gets it. A restore that
-//! was killed continues when it is repeated with the same plan.
+//! A restore never writes to the archive, and verifies all data before passing it to the store. An
+//! interrupted restore resumes when it is run again with the same plan.
 
 mod files;
 pub(crate) mod new_replica;

@@ -1,8 +1,11 @@
-//! A new replica around a restored store.
+//! Creates a new replica from a restored store.
 //!
-//! The store is staged first, and gets its ids later. Its LSNs must keep growing, so the new log
-//! starts after the archived one, as if everything before was recycled. Replicas of the same plan
-//! get the same first block, and need no base backup. Replicas of different plans share no epoch.
+//! The store is restored into a staging directory first, and the replica's identity is assigned in
+//! a second step. The store's LSNs must keep increasing, so the new log starts after the end of the
+//! restored log, as if everything before had been recycled.
+//!
+//! Replicas that are restored from the same plan get the same first block, so they can replicate
+//! without a base backup. Replicas from different plans have no epoch in common.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};

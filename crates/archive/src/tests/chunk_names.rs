@@ -1,4 +1,5 @@
-//! What identifies a chunk of a snapshot, and what its name gives away.
+//! Tests that clients cannot make snapshot chunks collide, and that chunk names depend on the
+//! encryption key.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Objects with a valid checksum and arbitrary contents, and objects of any size.
+//! Tests of oversized objects, and of forged objects that have a valid checksum.
 
 use outrigger_replica::{Identity, PairStore};
 use outrigger_wal::ClusterId;

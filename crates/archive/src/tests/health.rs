@@ -1,4 +1,5 @@
-//! Verification finds every loss and raises no false alarm, also in copies and beside retention.
+//! Tests that verification finds every loss without false alarms, including in copied archives and
+//! while retention runs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! The archive of one shard under clocks that jump, copies of its disks, races and lost objects.
+//! Tests of one shard's archive under clock jumps, cloned disks, races and lost objects.
 //!
-//! Several of these faults once lost data: a copy of the disks took the archive over, a clock that
-//! jumped ahead expired the history, and a deletion took the pins of a listed restore point.
+//! Several of these faults once lost data: a replica on cloned disks took over the archive, a clock
+//! that jumped ahead expired the history, and a deletion removed the pins of a listed restore
+//! point.
 
 mod chunk_names;
 mod forgery;

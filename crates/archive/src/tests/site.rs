@@ -1,4 +1,4 @@
-//! A replica with a clock that the test sets, and its archive in memory.
+//! Test fixture: a fake replica with a manual clock, and an in-memory archive.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! What a snapshot sends, and what its files can restore.
+//! Tests of incremental snapshot uploads, and of the points in time that a snapshot can restore.
 
 use bytes::Bytes;
 use outrigger_replica::{FileSource, PairStore, Snapshot, StateStore, StoreFile};

@@ -1,7 +1,8 @@
-//! Head of a frame: 32 bytes with the lengths of the other parts, verified first.
+//! Frame head: the first 32 bytes of a frame, which hold the lengths of its other parts.
 //!
-//! No length is used before the head's own checksum was verified. A newer layout is distinguished
-//! from garbage. [`super::FrameLimits`] caps the lengths.
+//! The head's checksum is verified before any length is used. It is also verified before the
+//! version, so that a newer layout can be distinguished from garbage. [`super::FrameLimits`] caps
+//! the lengths.
 
 use crate::error::Error;
 

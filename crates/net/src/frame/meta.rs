@@ -1,9 +1,9 @@
 //! Meta part of a frame: the envelope, then the message's fields in the order of their declaration.
 //!
-//! `docs/design/replication.md` has the tables. Decoding accepts any bytes, and each message has
-//! exactly one encoding. Bytes after the last field are rejected, except in `Hello`, `Welcome` and
-//! `Refuse`. A newer peer may have extended these before it knows this side's version.
-//! [`super::head`] has the checksums.
+//! Decoding is safe on untrusted input, and each message has exactly one encoding. Trailing bytes
+//! are rejected, except in `Hello`, `Welcome` and `Refuse`: a newer peer sends those before it
+//! knows this side's version, and may have added fields. The checksum is in [`super::head`], and
+//! `docs/design/replication.md` lists the fields.
 
 use outrigger_wal::Lsn;
 

@@ -1,14 +1,14 @@
 //! Frames: the unit of transmission on a connection.
 //!
-//! A frame has a head of 32 bytes and a meta part with envelope and message. Only after `Data`
-//! there is a body: whole blocks, exactly as they are on disk. The head contains its own checksum,
-//! the lengths, and the checksum of the meta part. The body has no checksum of its own, because
-//! each block has one. `docs/design/replication.md` describes the layout.
+//! A frame consists of a 32-byte head, a meta part with the envelope and the message, and, for
+//! `Data` messages only, a body of whole blocks exactly as they are on disk. The head contains its
+//! own checksum, the lengths, and the checksum of the meta part. The body needs no checksum,
+//! because each block has one. `docs/design/replication.md` describes the layout.
 //!
-//! Decoding accepts any bytes and allocates only within its caps. Every flipped bit in head or meta
-//! part is detected. The body is neither copied when it is sent nor split into new frames when it
-//! arrives. [`crate::handshake`], [`crate::sender`] and [`crate::receiver`] decide which message is
-//! allowed when.
+//! Framing is zero-copy: the body is sent from the log's own buffers, and received blocks are
+//! slices of the body. Decoding is safe on untrusted input, allocates only within fixed limits, and
+//! detects a flipped bit anywhere in the head or the meta part. [`crate::handshake`],
+//! [`crate::sender`] and [`crate::receiver`] decide which message is allowed when.
 
 mod decoder;
 mod head;

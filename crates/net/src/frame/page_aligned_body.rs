@@ -1,10 +1,10 @@
 //! Page-aligned buffer for the body of a `Data` frame that is still arriving.
 //!
-//! Each block starts at a page boundary and is padded with zeros to the end of its last page. So a
-//! replica can write the blocks with direct I/O from where the socket has put them.
+//! Each block starts at a page boundary and is padded with zeros to the end of its last page, so a
+//! mirror can write it with direct I/O straight from this buffer.
 //!
-//! Memory is allocated only for verified lengths, and at most twice as much as they need. It is
-//! reused when no block in it is referenced any more.
+//! A buffer is allocated only for verified lengths, and padding may at most double the size of the
+//! body. The buffer is reused once all blocks in it have been dropped.
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, BytesMut};

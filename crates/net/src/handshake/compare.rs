@@ -1,11 +1,12 @@
-//! Divergence point of two logs, from their epoch tables.
+//! Finds the divergence point of two logs by comparing their epoch tables.
 //!
-//! If the tables share an epoch, the divergence point is the exact end of the common prefix. The
-//! first block of an epoch contains the hash of everything before it. So equal entries (number,
-//! nonce *and* start) mean equal logs up to that start. Within one epoch, both logs hold a prefix
-//! of what one primary wrote. Equal numbers alone prove nothing (S7).
+//! If the tables share an epoch, the result is the exact end of the logs' common prefix. The first
+//! block of an epoch contains the hash of everything before it, so two logs with the same entry
+//! (number, nonce *and* start LSN) are equal up to that start. Within the epoch, both logs hold a
+//! prefix of what one primary wrote. Equal epoch numbers alone prove nothing (safety rule S7).
 //!
-//! `Start` carries the running hash, which the replica compares.
+//! As a further check, the primary's `Start` message carries the running hash at the divergence
+//! point, and the replica compares it with its own.
 
 use std::fmt;
 

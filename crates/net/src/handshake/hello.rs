@@ -1,4 +1,4 @@
-//! Checks of `Hello` and `Welcome` by their receivers.
+//! Validation of the handshake messages `Hello` and `Welcome`, and negotiation of capabilities.
 //!
 //! The checks follow the decision tables in `docs/design/replication.md` in their order; the first
 //! row that applies decides. [`super::compare_histories`] compares the log histories.

@@ -1,12 +1,12 @@
-//! Handshake of a connection: checks of both greetings, and the divergence point of two logs.
+//! The connection handshake: validates `Hello` and `Welcome`, and finds where two logs diverge.
 //!
-//! All functions are pure. A wrong identity is refused with a reason that both sides can log. A
-//! refusal because of versions or sizes means that the two sides have nothing in common. No verdict
-//! asks a replica to truncate below its commit LSN. `docs/design/replication.md` has the decision
-//! tables, and each row has a test.
+//! All functions are pure. A peer with the wrong identity is refused with a reason that both sides
+//! can log. Versions and block sizes are negotiated, and cause a refusal only if no value suits
+//! both sides. A replica is never asked to truncate below its commit LSN.
+//! `docs/design/replication.md` has the decision tables, and each row has a test.
 //!
-//! The replica core checks epochs and membership (S0, S2). `Start` carries the running hash at the
-//! divergence point, and the replica compares it.
+//! The remaining checks are in the replica core: epochs and membership (safety rules S0 and S2),
+//! and the running hash at the divergence point.
 
 mod compare;
 mod hello;

@@ -1,9 +1,10 @@
-//! The caller's side of the request protocol: its certificate, and the cluster that it means.
+//! An RPC client, pinned to the first cluster that answers.
 //!
-//! Addresses are reused, so a process serves nothing but discovery to a connection that does not
-//! name it. The first process that answers a client decides which cluster the client means. From
-//! then on, a process of another cluster refuses the client, whichever address it has taken. Such a
-//! client accepts every generation of its cluster, so that it outlives a forced recovery.
+//! Addresses get reused, so a server offers only discovery to a caller that does not state which
+//! cluster it wants. The client learns the cluster id from the first server that answers, and sends
+//! it in every later handshake. If a process of another cluster takes over an address, that process
+//! refuses the client. The learned id matches every generation of the cluster, so the client keeps
+//! working after a forced recovery.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

@@ -1,8 +1,8 @@
-//! Client connection: one handshake, then requests and responses in any order.
+//! The client's side of an RPC connection, which multiplexes concurrent requests.
 //!
-//! Requests are sent in the order in which they were made. When the connection closes, every
-//! pending request fails once, and later responses are discarded. If a response is due and the
-//! network path drops packets, the connection closes as soon as another address answers.
+//! Requests are sent in the order in which they were made, and responses may arrive in any order.
+//! When the connection closes, every pending request fails. If the network path goes silent while a
+//! response is outstanding, the connection closes as soon as an alternative address answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

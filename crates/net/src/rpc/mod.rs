@@ -1,9 +1,9 @@
-//! The request protocol: every question that one process asks another, apart from replication.
+//! The RPC protocol, which carries requests between processes. Replication has a separate protocol.
 //!
-//! A request travels in a frame with the number of its [`Service`], and the response repeats its
-//! id, so that many can be in flight on one connection. A type that implements [`Call`] names its
-//! service and its response. The server registers handlers in [`Services`], and the client uses
-//! [`RpcClient::call`] or, to keep the connection, [`RpcConnection::call`].
+//! Each request carries the number of its [`Service`] and an id that the response echoes, so many
+//! requests can be in flight on one connection. A request type implements [`Call`] to declare its
+//! service and its response type. The server registers handlers in [`Services`]. The client uses
+//! [`RpcClient::call`] for a single request, or [`RpcConnection::call`] to reuse a connection.
 
 mod client;
 mod connection;

@@ -1,4 +1,4 @@
-//! The server's side of the request protocol: the table of handlers, and the handles of callers.
+//! The RPC server, which dispatches requests to handlers and sends their responses.
 //!
 //! Handlers run on the network thread and must not block; they answer slow requests later, from a
 //! task or a thread of their own. A peer that does not read its answers is disconnected.

@@ -1,10 +1,10 @@
 //! Admission control of a listener: connection limits, and the eviction of unidentified peers.
 //!
-//! An identified peer is never evicted for unidentified ones, however many arrive. If clients use
-//! all of their connections, the one that has been idle for longest makes room for a new client. So
-//! a program that leaks connections locks nobody out. Clients cannot use the connections that are
-//! reserved for the cluster. An evicted connection no longer counts, even while its task still
-//! runs.
+//! A flood of unidentified peers never evicts an identified one. When the client limit is reached,
+//! a new client evicts the client that has been idle longest, so an application that leaks
+//! connections cannot lock others out. Some connections are reserved for the cluster's own
+//! processes and its administrators. An evicted connection stops counting against the limits at
+//! once, even if its task is still running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};

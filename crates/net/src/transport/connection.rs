@@ -1,7 +1,7 @@
 //! One connection as a stream of frames in each direction, over any byte stream.
 //!
-//! Reading uses no more memory than the decoder's limits and one read ahead. Writing copies nothing
-//! in user space. [`super::run_connection`] adds queues and events.
+//! The reader's memory is bounded by the decoder's limits plus one read-ahead buffer. The writer
+//! copies nothing in user space. [`super::run_connection`] adds queues and events.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};

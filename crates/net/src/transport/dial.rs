@@ -1,9 +1,10 @@
 //! Dialer: keeps one connection open, and dials again when it closes.
 //!
-//! Each address is dialled again and again until one of them completes a handshake, so that a
-//! nearby peer that refuses cannot hide a distant one that would accept. The addresses start in a
-//! staggered order ([`first_success`]), and each backs off by itself. They take turns once they are
-//! connected, so the state machine sees one connection at a time. It greets at `Connected`.
+//! Every address is retried until one of them completes a handshake, so that a nearby peer that
+//! refuses cannot hide a distant peer that would accept. The first attempts are staggered
+//! ([`first_success`]), and each address has its own backoff. Connected sockets take turns at the
+//! handshake, so the dialer's owner sees one connection at a time. The owner sends its `Hello` when
+//! it receives `Connected`.
 //!
 //! With [`TransportConfig::path_failover`], a silent connection is given up if another address
 //! completes a handshake.

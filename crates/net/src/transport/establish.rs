@@ -1,8 +1,8 @@
 //! Setup of a TCP connection: socket options, then the TLS handshake if configured, then the
 //! connection's task.
 //!
-//! With TLS, there is no event before both sides are authenticated. The TLS handshake counts
-//! against the greeting's deadline.
+//! With TLS, no event is delivered until both sides are authenticated. The TLS handshake counts
+//! against the same deadline as the peer's first message.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! Staggered attempts (Happy Eyeballs, RFC 8305): the next one starts before the earlier ones have
-//! failed.
+//! Staggered connection attempts (Happy Eyeballs, RFC 8305).
 //!
-//! An address that drops packets delays the next one by [`STAGGER`] only, not by a deadline. The
-//! first success wins, and the other attempts are dropped.
+//! Each attempt starts without waiting for the earlier ones to fail, so an address that drops
+//! packets costs only [`STAGGER`] instead of a full timeout. The first success wins, and the other
+//! attempts are dropped.
 
 use std::future::poll_fn;
 use std::io;

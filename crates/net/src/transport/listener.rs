@@ -1,11 +1,11 @@
 //! Listener: accepts connections, and runs them within its limits.
 //!
-//! A peer without a greeting is dropped at its deadline. If there are too many of them, the oldest
-//! is dropped first, so silent peers cannot keep out those that identify themselves at once. When
-//! accepting fails, for instance because there are no file descriptors, the listener pauses and
-//! continues.
+//! A peer that does not send its `Hello` in time is disconnected. If too many peers have yet to
+//! send one, the oldest is disconnected first, so silent peers cannot keep out those that identify
+//! themselves promptly. When `accept` fails, for example for lack of file descriptors, the listener
+//! pauses and tries again.
 //!
-//! [`super::admission`] applies the limits. The state machine accepts or refuses a peer with
+//! [`super::admission`] applies the limits. The listener's owner accepts a peer by calling
 //! [`super::Outbox::open`].
 
 use std::future::poll_fn;

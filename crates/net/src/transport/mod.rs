@@ -8,12 +8,12 @@
 //!    Nothing more is read until the state machine calls [`Outbox::open`] or [`Outbox::close`].
 //! 3. Then frames are delivered as they arrive, until `Closed`, which is always the last event.
 //!
-//! A peer that has not sent its greeting uses less than 64 KiB of memory, and is dropped after
-//! `handshake_timeout` at the latest. After the greeting, a peer uses at most its windows and one
-//! frame. Nothing is retried on a connection.
+//! Until its first frame has arrived, a peer can occupy less than 64 KiB of memory, and for no
+//! longer than `handshake_timeout`. Afterwards its memory is bounded by the send and receive
+//! windows plus one frame. The transport never resends a frame.
 //!
-//! With TLS (see [`TransportConfig`]), there is no event before both sides are authenticated. A
-//! peer whose greeting contradicts its certificate is dropped ([`Outbox::peer_identity`]).
+//! With TLS (see [`TransportConfig`]), no event is delivered until both sides are authenticated. A
+//! peer whose first frame contradicts its certificate is disconnected ([`Outbox::peer_identity`]).
 
 mod admission;
 mod backoff;

@@ -1,7 +1,7 @@
 //! Send queue of one connection, bounded in bytes and filled from any thread.
 //!
-//! If the queue is empty, the calling thread writes a small frame directly to the socket. Waking
-//! the connection's task can take longer than a disk flush.
+//! If the queue is empty, the calling thread writes a small frame directly to the socket, because
+//! waking the connection's task can take longer than an fsync.
 //!
 //! Frames are sent whole and in the order of the calls. After an [`OutboxFull`] error, one
 //! `Writable` event follows when there is space. A frame larger than the whole window is sent

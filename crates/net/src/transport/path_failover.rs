@@ -1,6 +1,7 @@
 //! Path failover: abandons a silent connection if another address of the peer answers.
 //!
-//! [`PathMonitor`] makes the decision. A connection whose peer owes nothing costs nothing.
+//! This module is the async driver of [`PathMonitor`], which makes the decision. A connection is
+//! monitored only while a message from its peer is expected.
 
 use std::fmt;
 use std::panic::RefUnwindSafe;

@@ -1,8 +1,9 @@
-//! Host names and their last known addresses, for all connections of a process.
+//! A process-wide DNS cache, which keeps the last known addresses of each host name.
 //!
-//! A name that was resolved once keeps its addresses while look-ups fail or hang. Each look-up runs
-//! in a thread of its own, and there is at most one for each name. Only the first one is waited for
-//! to its end.
+//! A name keeps its addresses while lookups fail or hang, so a DNS outage does not cut off known
+//! peers. Each lookup runs on its own thread, with at most one in progress per name. If a name has
+//! cached addresses, callers wait only briefly for fresh ones. Otherwise they wait until the lookup
+//! finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,6 +1,6 @@
 //! TCP sockets and their options, with optional MPTCP.
 //!
-//! If a socket rejects an option, it is used without it. If the kernel does not support MPTCP, the
+//! An option that the kernel rejects is skipped. If the kernel does not support MPTCP, the
 //! connection uses plain TCP.
 
 use std::io;

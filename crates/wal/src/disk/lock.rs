@@ -1,11 +1,13 @@
-//! Exclusive lock on a data directory: an advisory lock on the directory itself, so that nobody can
-//! delete it. The file `lock` in the directory is locked, too, and has the id of the process.
+//! Exclusive lock on a data directory.
+//!
+//! The lock is taken on the directory itself, because a lock file alone could be deleted while it
+//! is held. The file `lock` in the directory is locked as well, and contains the holder's process
+//! id.
 //!
 //! While a [`DirLock`] exists, nobody else can lock the same directory, in this process or in
 //! another one. The operating system releases the lock when the process dies.
 //!
-//! The lock binds only programs that ask for it, and has no effect on network file systems without
-//! locks.
+//! The lock is advisory, and has no effect on network file systems that do not support locking.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};

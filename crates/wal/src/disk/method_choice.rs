@@ -1,8 +1,8 @@
-//! The choice of the method for durable writes.
+//! Selection of the I/O method for durable writes.
 //!
-//! The order is fixed: an io_uring with direct I/O, threads with direct I/O, and then threads that
-//! write through the page cache. A log takes the first one that works. Nothing is timed, because a
-//! benchmark that is short enough for a start measures mostly noise.
+//! A log uses the first of these methods that works: io_uring with direct I/O, threads with direct
+//! I/O, or threads with buffered I/O. The order is fixed, because a benchmark short enough to run
+//! at startup would measure mostly noise.
 
 use std::env;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Files that only their owner can read, whatever the umask of the process is.
 //!
-//! Every file of the shipped crates is created here or with an explicit mode, because a library
-//! cannot choose the umask, nor the mode of a directory that it is given.
-//! [`make_dir`](super::plain::make_dir) does the same for directories. Nothing here syncs.
+//! A library controls neither the umask nor the mode of the directory that it is given. The shipped
+//! crates therefore create every file through this module or with an explicit mode, and directories
+//! with [`make_dir`](super::plain::make_dir). The functions in this module do not fsync.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};

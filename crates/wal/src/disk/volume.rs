@@ -1,4 +1,7 @@
-//! Directories that are a disk of their own, and the entries that they have besides their data.
+//! Support for volumes, which are log or store directories on a separate disk.
+//!
+//! This module detects mount points, and distinguishes a volume's bookkeeping files from the data
+//! on it.
 
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,7 @@
-//! Clean-close mark: the file `clean` in a log's directory, 64 bytes.
+//! Clean-close mark: the 64-byte file `clean`, which records where a log ended at a clean shutdown.
 //!
-//! The log writes the mark as the last thing when it closes, and removes it before anything else
-//! when it opens.
+//! The mark is the last thing that a log writes when it closes. When the log is reopened, the mark
+//! is removed before anything else is written.
 
 use bytes::{Buf, BufMut};
 

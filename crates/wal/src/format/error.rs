@@ -1,7 +1,8 @@
 //! Reasons why bytes are not a valid block.
 //!
-//! Recovery and the receiver decide what that means: an incomplete write, corruption or a foreign
-//! file. They add the file or peer, the LSN, and the next step.
+//! The caller, such as recovery or the replication receiver, decides whether an invalid block means
+//! a torn write, corruption or a foreign file. The caller also adds context: the file or peer, and
+//! the LSN.
 
 use crate::lsn::Lsn;
 

@@ -1,10 +1,13 @@
 //! Block header: 96 bytes, little-endian, verified before any of its lengths is used.
 //!
-//! A decoded header has a valid checksum, seeded with the log's id. It is of format 1 and has no
-//! unknown feature that must not be ignored. Its lengths are consistent and within the format's
-//! limits, and its durable and commit LSN do not exceed its own LSN.
+//! Decoding verifies that:
+//! - the checksum, which is seeded with the log's id, is correct;
+//! - the header has format version 1, and requires no unknown feature;
+//! - the lengths are consistent and within the format's limits;
+//! - the durable LSN and the commit LSN do not exceed the block's own LSN.
 //!
-//! [`Block`](super::Block) checks the payload, and that the block is where the header says.
+//! [`Block`](super::Block) verifies the payload, and that the block was read at the LSN in its
+//! header.
 
 use std::fmt;
 

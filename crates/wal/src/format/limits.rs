@@ -1,5 +1,6 @@
-//! Size limits of the log format. They are part of format 1, so every reader of it can read every
-//! log.
+//! Size limits of the log format.
+//!
+//! The limits are fixed by format version 1, so that any reader of that version can read any log.
 
 /// Largest record body, whatever the segment size: 16 MiB.
 pub const MAX_RECORD_BYTES: u32 = 16 << 20;

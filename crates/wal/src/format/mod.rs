@@ -1,9 +1,10 @@
-//! Log format 1: the bytes of a block (tables and reasons are in `docs/design/format.md`).
+//! The on-disk format of the log, version 1. `docs/design/format.md` describes the layout and the
+//! reasons for it.
 //!
-//! Decoding never panics, and never allocates by a length that was not verified. Zeros never decode
-//! as valid. A block that is read at another place than its LSN is [`BlockError::Stale`], and a
-//! block of another log is [`BlockError::HeaderChecksum`]. Recovery (`crates/wal/src/recover`)
-//! decides what an invalid block means.
+//! Decoding never panics, never allocates memory for an unverified length, and never accepts zeros
+//! as a block. A block that is read at the wrong LSN fails with [`BlockError::Stale`], and a block
+//! of another log with [`BlockError::HeaderChecksum`]. Recovery decides whether an invalid block is
+//! a torn write or corruption.
 //!
 //! ```
 //! use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};

@@ -1,4 +1,5 @@
-//! A writer's wait for its records, during which it takes part in the group commit.
+//! The writer's side of group commit: a future that waits for an LSN, and starts the next write
+//! when it is due.
 
 mod parking;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Writers on a real log, whose disk and clock the test moves.
+//! Tests of group commit on a real log, with a disk and a clock that the test controls.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! The choice of the blocks that are compressed. [`CompressingSealer`] compresses them.
+//! Compression policy: decides which blocks are passed to [`CompressingSealer`].
 
 use crate::format::{Block, BlockBuilder, Compress, CompressingSealer, Seal};
 

@@ -1,12 +1,13 @@
-//! Deferred syncs: records that no caller waits for are written without a sync, and one sync makes
-//! many writes durable.
+//! Deferred fsync: while the log has a backlog, it writes blocks without syncing them, and one
+//! later fsync makes many writes durable.
 //!
-//! These writes bypass the page cache whenever the write method does. Otherwise the device receives
-//! them from the page cache in large pieces.
+//! The log has a backlog when a write reaches its maximum size and no caller waits for a record in
+//! or near it. From then on all writes are unsynced, until an fsync has covered every one of them.
+//! Syncing a single write in between would gain nothing, because the durable LSN cannot pass an
+//! earlier unsynced write.
 //!
-//! A full write is part of a backlog if no caller waits for a record near it. From the first such
-//! write on, all writes go without a sync, until one sync has covered everything. A write after an
-//! unsynced one could not become durable earlier anyway.
+//! Unsynced writes use direct I/O if the write method does. Otherwise the page cache passes them to
+//! the device in large pieces.
 //!
 //! Guarantees:
 //! - A sync covers exactly what was written before it was started.

@@ -1,7 +1,7 @@
-//! Lookup of blocks of the log: in memory, or the range of a file that holds them.
+//! Block lookup by LSN, which returns either blocks from memory or the file range to read them
+//! from.
 //!
-//! Bytes that were read from a file are checked against their position before they are returned as
-//! blocks.
+//! Blocks that were read from a file are verified, including their LSN, before they are returned.
 
 use bytes::Bytes;
 

@@ -1,8 +1,8 @@
-//! What holds for a [`Log`] between any two calls.
+//! Invariants of a [`Log`], which hold between any two calls.
 //!
-//! A violation is a bug in this crate: no input from a disk or a peer can cause one. That is why
-//! the order of old epochs is not checked here, as a segment head supplies them. Nor is the commit
-//! LSN bounded, because a replica may know of commits that it has not received.
+//! A violation is a bug in this crate: no input from a disk or a peer may cause one. The order of
+//! old epochs is therefore not checked, since they are read from a segment head. The commit LSN has
+//! no upper bound either, because a replica may know of commits that it has not received yet.
 
 use super::Log;
 use crate::format::Block;

@@ -1,5 +1,5 @@
-//! The running log as a state machine: records and blocks go in, disk operations come out, and the
-//! durable LSN advances over the contiguous prefix.
+//! The running log, as a state machine that turns records and received blocks into disk operations.
+//! The durable LSN is the end of the longest prefix whose writes are all durable.
 //!
 //! [`Log`] has no clock, no thread and no I/O. Its owner executes the operations and returns the
 //! completions. Production, simulator and tests run the same code.

@@ -1,4 +1,4 @@
-//! Growth of the log: pending records are sealed into blocks, appended to the log, and written.
+//! The write path of the log: seals pending records into blocks, and batches blocks into writes.
 //!
 //! Each write holds complete, consecutive blocks of one segment, whose file and name are durable.
 //! [`Log::poll`] decides when to write, and [`Log::complete`] processes completions.

@@ -1,11 +1,12 @@
-//! Everything that the log does differently on Linux than on other Unix systems, such as macOS.
+//! Platform abstraction: the system calls that differ between Linux and other Unix systems, such as
+//! macOS.
 //!
 //! The platform is a value and not only a `cfg`, so that the tests can run the portable code on
 //! Linux without a second build.
 //!
-//! Syncs are not part of it, because [`File::sync_data`] and [`File::sync_all`] are right
-//! everywhere. On macOS both are `F_FULLFSYNC`, whereas `fsync` and `O_DSYNC` leave the bytes in
-//! the cache of the drive there.
+//! Syncing needs no abstraction, because [`File::sync_data`] and [`File::sync_all`] are durable
+//! everywhere. On macOS both use `F_FULLFSYNC`, since `fsync` and `O_DSYNC` leave the data in the
+//! drive's cache there.
 
 #[cfg(target_os = "linux")]
 mod linux;

@@ -1,4 +1,4 @@
-//! Any Unix system: threads write through the page cache, and sync afterwards.
+//! The portable platform, for any Unix system: buffered writes on threads, followed by a sync.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};

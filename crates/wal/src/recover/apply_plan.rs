@@ -1,13 +1,15 @@
-//! Execution of a recovery plan: removes what must not stay, and makes the accepted blocks durable.
+//! Execution of a recovery plan: removes torn or truncated data, and makes the accepted blocks
+//! durable.
 //!
-//! No byte of a segment file is changed in place. A segment is rewritten to a new file, which is
-//! synced and renamed over the old one. So each step leaves either the old state or the new one,
-//! and a repetition after a crash reaches the same end.
+//! Segment files are never modified in place. A segment is rewritten to a new file, which is synced
+//! and renamed over the old one. Each step is therefore atomic, and a recovery that is repeated
+//! after a crash finds the same end of the log.
 //!
 //! A change in place would not be safe. If its sync fails, the page cache keeps showing zeros that
 //! the device does not have, and the next recovery would trust them.
 //!
-//! A segment is not rewritten if the device provably has its bytes and was told to flush them.
+//! A segment whose contents need no change is not rewritten if a direct read shows that the device
+//! already has them, and the device's cache has been flushed.
 
 use bytes::Bytes;
 

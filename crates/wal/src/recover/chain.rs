@@ -1,7 +1,8 @@
-//! Chain of blocks on disk: which block follows which, and why the chain ends.
+//! Follows the hash chain of blocks on disk, and reports where and why it ends.
 //!
-//! Each returned block is valid and continues the one before, by the same rules as in a running log
-//! ([`ChainTip::check`]). The head of the first segment says what came before it.
+//! Each returned block is valid and continues its predecessor, by the same rules as in a running
+//! log ([`ChainTip::check`]). The initial running hash and epoch table come from the head of the
+//! first segment.
 
 use bytes::Bytes;
 

@@ -1,7 +1,7 @@
-//! Treatment of corrupt blocks in recovery, as a type so that a test-only build can do it wrongly.
+//! A switch with which tests can make recovery mistake corruption for a torn tail.
 //!
-//! Without the feature `seeded-bugs`, the evidence of durability always decides, and
-//! [`CorruptionPolicy`] has no size.
+//! Without the feature `seeded-bugs`, [`CorruptionPolicy`] is zero-sized, and recovery always
+//! checks whether an invalid block had been durable.
 
 /// Rule that decides where a log with corrupt blocks ends.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

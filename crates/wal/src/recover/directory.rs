@@ -1,7 +1,5 @@
-//! Contents of a log directory: its files and their lengths, the log they belong to, and whether it
-//! was closed cleanly.
-//!
-//! Nothing is changed.
+//! Read-only scan of a log directory. The scan finds the files and their lengths, the identity of
+//! the log, and whether the log was closed cleanly.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,16 @@
-//! Evidence of durability: up to which LSN a log is known to have been durable, and from which
-//! source.
+//! Computes the durable floor: the LSN up to which a log is known to have been durable.
 //!
-//! - A durable mark counts at most up to the start of the next epoch, and up to a pending
-//!   truncation.
-//! - A durable LSN in a block counts only for its sealer, and until that accepts a later epoch.
-//! - A commit LSN counts only while this replica was in sync. A primary seals the commit LSN that
-//!   all such replicas hold, which may be lower than the one that a majority holds.
+//! An invalid block before the floor is corruption, whereas one after it may be a torn write. The
+//! evidence comes from the control file, the clean-close mark and the block headers, with these
+//! limits:
+//!
+//! - No evidence counts beyond a pending truncation, and an LSN that was recorded in one epoch does
+//!   not count beyond the start of the next.
+//! - The durable LSN in a block counts only on the replica that sealed the block, and only until
+//!   that replica accepts a later epoch.
+//! - A commit LSN counts only if this replica was in sync. For this purpose the primary writes into
+//!   its blocks the commit LSN that all in-sync replicas hold, which may be lower than the one that
+//!   a majority holds.
 
 use super::tail::{TailScan, WatermarksByEpoch};
 use crate::format::EpochEntry;

@@ -1,6 +1,6 @@
-//! Planning of recovery: derives the necessary file changes from the verdict.
+//! Recovery planning: derives the necessary file changes from the verdict on where the log ends.
 //!
-//! A log that was closed cleanly and is not truncated needs none.
+//! A log that was closed cleanly needs no changes, unless it is being truncated.
 
 use super::apply_plan::{RecoveryPlan, SegmentRewrite};
 use super::directory::{CleanMarkState, LogDirectory};

@@ -1,9 +1,9 @@
-//! Second read of the accepted blocks, after they were made durable.
+//! The last step of recovery, which reads the accepted blocks again after they were made durable.
 //!
-//! Recovery must report only an end that the files really have. While it runs, the page cache may
-//! drop a page that could never be written to the device. Then recovery copied the old bytes of the
-//! device, or compared them with themselves, and neither step notices. Reading the blocks once more
-//! does.
+//! After a failed writeback, the page cache may hold a page that the device lacks. If the kernel
+//! evicts that page after recovery has scanned it, the later steps copy or compare the device's
+//! stale data without noticing. The second read detects this, so recovery never reports an end that
+//! the files do not reach.
 //!
 //! Blocks below the durable floor are not read again, because the device has them.
 

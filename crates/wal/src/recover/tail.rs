@@ -1,8 +1,9 @@
-//! Scan of the bytes after the end of the chain: every page up to the end of the last file.
+//! Scan of the log's tail: every page from the end of the valid chain to the end of the last file.
 //!
-//! - A block at its own LSN is found wherever it lies, and its watermarks are recorded.
-//! - Stale blocks, and remains of them, are skipped.
-//! - All other bytes that are not zero count as torn.
+//! - A block whose header matches its position is found even after a gap, and its durable and
+//!   commit LSNs are recorded as evidence.
+//! - Stale blocks in a recycled file are skipped, as are fragments of them.
+//! - All other non-zero bytes count as torn.
 //!
 //! The evidence of durability decides whether torn bytes may be removed.
 

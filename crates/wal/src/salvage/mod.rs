@@ -1,8 +1,9 @@
-//! Salvage: reads what is left of a corrupt log, and names the gaps.
+//! Salvage: reads the intact blocks of a corrupt log, and reports the gaps between them.
 //!
-//! Nothing is written or locked, so the log may be running. Every valid block at its own LSN is
-//! found, as long as anything identifies the log. Only the running hash joins blocks into a run. If
-//! it cannot tell whether blocks belong together, the report says so.
+//! Salvage writes nothing and takes no lock, so the log may be in use. It finds every valid block
+//! that lies at its own LSN, provided that some file still contains the log's id. Blocks are
+//! grouped into a run only if the running hash proves that they belong together. Where a gap makes
+//! that proof impossible, the report marks the continuity as unknown.
 //!
 //! [`verify`](mod@crate::verify) checks whether a log is valid, and [`recover`](mod@crate::recover)
 //! decides what may be truncated.

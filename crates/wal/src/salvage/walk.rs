@@ -1,4 +1,4 @@
-//! Walk over everything that exists: from block to block, and page by page over gaps.
+//! The salvage scan, which walks all segment files block by block, and searches gaps page by page.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

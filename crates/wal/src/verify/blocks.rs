@@ -1,6 +1,7 @@
 //! Iterator over the blocks of a log, as they are on disk.
 //!
-//! Nothing is written. Each block was checked, and continues the one before it.
+//! The iterator is read-only. Each block that it returns is verified, and continues the previous
+//! block.
 
 use std::iter::FusedIterator;
 

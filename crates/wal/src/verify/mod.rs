@@ -1,10 +1,11 @@
-//! Verification of a log from its directory alone, and an iterator over its blocks for a dump.
+//! Read-only verification of a log directory, and an iterator for dumping its blocks.
 //!
-//! Nothing is written. In a cleanly closed log, every flipped bit is found. This covers all stored
-//! bytes, the zeros up to the end of their page, and the clean-close mark.
+//! In a cleanly closed log, verification detects a flipped bit anywhere in the blocks, their
+//! padding or the clean-close mark.
 //!
-//! Only the control file knows up to where this instance was durable, and whether a truncation is
-//! pending. [`recover`](crate::recover::recover) uses that information.
+//! Unlike [`recover`](crate::recover::recover), verification does not use the replica's control
+//! file. It therefore knows neither the durable LSN that is recorded there, nor whether a
+//! truncation is pending.
 
 mod blocks;
 mod check;

@@ -1,10 +1,10 @@
-//! Driver of a log: a thread that brings work for the log also carries it out.
+//! Driver of a standalone log, which runs the state machine on whichever thread has work for it.
 //!
-//! A producer that appended, a disk thread with a completion, and the timer all call
-//! [`Shared::drive`]. One of them gets the lock and does the work of all; the others return at once
-//! (flat combining). So the first thread that waits for a record submits its block. The thread that
-//! completes a write submits the next one, without a thread switch. A thread that would wait for
-//! the disk anyway performs the write itself ([`Shared::drive_and_write`]).
+//! Writers, disk threads and the timer all call [`Shared::drive`]. One caller gets the lock and
+//! does the work of all, while the others return at once (flat combining). This avoids context
+//! switches: the first thread that waits for a record submits its block, and the thread that
+//! completes a write submits the next write. A thread that would wait for the disk anyway performs
+//! the write itself ([`Shared::drive_and_write`]).
 //!
 //! Guarantees:
 //! - A step that begins after a call of `drive` sees everything that was appended or completed

@@ -1,4 +1,4 @@
-//! The wait for records of a [`Wal`](super::Wal) to become durable.
+//! The future that waits for records of a [`Wal`](super::Wal) to become durable.
 
 use std::fmt;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! A log that is only read. It takes no lock, recovers nothing, and changes no file.
+//! Read-only access to a log, without locking it or running recovery.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Tests that need access to the inside of a handle, such as a disk that fails.
+//! Tests that need the internals of a `Wal`, for example to inject disk errors.
 
 use std::path::Path;
 use std::sync::Arc;

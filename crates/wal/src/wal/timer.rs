@@ -1,7 +1,7 @@
-//! Thread that wakes the log at a requested moment, if nothing else does.
+//! Timer thread that drives the log when a deadline passes.
 //!
-//! A wake-up comes at the earliest requested moment, or later if the machine is busy. Nothing is
-//! polled. [`crate::Log::deadline`] says when the log needs a wake-up.
+//! The thread sleeps until the earliest requested deadline, and does not poll. The deadlines come
+//! from [`crate::Log::deadline`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

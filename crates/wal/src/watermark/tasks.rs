@@ -1,7 +1,7 @@
-//! Waiting tasks, in the order of their LSNs.
+//! Queue of the async tasks that wait on a watermark, sorted by LSN.
 //!
-//! The reached tasks are found without looking at the others. A task with the highest LSN so far,
-//! which is the usual case, is added at the end at once.
+//! Tasks whose LSN has been reached are taken from the front without scanning the rest. A new task
+//! usually has the highest LSN so far, and is then appended without a search.
 
 use std::collections::VecDeque;
 use std::task::Waker;

@@ -1,11 +1,11 @@
-//! TLS 1.3 connections with certificates on both sides.
+//! Mutual TLS 1.3.
 //!
-//! Both sides are authenticated ([`PeerIdentity`]) before any message is read. There is no other
-//! TLS version and no early data. There is no session resumption either, so a revoked certificate
-//! cannot open a connection. An unauthenticated peer uses less than 64 KiB of memory. Certificates
-//! from [`Tls::renew`] apply to new connections; open ones continue.
+//! Both sides are authenticated ([`PeerIdentity`]) before any message is read. Older TLS versions
+//! and early data are disabled. So is TLS session resumption, which would let a revoked certificate
+//! open new connections. An unauthenticated peer can occupy less than 64 KiB of memory.
 //!
-//! The server renews certificates and decides what each party may do.
+//! Authorization and certificate renewal are up to the caller. [`Tls::renew`] affects only new
+//! connections.
 
 mod read_limit;
 mod verify;

@@ -1,4 +1,4 @@
-//! Verification of certificates, and the party that they name.
+//! Verifies a peer's certificate chain, and extracts the peer's identity from it.
 //!
 //! Both sides of a connection apply the same rules:
 //!

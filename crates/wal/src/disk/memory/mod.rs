@@ -1,8 +1,8 @@
-//! Disk in memory, without faults.
+//! An in-memory disk that never loses data.
 //!
-//! An operation is complete when `submit` returns. Clones share their files, so a dropped log's
-//! disk can be opened again; each clone reaps only the operations that it submitted. Nothing is
-//! lost while a clone exists: crashes and faults are the task of the simulator (`crates/sim`).
+//! Every operation completes before `submit` returns. Clones share their files, so a log can be
+//! dropped and then reopened on a clone, but each clone reaps only its own completions. To test
+//! crashes and disk faults, use the simulator's disk (`crates/sim`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Page-aligned buffers for direct I/O.
 //!
-//! Direct I/O needs offset, length and memory address in whole pages. Aligned parts are written in
-//! place; others are copied once, into a buffer that is reused.
+//! Direct I/O requires the file offset, the length and the memory address to be multiples of the
+//! page size. Data that is already aligned is written without a copy. Other data is copied once,
+//! into a pooled buffer.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

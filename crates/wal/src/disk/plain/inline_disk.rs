@@ -1,8 +1,8 @@
-//! Synchronous access to the files of an open [`PlainDisk`], beside the disk's own queue.
+//! Synchronous access to the files of an open [`PlainDisk`], bypassing its operation queue.
 //!
-//! Each operation runs on the calling thread, and its completion is reaped here only. Open files
-//! are shared with the disk, so a rename on one side is visible on the other. The disk does not
-//! order operations of the two sides: the caller must not let them conflict.
+//! Each operation runs on the calling thread, and its completion goes to a separate queue. Both
+//! interfaces share their open files, so a rename through one is visible through the other. Inline
+//! and queued operations are not ordered, and the caller must keep them from conflicting.
 
 use std::time::Duration;
 

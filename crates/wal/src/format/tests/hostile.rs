@@ -1,4 +1,4 @@
-//! Malicious bytes: valid checksums around wrong lengths.
+//! Tests of malicious blocks, which have valid checksums but impossible lengths.
 
 use proptest::prelude::*;
 

@@ -1,8 +1,8 @@
-//! Renames and removals in the log's directory that share one sync, made durable step by step.
+//! A batch of segment renames and deletions that shares one fsync of the log's directory.
 //!
-//! The directory is synced after each change, and no other change starts before that. A file that
-//! held blocks is written only after that too. A failed sync is never repeated: whatever the
-//! reason, the success of the next one would prove nothing.
+//! The next batch does not start, and a recycled file is not written, until that fsync has
+//! succeeded. A failed fsync is never retried, because the kernel may have discarded the changes,
+//! and a second call could then succeed without making them durable.
 
 use bytes::Bytes;
 

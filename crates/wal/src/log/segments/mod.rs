@@ -9,10 +9,11 @@
 //! - A full disk shows here, never in the middle of a record, and is retried. Any other error
 //!   poisons the log.
 //!
-//! A replica that fills small segments quickly prepares and recycles them in *batches*, with one sync
-//! of the directory for each. A file system may keep any of those renames in a power cut. Recovery
-//! accepts the resulting gaps, because they lie after the end of the log, or before the retention
-//! point in the control file. A standalone log has no such file, and so no batches.
+//! A replica that fills small segments quickly prepares and recycles them in *batches*, with one
+//! directory fsync per batch. After a power cut, any subset of a batch's renames may have survived.
+//! Recovery accepts the resulting gaps, because they lie after the end of the log, or before the
+//! retention point in the control file. A standalone log has no control file, so it does not use
+//! batches.
 
 mod change;
 mod preallocate;

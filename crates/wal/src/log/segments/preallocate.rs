@@ -1,16 +1,17 @@
 //! Preallocation: writes a file of zeros for a segment, if no old file can be reused.
 //!
-//! A commit into written zeros changes no metadata of the file, so its fsync is shorter. That matters
-//! to small commits, whereas a bulk load would only lose half of the disk's bandwidth. So once the log
-//! grows faster than the zeros, or waits for the file, the rest of the file is only allocated.
+//! Overwriting zeros changes no file metadata, which makes the fsync faster. Small commits benefit
+//! from this, but a bulk load would lose half of the disk's bandwidth to the zeros. So if the log
+//! outruns the zero-filling or has to wait for the file, the rest of the file is allocated without
+//! being written.
 //!
 //! The zeros are written in chunks, one at a time:
-//! - The pace is at most twice the pace at which the log grows.
-//! - If the log would reach the file too early, the pace is that of the disk.
+//! - Normally, they are written at no more than twice the rate at which the log grows.
+//! - If the file would not be ready in time, they are written as fast as the disk allows.
 //! - While the log is idle, a chunk is still written now and then, so that the file gets finished.
 //!
-//! If the disk is full, the file is deleted and another one is tried, because a file whose sync
-//! failed is never synced again.
+//! If the disk is full, preallocation deletes the file and starts over, because a failed fsync
+//! cannot safely be retried.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Steps in which segment files are created, linked and reused, one operation at a time.
+//! Tests that step through the creation, renaming and reuse of segment files, one disk operation at
+//! a time.
 
 use super::*;
 use crate::disk::{Dir, FileId};

@@ -1,4 +1,4 @@
-//! Whether a log fills its segments so fast that their renames should share a sync.
+//! Detects when a log fills segments so fast that their renames should share a directory fsync.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Space that was allocated for a bulk load, and that the load has left unwritten.
+//! Tracks segment space that was allocated during a bulk load but has not been written yet.
 //!
-//! Every commit into such space changes the metadata of its file, which makes the fsync slower. Once
-//! the writes are small again, one of them now and then carries zeros for the space after it, so
-//! that the following commits overwrite those.
+//! A commit into such space changes file metadata, which slows its fsync. Once writes are small
+//! again, the log occasionally extends a write with zeros, so that the following commits overwrite
+//! space that is already written.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Linux: direct I/O, writes that sync themselves, io_uring, futexes and huge pages.
+//! The Linux platform: direct I/O, `RWF_DSYNC`, io_uring, futexes and huge pages.
 
 mod huge_pages;
 mod uring;

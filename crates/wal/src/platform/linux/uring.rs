@@ -1,7 +1,7 @@
 //! Thin wrapper around the io_uring: submits entries and reaps completions.
 //!
-//! All unsafe code of the ring is in this module. The caller keeps the memory in place that an
-//! entry points to.
+//! All unsafe io_uring code is in this module. The caller must keep the buffers of a submitted
+//! entry alive and in place until its completion has been reaped.
 #![expect(
     unsafe_code,
     reason = "the kernel reads and writes memory that it shares with this process"

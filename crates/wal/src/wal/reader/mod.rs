@@ -1,7 +1,7 @@
 //! Reader of a log: starts at any record and follows the tail.
 //!
-//! A reader returns only durable records, in the order of their LSNs, each once, and without voids.
-//! The log never waits for a reader. [`source`] provides the blocks.
+//! A reader returns each durable record once, in LSN order, and skips void records, which hold no
+//! user data. The log never waits for a reader. [`source`] provides the blocks.
 
 mod source;
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Source of the blocks of a reader: the memory of the log, mapped segments, or plain reads.
+//! Supplies a reader with blocks, from the in-memory tail, a memory-mapped segment or a file read.
 //!
-//! Blocks that the log has in memory are not read from the disk. Sealed segments are mapped,
-//! populated before an access, and read ahead into the next segment. The reader uses plain reads
-//! with its own file handle if that fails, and for a segment that is still written.
+//! Blocks that are still in memory cost no I/O. Sealed segments are mapped and prefaulted, with
+//! read-ahead that continues into the next segment. If a segment is still being written or cannot
+//! be mapped, the reader falls back to ordinary reads on its own file handle.
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! Cost of readers and the segments that they retain, tested from inside, where both are counted.
+//! Tests that use internal counters to check how much I/O readers cause, and which segments they
+//! retain.
 
 use std::fs::File;
 use std::path::Path;

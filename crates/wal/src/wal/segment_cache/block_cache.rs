@@ -1,8 +1,8 @@
 //! Cache of blocks that were read from a file and verified, for the next reader at the same
 //! position.
 //!
-//! The cached bytes were verified as they lie in memory. The cache holds at most
-//! [`MAX_CACHED_BYTES`], or a single run of blocks if that is larger.
+//! The cache owns the very bytes that were verified, so they need no second check. It holds at most
+//! [`MAX_CACHED_BYTES`], or a single run of blocks if that run is larger.
 
 use std::collections::VecDeque;
 

@@ -7,8 +7,8 @@
 //! - Only sealed segments are mapped, because they are completely durable and no longer written.
 //! - A mapped segment is not recycled ([`SegmentCache::recycle_limit`]).
 //!
-//! The kernel may drop a page of a mapping and read it from the device again. So a verification in
-//! a mapping is valid for [`CHECK_VALIDITY`] at most.
+//! The kernel may evict a mapped page and read it from the device again, so the verification of a
+//! mapped block expires after [`CHECK_VALIDITY`].
 
 mod block_cache;
 mod mapping;

@@ -1,8 +1,8 @@
 //! File operations of a [`PlainDisk`](super::PlainDisk), and its cache of open files.
 //!
-//! A file with unsynced writes stays open until it is synced, so that a writeback error is not lost
-//! with its descriptor. The exception are files that are never synced: there can be more of them
-//! than a process may open.
+//! A file with unsynced writes stays open until it is synced, because closing the descriptor could
+//! lose a writeback error. Files that are never synced are exempt, since they could otherwise
+//! exhaust the process's file descriptors.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};

@@ -1,8 +1,9 @@
 //! Waiting for direct writes that outlived the process that started them.
 //!
-//! Killing a process neither cancels nor awaits a direct write of its io_uring that has reached the
-//! device. The write can land after the process and its locks are gone, perhaps over bytes of the
-//! next process. Writes of threads complete before their process exits.
+//! When a process is killed, the kernel neither cancels nor waits for io_uring direct writes that
+//! have already reached the device. Such a write can land after the directory lock was released,
+//! and overwrite data of the next process. Blocking writes do not have this problem, because they
+//! complete before their process exits.
 
 use std::io;
 

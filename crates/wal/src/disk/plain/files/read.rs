@@ -1,10 +1,11 @@
 //! Reads through the page cache, and reads from the device itself.
 //!
-//! No memory is allocated for bytes that a file does not have.
+//! Read buffers are limited to the size of the file, so a corrupt length cannot cause a huge
+//! allocation.
 //!
-//! A read from the device requires a file system whose behaviour is known. Its direct reads must
-//! write dirty pages back before they ask the device. Its sync must end with a flush of the device,
-//! even if there was nothing to write. On other file systems the read fails.
+//! A device read fails unless the file system is known to have two properties: a direct read writes
+//! dirty pages back before it reads the device, and fsync flushes the device's cache even if no
+//! page was dirty.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};

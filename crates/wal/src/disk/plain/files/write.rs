@@ -1,4 +1,4 @@
-//! Vectored writes that complete or fail, optionally durable.
+//! Vectored writes that resume after a short write, and optionally sync the data.
 
 use std::fs::File;
 use std::io::{self, IoSlice};

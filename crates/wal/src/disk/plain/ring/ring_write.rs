@@ -1,4 +1,4 @@
-//! A write that the io_uring may be performing: owns all memory that the kernel reads.
+//! An in-flight io_uring write, which owns all the memory that the kernel reads for it.
 
 use std::io;
 
