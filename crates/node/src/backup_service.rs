@@ -1,12 +1,13 @@
-//! The backup service of an instance: it serves base backups and comparisons beside the requests of
-//! its clients.
+//! The backup service, which serves a replica's log and snapshots for rebuilds, repairs and
+//! comparisons.
 //!
-//! The network thread never waits for a disk. A thread of its own answers these requests one after
-//! the other, so all rebuilds together use at most one processor and the configured rate. A client
-//! that does not read its answers is disconnected.
+//! A dedicated thread answers the requests one at a time. The network thread thus never waits for a
+//! disk, and all rebuilds together use at most one CPU core and the configured bandwidth. A client
+//! that does not read its responses is disconnected.
 //!
-//! Only a summary is answered on the network thread. It needs no disk, and a rebuild relies on it
-//! to learn that a source whose thread hangs has been deposed.
+//! Only the request for the replica's summary is answered on the network thread. It needs no disk
+//! I/O, and lets a rebuild learn that its source was deposed even if the source's backup thread
+//! hangs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

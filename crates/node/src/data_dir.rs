@@ -1,7 +1,8 @@
 //! Creation of a data directory.
 //!
-//! Existing files are never overwritten, except those of an unfinished creation, which can be
-//! started again at any step. It keeps the instance id, because others may already know it.
+//! Creation never overwrites existing files, except those left by an interrupted creation, which
+//! can be retried after any step. A retry keeps the instance id, because other processes may
+//! already know it.
 
 use std::fs::DirEntry;
 use std::path::Path;

@@ -1,8 +1,9 @@
-//! The disk probe of a replica: whether the disks of its directory, log and store accept writes.
+//! The disk probe, which periodically checks that a replica's data, log and store directories
+//! accept writes.
 //!
-//! It reports the time since a page was last written and synced in *all* directories. A write that
-//! fails or hangs lets this age grow and blocks nothing else. A cluster's detector, or a node
-//! itself, decides which age is too long.
+//! The probe reports the time since it last wrote and synced a page in *all* directories. It runs
+//! on its own thread, so a write that fails or hangs only makes that time grow. The cluster's
+//! failure detector, or the node itself in a group, decides how long is too long.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! The error of everything that is not a write.
+//! The error type of this crate. Writes have a separate one, `WriteError`.
 
 use std::fmt::Display;
 use std::io;

@@ -1,4 +1,5 @@
-//! The one way to run a replica, with everything that keeps it healthy.
+//! Runs a replica together with its background services: the disk probe, log scrubbing and repair,
+//! store verification, base backups and archiving.
 //!
 //! A node of a group, an instance of a cluster and a coordinator all open a [`ReplicaHost`]. They
 //! differ in their store, in the [`ConfigStore`] that decides who is the primary, and in the

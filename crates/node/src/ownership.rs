@@ -1,8 +1,9 @@
-//! Proof that a data directory belongs to an instance, and the removal of what that instance owns.
+//! Determines which instance owns a data directory, so that only that instance's files are ever
+//! deleted.
 //!
-//! The proof is the control file. Because that is written last and can be lost, a marker with the
-//! instance id backs it up. A marker is only ever written into an empty directory or next to a
-//! control file with the same id, so a directory of unrelated files never gets one.
+//! The control file proves ownership. Since it is created last and can be lost, a marker file with
+//! the instance id serves as a second proof. The marker is written only into an empty directory or
+//! next to a control file with the same id, so a directory of unrelated files is never claimed.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirEntry, File};

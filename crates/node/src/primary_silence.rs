@@ -1,4 +1,5 @@
-//! How long a replica has not heard its primary, which decides when it may take over.
+//! Measures the time since a replica last heard from its primary, which determines when the replica
+//! may take over.
 
 use std::time::Duration;
 

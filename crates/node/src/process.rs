@@ -1,4 +1,4 @@
-//! Threads, runtimes, and the errors of starting a replica.
+//! Helpers that start threads and Tokio runtimes, and convert a replica's startup errors.
 
 use std::path::Path;
 use std::thread::JoinHandle;

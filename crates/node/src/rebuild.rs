@@ -1,10 +1,12 @@
-//! The rebuild of a stopped instance from another replica.
+//! Rebuilds a stopped replica over the network. [`outrigger_replica::rebuild`] decides what to
+//! fetch, and this module sends the requests.
 //!
-//! The data directory stays locked throughout. An interrupted rebuild resumes when it is started
-//! again. It succeeds only when the replica can start. A source that refuses for now or cannot be
-//! reached is retried for a limited time, and the error then names the source. An answer is awaited
-//! for as long as the source is the primary, because it may have to copy its whole state first.
-//! [`outrigger_replica::rebuild`] decides what is fetched.
+//! The data directory stays locked throughout. A rebuild reports success only when the new replica
+//! can start, and an interrupted rebuild resumes when it is run again.
+//!
+//! If the source is unreachable or refuses temporarily, the rebuild retries for a limited time. A
+//! pending request has no timeout as long as the source remains the primary, because the source may
+//! have to copy its whole state before it can respond.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,10 +1,12 @@
-//! The release of a program: how a process reports it, and how a directory remembers it.
+//! The release version of a program, which each process reports by RPC and records in its
+//! directory.
 //!
-//! The question and its answer never change, so that any two releases understand them. A release
-//! refuses a directory that a newer one has used. Patch releases share their formats.
+//! The format of the request and its response never changes, so any two releases can query each
+//! other. A process refuses a directory that a newer release has used. The patch number is ignored,
+//! because patch releases share their formats.
 //!
-//! The file `release` is the version of the markers and other small text files in its directory,
-//! so a process checks it before it reads them.
+//! Marker files and other small text files have no format version of their own. The file `release`
+//! serves as their version, so a process checks it first.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,11 +1,12 @@
-//! The repair worker of an instance: it scrubs the sealed log and replaces corrupt ranges from
-//! another replica.
+//! The repair worker: a thread that scrubs sealed log segments, and repairs corrupt ranges with
+//! blocks from another replica.
 //!
-//! Scrubbing reads at a limited rate and bypasses the page cache where possible. Commits wait only
-//! for the final rename of a repaired segment. A range that cannot be repaired is reported and
-//! tried again. If every replica has lost it, the instance is read-only until the range is repaired
-//! or recycled. [`outrigger_wal::Scrub`] decides what is read when; [`outrigger_replica::repair`]
-//! verifies the replacement.
+//! Scrubbing is rate-limited, and bypasses the page cache where possible. Commits wait only for the
+//! final rename of a repaired segment. A failed repair is reported and retried. If a range is
+//! corrupt on every replica, the instance is read-only until the range is repaired or recycled.
+//!
+//! [`outrigger_wal::Scrub`] schedules the reads, and [`outrigger_replica::repair`] verifies the
+//! fetched blocks.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

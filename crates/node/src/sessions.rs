@@ -1,12 +1,14 @@
-//! Client sessions: the table that lets a named write take effect at most once (section 6.3 of
-//! Ongaro's dissertation on Raft).
+//! Client sessions: the table that deduplicates retried writes by session id and sequence number
+//! (section 6.3 of Ongaro's dissertation on Raft).
 //!
-//! The table is part of the replicated state, so the same log gives the same table on every
-//! replica. It remembers the latest writes of the latest sessions. Of older sessions it remembers
-//! only that they have ended, so that their writes do not take effect again.
+//! The table is part of the replicated state, so it is the same on every replica. It keeps the
+//! results of the latest writes of the most recently active sessions. For an evicted session it
+//! records only that the session has ended, so that a late retry is rejected instead of applied
+//! twice.
 //!
-//! A store either serializes the table as a whole, or keeps it as pairs, of which each write
-//! changes a few. Their keys begin with a byte of the store's choice, and numbers are big-endian:
+//! A store either serializes the whole table, or keeps it as key-value pairs so that a write
+//! changes only a few entries. Each key starts with a prefix byte that the store chooses, and
+//! numbers are big-endian:
 //!
 //! | rest of the key | value |
 //! |---|---|

@@ -1,7 +1,8 @@
-//! The old data of a replica that a recovery has rebuilt. It stays until the new data is in sync.
+//! Cleanup of `set-aside/`, where a rebuild leaves the replica's old data.
 //!
-//! What an administrator keeps with `rebuild --keep-old` has no marker, and neither a later
-//! rebuild nor the removal of the instance deletes it.
+//! If the directory contains a marker file, it is deleted once the rebuilt replica is in sync. Data
+//! that an administrator keeps with `rebuild --keep-old` has no marker, and survives both later
+//! rebuilds and the removal of the instance.
 
 use std::path::Path;
 use std::time::Duration;

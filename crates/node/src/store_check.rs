@@ -1,13 +1,13 @@
-//! Verification of the store against its checksums: briefly before an instance opens, then slowly
-//! while it runs.
+//! Checksum verification of the store: a brief check before a mirror opens, and rate-limited
+//! scrubbing while any replica runs.
 //!
-//! A mirror with a corrupt store does not follow its primary. It exits and is rebuilt. A marker
-//! file keeps the finding for the next start. A primary only reports the corruption, so that its
-//! node or coordinator can switch over, and is treated as any mirror after that. A mirror with a
-//! corrupt store still becomes primary if no other replica can.
+//! A mirror with a corrupt store stops following its primary and has to be rebuilt. A marker file
+//! preserves the finding across restarts. A primary only reports the corruption, so that its node
+//! or coordinator can switch over, after which it is handled like any other mirror. A mirror with a
+//! corrupt store can still become primary if no other replica can.
 //!
-//! A fault shows until the same call succeeds, and nobody else may ever repeat a check or a
-//! snapshot that has failed. So this thread does.
+//! The scrubbing thread also retries failed `verify` and `snapshot` calls. Their errors stay in the
+//! replica's status until the same call succeeds, and nothing else is certain to repeat them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! The files that an interrupted rebuild has fetched, beside an old replica that is open again.
+//! Cleans up the files of an interrupted rebuild after the old replica has been reopened.
 //!
-//! That replica mostly needs the same rebuild a moment later, which then resumes. If its log grows
-//! instead, it has found a primary to follow or has become one, and the files only waste space.
+//! The files are kept at first, because the replica usually needs the rebuild again shortly, and
+//! can then resume it. If the replica's log grows instead, the replica is following a primary or
+//! has become one, so the files are deleted.
 
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};

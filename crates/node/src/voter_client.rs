@@ -1,10 +1,10 @@
-//! The voters as the configuration store of a coordinator's replica (S8), and the connection to a
-//! voter, which the nodes of a group use too.
+//! The network client of the voters, which acts as the configuration store of a coordinator's
+//! replica (safety rule S8). The nodes of a group share its code for connecting to a voter.
 //!
-//! One task steps the quorum client of the Paxos register in `outrigger_replica::voters`.
-//! Each voter in another process is asked over a connection of its own, at the first address that
-//! answers. A voter keeps its id in the list even if its addresses change. A configuration that the
-//! voters recorded is reported first to the process, and then to its replica.
+//! One task drives the `QuorumClient` of `outrigger_replica::voters`. Each remote voter has its own
+//! connection, to the first of its addresses that answers, and keeps its id if those addresses
+//! change. A newly recorded configuration is reported first to the owning process, and then to the
+//! replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

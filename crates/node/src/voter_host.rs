@@ -1,4 +1,4 @@
-//! The voter of this process, with the clock that it needs.
+//! Runs this process's Paxos voter with a real clock and a file on disk.
 
 use std::path::Path;
 use std::time::Instant;

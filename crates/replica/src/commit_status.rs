@@ -1,8 +1,9 @@
-//! Commit status of a write that ended in doubt.
+//! Determines whether an in-doubt write was committed. A write is in doubt if its epoch ended
+//! before its outcome was known.
 //!
-//! The epoch table and the commit LSN determine it exactly. The records of an epoch survive up to
-//! where the next epoch began, and no further. The store can answer the same question by the name
-//! of the write.
+//! The records of an epoch survive exactly up to the LSN at which the next epoch began, so the
+//! epoch table and the commit LSN are enough to decide. A store with client sessions can also look
+//! up the outcome of a named write.
 
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, Lsn};

@@ -1,8 +1,8 @@
-//! Conformance suite for state stores, for authors of a store of their own.
+//! Conformance suite for implementations of `StateStore`.
 //!
-//! A [`Harness`] opens a store in a directory, and crashes it. [`run`] puts such stores through all
-//! [`checks`], and reports which ones failed and why. Except for the interleaving of threads, the
-//! suite is deterministic. Each check uses new stores.
+//! Implement [`Harness`] to define how your store is opened and how a crash is simulated. [`run`]
+//! then performs all [`checks`], each on fresh stores, and reports which ones failed and why. The
+//! suite is deterministic apart from thread scheduling.
 //!
 //! ```
 //! use std::path::Path;

@@ -1,14 +1,14 @@
-//! Control file of an instance: its identity, what it has accepted, its durable marks, and a
-//! truncation in progress.
+//! The control file, which persists a replica's identity, its accepted epoch and configuration, its
+//! durable and commit LSNs, and any truncation in progress.
 //!
-//! The file has two slots, each with a generation and a checksum. They are written one after the
-//! other with the same generation. A change counts only when it is durable in both slots, and
-//! nothing acts on it before. So a torn write leaves the other slot intact. If one slot is
-//! corrupted, the other one has the same contents, or newer ones that nothing has acted on.
+//! The file is kept in two copies, called file slots, each with a write counter (its `generation`)
+//! and a checksum. The slots are written one after the other, so a torn write leaves one of them
+//! intact. The replica acts on a change only once it is durable in both. Losing either slot
+//! therefore never undoes a change that the replica has acted on.
 //!
-//! Opening the file writes both slots again first, because bytes that are read back after a crash
-//! may exist only in the page cache. If neither slot is readable, the replica refuses to start. It
-//! never creates a new control file in its place.
+//! On opening, the replica first rewrites both slots, because data that is read after a crash may
+//! exist only in the page cache. If neither slot is readable, the replica refuses to start, and
+//! never creates a replacement.
 //!
 //! [`slot`](crate::slot) defines the layout of a slot.
 

@@ -1,8 +1,8 @@
 //! Epoch table of a log, including epochs whose log was recycled.
 //!
-//! A log whose first segments are gone names only the last 64 epochs before its start. The control
-//! file remembers older ones, so that the [commit status](crate::commit_status) of old writes stays
-//! known.
+//! Once its first segments are recycled, a log lists only the last 64 epochs before its start. The
+//! control file keeps older epochs, so that the [commit status](crate::commit_status) of old writes
+//! can still be determined.
 
 use outrigger_wal::format::EpochEntry;
 

@@ -1,8 +1,8 @@
-//! Recovery of an instance's log, according to its control file.
+//! Runs log recovery with the information in a replica's control file.
 //!
-//! A truncation that was marked is completed, with the same check of the running hash as in a
-//! running replica. If it cannot be made, the log stays unchanged, because the next primary
-//! compares the histories again.
+//! If the control file records an unfinished truncation, recovery completes it, with the same check
+//! of the running hash as in a running replica. If the truncation is refused, the log is left
+//! untruncated. This is safe because the next primary compares the two logs again.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

@@ -1,7 +1,8 @@
-//! Panics in the code of an embedder, which runs on the engine's threads.
+//! Catches panics in embedder code that runs on the replica's threads.
 //!
-//! A thread that exited by a panic would leave a primary that commits and applies nothing. So each
-//! call of a store, a configuration store or a listener goes through [`catch_panic`].
+//! An uncaught panic would kill one thread, and leave behind a primary that looks alive but makes
+//! no progress. Every call into a store, a configuration store or a listener therefore goes through
+//! [`catch_panic`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

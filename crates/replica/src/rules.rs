@@ -1,9 +1,9 @@
-//! Names of the safety rules (docs/design/failover.md describes them).
+//! Switches for the safety rules S0 to S12, which `docs/design/failover.md` describes.
 //!
-//! Code that enforces a rule names it. A test-only build with the feature `seeded-bugs` can leave
-//! out any single rule at run time ([`Rules::without`]), and the simulator must then find a loss.
-//! Without that feature, or without debug assertions, all rules are enforced and [`Rules`] has size
-//! zero.
+//! Code that enforces a rule first checks the rule's switch. A test build with the feature
+//! `seeded-bugs` can disable any single rule at run time ([`Rules::without`]), and the simulator
+//! must then find a violation. Without that feature, or without debug assertions, all rules are
+//! enforced and [`Rules`] is zero-sized.
 
 use outrigger_wal::CorruptionPolicy;
 

@@ -1,7 +1,8 @@
-//! Slots: checksummed contents of a small file, with a generation.
+//! File slots: checksummed copies of a small file's contents, each with a write counter called its
+//! generation. They are unrelated to replication slots and to the generations of a cluster.
 //!
-//! The control file has two of them, and so have the small files of coordinators and agents. The
-//! valid slot with the higher generation counts.
+//! The control file has two slots, as do the state files of coordinators, agents and voters. A
+//! reader uses the valid slot with the higher generation.
 //!
 //! Layout, little-endian: magic 8, version `u16`, body length `u32`, generation `u64`, checksum
 //! `u32` (CRC-32 over everything before it and the body), body. Bytes after the body are padding.

@@ -1,4 +1,4 @@
-//! A storage engine with its own redo, as the state of a node.
+//! Support for replicating a storage engine that generates its own redo records.
 
 pub(crate) mod parts;
 mod store;

@@ -1,12 +1,12 @@
-//! Records of any size, in a log whose records are limited.
+//! Splits an engine's large records to fit the log's size limit, and reassembles them for replay.
 //!
-//! A record that fits is logged as it is. A larger one is split into parts, like the FIRST, MIDDLE
-//! and LAST records of LevelDB's log. Each part is a batch of two: a byte that says which part it
-//! is, and the payload. An engine cannot append batches, so none of its records looks like a part.
-//! That byte is also the version: another layout needs a higher one.
+//! A small record is logged unchanged. A large record is split into parts, like the FIRST, MIDDLE
+//! and LAST records of LevelDB's log. Each part is an atomic batch of two log records: a tag byte,
+//! and the payload. An engine cannot append batches, so its own records are never mistaken for
+//! parts. The tag also serves as the format version: a new layout needs higher tag values.
 //!
-//! The parts of a record follow each other, but a failover may keep only the first few. The next
-//! epoch or record shows that the rest will never come.
+//! The parts of a record are consecutive in the log, but a failover may lose the last ones. The
+//! incomplete record is then discarded when the next epoch or record begins.
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;

@@ -1,7 +1,8 @@
-//! The store that a replica drives in place of an engine's own.
+//! The adapter between a replica and an engine's store.
 //!
-//! It joins the parts of large records, keeps a primary's own records from a store that runs ahead,
-//! and replaces that store when its epoch has ended. It does no I/O itself, so the simulator runs it.
+//! The adapter reassembles large records. If the store runs ahead of the commit LSN, the adapter
+//! also skips the records that the store itself produced on the primary, and reopens the store when
+//! the epoch ends. The adapter does no I/O of its own, so the simulator can run it.
 
 use std::fmt;
 use std::ops::Deref;

@@ -1,4 +1,5 @@
-//! An engine for tests that runs ahead: a list of entries, each of which is its own redo.
+//! A test engine that runs ahead of the commit LSN. Its state is a list, and each redo record is
+//! one entry.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Tests of the store that stands between a replica and an engine, without a replica.
+//! Tests of `EngineStore`, driven directly instead of by a replica.
 
 use std::path::Path;
 use std::sync::Arc;

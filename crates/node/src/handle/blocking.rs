@@ -1,4 +1,4 @@
-//! The view of a handle and its guards for threads without an async runtime.
+//! Blocking variants of the async API, for threads without an async runtime.
 
 use outrigger_replica::{ReadLevel, StateStore};
 use outrigger_wal::Lsn;

@@ -1,4 +1,6 @@
-//! The handle of a replica that is never replaced, and whose primary is chosen outside this crate.
+//! Backs a `StateHandle` with a single replica, as an instance of a cluster needs.
+//!
+//! Unlike in a node, the replica is never replaced, and failover is decided outside this crate.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,8 +1,9 @@
-//! What a server does with its replicated state, in a group and in a cluster alike: reads, and the
-//! guard under which a primary writes.
+//! `StateHandle`, through which a server reads its replicated state and obtains the guard for
+//! writing on the primary.
 //!
-//! The two differ in who owns the replica. A node replaces its replica while it runs, and can ask its
-//! primary. An instance of a cluster has one replica for as long as its process lives.
+//! The handle hides two differences between groups and clusters. The node of a group may replace
+//! its replica at run time, and can send requests to its primary. An instance of a cluster does
+//! neither, and keeps one replica for the life of its process.
 
 mod blocking;
 mod fixed_replica;

@@ -1,4 +1,5 @@
-//! Work that only the primary may do, fenced by its epoch.
+//! `PrimaryGuard`, which ties work to one epoch of a primary, so that a deposed primary cannot
+//! commit it.
 
 use outrigger_wal::{ClusterId, Epoch};
 

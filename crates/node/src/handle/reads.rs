@@ -1,7 +1,8 @@
-//! The waits that come before a read: until the local state is recent enough.
+//! Reads of the replicated state, which wait until the local state is as recent as the caller
+//! requires.
 //!
-//! A replica that has just opened may be arbitrarily old, fuzzy or even empty, so it catches up with
-//! its primary once before it serves any read.
+//! Right after a replica opens, its state may be arbitrarily stale, partly replayed or even empty.
+//! The replica therefore catches up with its primary once before it serves any read.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

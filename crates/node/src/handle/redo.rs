@@ -1,4 +1,5 @@
-//! What the guard of a primary offers to an engine with its own redo.
+//! The methods of `PrimaryGuard` for engines: access to the store, appending redo, and confirming
+//! reads.
 
 use outrigger_replica::{PendingCommit, ReadLevel, Replica, ReplicaError, StateStore};
 

@@ -1,4 +1,7 @@
-//! When the write of a command may be tried again, and what its caller is told in the end.
+//! The retry loop for writes, which also chooses the error that the caller finally gets.
+//!
+//! A write that may already have taken effect is retried only if it belongs to a client session,
+//! because it could otherwise be applied twice.
 
 use tokio::time::{Instant, sleep};
 

@@ -1,4 +1,4 @@
-//! What a caller can ask of a write, and what it gets back.
+//! The options and the result of a write.
 
 use outrigger_replica::ReadToken;
 

@@ -1,4 +1,4 @@
-//! The certificate of a running party, and the thread that renews it.
+//! The TLS certificate of a running process, and the thread that renews it.
 
 use std::path::Path;
 use std::sync::{Arc, Weak};

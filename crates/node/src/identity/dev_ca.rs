@@ -1,10 +1,12 @@
 //! A development certificate authority in a directory.
 //!
-//! The subdirectory `authority/` has its key and the list of issued certificates. Beside it, each
-//! subject has a directory that can be copied to its host. Files are replaced atomically, and only
-//! their owner can read the keys. Certificates are revoked by the name of their subject.
+//! The subdirectory `authority/` holds the authority's key and the list of issued certificates.
+//! Each subject gets another subdirectory, which can be copied to the subject's host. Files are
+//! replaced atomically, and keys are readable only by their owner. Certificates are revoked by
+//! subject name.
 //!
-//! A company's own authority can replace this one: SECURITY.md has the rules for its certificates.
+//! An organization can use its own certificate authority instead. SECURITY.md lists the
+//! requirements for the certificates.
 
 use std::fs;
 use std::path::{Path, PathBuf};

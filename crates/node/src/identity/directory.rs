@@ -1,4 +1,4 @@
-//! The files of an identity.
+//! Loads a TLS identity from a directory with these files:
 //!
 //! - `authority.pem`: the trusted authorities; two while one replaces the other
 //! - `identity.pem`: a certificate with its key, in one file so that both change together

@@ -1,4 +1,5 @@
-//! The date on which an identity ends.
+//! The expiry date of a TLS identity: that of its certificate or of its authority, whichever is
+//! earlier.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

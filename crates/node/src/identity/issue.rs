@@ -1,5 +1,5 @@
-//! Signing certificates: the authority signs hosts, operators and clients, and a host signs its
-//! processes.
+//! Issues certificates. The certificate authority signs those of hosts, operators and clients, and
+//! each host signs those of its processes.
 //!
 //! A host's certificate cannot sign further authorities. Client certificates cannot be used by
 //! servers. Serial numbers are random.

@@ -1,9 +1,9 @@
-//! The certificate of a node or a process, which it uses for all of its connections.
+//! The TLS identity that a node or a process uses for all of its connections.
 //!
-//! A directory has the certificate of the authority, a certificate with its key, and the list of
-//! revoked certificates. The directory of a host serves its agent and all its instances. Each
-//! process signs a certificate for itself that is valid for one day, keeps it in memory, and renews
-//! it.
+//! An identity directory contains the authority's certificate, a certificate with its private key,
+//! and a revocation list. The agent and all instances on a host share that host's directory. Each
+//! of these processes uses the host's key to issue itself a one-day certificate, which it keeps in
+//! memory and renews.
 //!
 //! # Guarantees
 //! - Changed files are read again within one second. They apply to new connections; open

@@ -1,4 +1,5 @@
-//! What `certificates` does in a program that is built without the feature `tls`.
+//! The replacement for `certificates` in builds without the feature `tls`. It supports only
+//! plaintext.
 
 use std::path::Path;
 

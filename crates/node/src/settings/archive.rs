@@ -1,4 +1,5 @@
-//! The keys of an archive, which the files of clusters and of nodes share.
+//! Defaults and parsers for the archive settings, shared by the configuration files of clusters and
+//! nodes.
 
 use std::time::Duration;
 

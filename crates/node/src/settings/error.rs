@@ -1,4 +1,4 @@
-//! Why the name or the value of a setting is refused.
+//! Errors for unknown settings and invalid values.
 
 /// Why the name or the value of a setting is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -1,4 +1,5 @@
-//! A state in memory has at most one clone at a time, and a large map is never decoded as a whole.
+//! Tests that an in-memory state has at most one clone at a time, and that snapshot verification
+//! never decodes a large map as a whole.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

@@ -1,8 +1,8 @@
-//! The one thread on which a state in memory is cloned, and on which each clone is used and dropped.
+//! The thread that creates, uses and drops all clones of an in-memory state.
 //!
-//! Its jobs run in turn, so at most one clone exists at a time. A lock would ensure that too, but
-//! allocators keep freed memory for the thread that allocated it, so clones on several threads
-//! would each leave their size behind in the process.
+//! Jobs run one after the other, so at most one clone exists at a time. A lock would ensure that
+//! too, but allocators cache freed memory per thread. Every thread that had ever cloned the state
+//! would then hold on to a clone's worth of memory.
 
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;

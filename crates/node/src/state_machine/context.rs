@@ -1,7 +1,7 @@
-//! What `apply` may know of its command: its position, its epoch and its time.
+//! The thread-local context that gives `apply` the LSN, epoch and timestamp of the current command.
 //!
-//! The context is not a parameter, because most state machines have no use for it, and those on
-//! disk often need it in a callback of their database, such as an SQL function `now()`.
+//! The context is not a parameter of `apply`, because most state machines do not use it. On-disk
+//! state machines also tend to need it inside a database callback, such as an SQL function `now()`.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,5 @@
-//! Records of a state machine's log: a version byte, the head, and the command.
+//! The log record of a state machine command: a version byte, a header with metadata, and the
+//! encoded command.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,5 @@
-//! The files of a state on disk: copies for other replicas and for the archive, and imports.
+//! File handling for on-disk state machines: snapshot directories, imports, and the marker of a
+//! newly created database.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,4 +1,4 @@
-//! Tests of the files of a state on disk: whose they are, their copies, and imports.
+//! Tests of the ownership check, snapshots and imports of on-disk state machines.
 
 use std::path::{Path, PathBuf};
 

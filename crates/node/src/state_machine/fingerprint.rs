@@ -1,9 +1,10 @@
-//! A hash of everything that a value tells serde, to check that it was read back unchanged,
-//! and that replicas have the same.
+//! A serde serializer that hashes a value. The hash verifies that a snapshot decodes to the
+//! original state, and that replicas have the same state.
 //!
-//! Comparing encoded bytes would not do. A `HashMap` or `HashSet` has another order after it is
-//! decoded, so the order of maps and sequences is ignored here. And CBOR has one `null` for `None`,
-//! `Some(None)` and `Some(())`, so their bytes are equal although the values differ.
+//! Comparing encoded bytes would be wrong in both directions. Equal values can encode differently,
+//! because the iteration order of a `HashMap` or `HashSet` varies, so this hash ignores the order
+//! of maps and sequences. Different values can also encode identically, because CBOR writes `null`
+//! for `None`, `Some(None)` and `Some(())` alike.
 
 use serde::ser::{self, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;

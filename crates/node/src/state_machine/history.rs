@@ -1,7 +1,9 @@
-//! What a replica remembers of earlier commands, beside the embedder's state.
+//! Replicated bookkeeping that accompanies the embedder's state: client sessions, the time of the
+//! latest command, and the records that were skipped as duplicates.
 //!
-//! It follows from the log alone and is part of every snapshot, so all replicas have the same. A
-//! store on disk keeps it as entries whose keys begin with a zero byte: those of [`Sessions`], and
+//! This history is derived from the log alone and is part of every snapshot, so it is the same on
+//! all replicas. An on-disk store keeps it under keys that start with a zero byte. Besides the
+//! entries of [`Sessions`], there are these:
 //!
 //! | rest of the key | value |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! The time of commands and the skipped records outlive the process, in memory and on disk.
+//! Tests that command timestamps and the list of skipped records survive a restart, for in-memory
+//! and on-disk state machines.
 
 use std::collections::BTreeMap;
 

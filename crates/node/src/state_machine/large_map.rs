@@ -1,15 +1,16 @@
 //! Lets a node check the snapshot of a large map without building a second map.
 //!
-//! A node decodes each snapshot before it relies on it, which takes as much memory as the state,
-//! even if a clone takes none. A field with `#[serde(with = "outrigger::large_map")]` is checked
-//! entry by entry instead: each is decoded from the file as at a restart, compared, and dropped.
-//! The encoding is that of any map, so the attribute can be added to an existing state.
+//! A node verifies each snapshot by decoding it. That takes as much memory as the state itself,
+//! even if the state is cheap to clone. A map field with `#[serde(with = "outrigger::large_map")]`
+//! is verified entry by entry instead: each entry is decoded from the file, compared, and dropped.
+//! The field is encoded like any other map, so you can add the attribute to an existing state.
 //!
-//! The attribute promises two things that the node can then no longer try out:
+//! By using the attribute, you guarantee two things that the node can no longer verify:
 //!
-//! - The map keeps all entries whose keys differ, which a bounded cache does not.
-//! - The types around the field only pass it on while they are decoded, as a derived `Deserialize`
-//!   without `from`, `try_from` and `untagged` does. During the check they get a single entry.
+//! - The map keeps every entry that has a distinct key. A bounded cache, for example, does not.
+//! - The types that contain the field do not inspect or transform the map while they are
+//!   deserialized, because during verification the map has only one entry. A derived `Deserialize`
+//!   without `from`, `try_from` or `untagged` meets this requirement.
 
 use std::cell::Cell;
 use std::fmt;

@@ -1,9 +1,9 @@
 //! State machines that store their state themselves, for example in a database on disk.
 //!
-//! The database belongs to the embedder, so only a mark that we wrote proves that its rows come from
-//! the log. The mark is one of the node's entries. It holds the applied LSN, and each transaction
-//! changes it together with the rows. A database gets it when it is created in an empty directory
-//! or imported, and one without it is refused.
+//! The database belongs to the embedder, so the node needs proof that its contents came from the
+//! log. The proof is a marker entry that holds the applied LSN, and is updated in the same
+//! transaction as the embedder's data. The node adds the marker when it creates a database in an
+//! empty directory or imports one, and refuses a database without it.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;

@@ -1,10 +1,11 @@
-//! The snapshot of a state in memory: one file, which serves restarts, new replicas and the archive.
+//! The snapshot file of an in-memory state, which is used for restarts, base backups and archiving.
 //!
-//! It is written and read as a stream, so the encoded state is never in memory. A new file replaces
-//! it atomically, and nothing changes it in place.
+//! The file is written and read as a stream, so the encoded state is never held in memory. The
+//! current snapshot is never modified in place, but is replaced atomically.
 //!
-//! The file of the previous snapshot is kept, and the next one overwrites it. Deleting a large file
-//! can stall the whole device for hundreds of milliseconds, and the log's syncs with it.
+//! If the previous snapshot's file is large, it is kept for the next snapshot to overwrite.
+//! Deleting a large file can stall the whole device, including the log's fsyncs, for hundreds of
+//! milliseconds.
 //!
 //! | bytes | field |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Snapshots of a state in memory: which types they hold, and which ones are refused.
+//! Tests of which types the snapshot of an in-memory state can hold, and of which snapshots are
+//! refused.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;

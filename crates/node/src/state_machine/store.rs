@@ -1,4 +1,5 @@
-//! Store that drives a state machine from the log, and hands out its replies.
+//! The `StateStore` of an in-memory state machine, which applies commands from the log and delivers
+//! their replies.
 
 use std::fs::File;
 use std::io::BufReader;

@@ -1,5 +1,8 @@
-//! Counts the work that a store does for itself and that may hold up commands, such as cloning or
-//! syncing its state. One replica does that at a time, so it would otherwise look like a hang.
+//! Tracks whether a store is busy with maintenance that may delay commands, such as cloning or
+//! syncing its state.
+//!
+//! Replicas do this work at different times. Without this signal, a busy primary that fell behind
+//! its mirrors would be considered hung.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

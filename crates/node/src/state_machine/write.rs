@@ -1,4 +1,4 @@
-//! Writes to a state machine at its primary, and why they fail.
+//! Executes a state machine write on the primary, and defines the errors of writes.
 
 use std::time::SystemTime;
 

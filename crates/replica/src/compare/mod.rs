@@ -1,15 +1,17 @@
 //! Online comparison of two replicas of a shard: whether they are equal, and where they first
 //! differ.
 //!
-//! The running hashes at a common LSN cover the whole history. Then the stored bytes of all blocks
-//! are compared that both replicas still have. Finally the primary begins a round of fingerprints,
-//! and the results of both replicas are compared.
+//! A comparison first checks the running hashes at a common LSN, which cover the whole history.
+//! Next it compares the stored bytes of every block that both replicas still have. Finally the
+//! primary has both replicas fingerprint their state at the same LSN, and the fingerprints are
+//! compared.
 //!
-//! If the logs diverge, a search over the first blocks of segments finds the segment, and a scan of
-//! it finds the block.
+//! If the logs diverge, a search over the segment heads finds the affected segment, and a scan of
+//! that segment finds the first differing block.
 //!
-//! A comparison adds a mark to the log and changes nothing else. Commits and applying continue.
-//! To remove a difference, see [`crate::repair`] and [`crate::rebuild`].
+//! A comparison changes nothing except for logging the fingerprint request, and the replicas keep
+//! committing and applying meanwhile. To fix a difference, see [`crate::repair`] and
+//! [`crate::rebuild`].
 
 mod comparison;
 mod difference;

@@ -1,8 +1,9 @@
-//! Small files that are replaced atomically: two slots, each with a generation and a checksum.
+//! Atomic, redundant storage for a small value. The value is kept in two copies, called file slots,
+//! each with a write counter (its `generation`) and a checksum.
 //!
-//! [`DualSlotFile`] replaces both slots before it reports a change. After a crash in between, one
-//! slot has the new value and one the old. Opening the file takes the newer value and writes it to
-//! both. Bit rot in one slot therefore never brings an old value back.
+//! [`DualSlotFile`] writes both slots before it reports success. A crash between the two writes
+//! leaves one new and one old slot, so opening the file copies the newer value to both. Bit rot in
+//! one slot therefore never brings an old value back.
 //!
 //! A change needs no free disk space, because the previous file's blocks are reused for the next
 //! one.

@@ -1,8 +1,9 @@
-//! A cluster of one shard whose replicas run in this process, with its register in memory.
+//! An in-process cluster of one shard, with an in-memory configuration store.
 //!
-//! It suits examples, tests, and embedders that promote replicas themselves. Nothing detects
-//! failures here. The register decides like the coordinator's ([`Register`]), but is lost with the
-//! process. [`LocalCluster::reopen`] restores it from the replicas' control files.
+//! It is meant for examples, tests, and embedders that promote replicas themselves, and has no
+//! failure detection. It validates changes with the same [`Register`] as the coordinator. The
+//! configuration is lost when the process exits, and [`LocalCluster::reopen`] restores it from the
+//! replicas' control files.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! The configuration of a shard, and who may change it.
 //!
-//! A [`Register`](register::Register) holds one configuration and every rule about its changes.
-//! What keeps the register is a parameter: the catalog of a cluster, a majority of [`voters`], or
-//! the memory of one process.
+//! A [`Register`](register::Register) holds one configuration and enforces the rules for changing
+//! it. The register does not store itself: it can live in a cluster's catalog, on a majority of
+//! [`voters`], or in the memory of one process.
 
 mod denial;
 pub(crate) mod dual_slot_file;

@@ -1,15 +1,16 @@
 //! The compare-and-swap register of one shard: its configuration, and the durable floor of each
 //! replica.
 //!
-//! A decision depends on the register and the proposal alone. The catalog, the coordinator's own
-//! file and tests therefore share this code.
+//! Whether a change is accepted depends only on the register's contents and the proposal, so
+//! configuration stores and tests share this code.
 //!
 //! # Guarantees
-//! - A version names one value for good.
-//! - The register records only changes that the safety rules allow. The primary changes the recorded
-//!   set within its epoch (S2, S4) and takes a new epoch (S5). The coordinator promotes (S3). An
-//!   operator changes replicas, addresses and exclusions, and accepts data loss (S10).
-//! - A failure shrinks only a pair, and only if `min_in_sync` allows it (S2).
+//! - A version is never reused for a different configuration.
+//! - The register records only changes that the safety rules allow. The primary may change the
+//!   recorded set within its epoch (S2, S4), and start a new epoch (S5). The coordinator may
+//!   promote a member (S3). An operator may change replicas, addresses and exclusions, and accept
+//!   data loss (S10).
+//! - A failed member is dropped only from a set of two, and only if `min_in_sync` allows it (S2).
 //! - A recorded configuration contains the durable floor of every replica (S6).
 //!
 //! Production enforces every rule. [`Rules`] exists so that the simulator can leave one out, and

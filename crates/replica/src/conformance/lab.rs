@@ -1,4 +1,4 @@
-//! The stores of one check, each in a directory of its own.
+//! Fixture that creates, reopens and crashes the stores of one check, each in its own directory.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! Checks of snapshots: their files open elsewhere as the store at their LSN.
+//! Checks that a snapshot, opened in another directory, yields the store's state at the snapshot's
+//! LSN.
 
 use std::collections::BTreeMap;
 

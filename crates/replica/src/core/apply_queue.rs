@@ -1,4 +1,4 @@
-//! Committed blocks on their way to the store.
+//! Tracks which committed blocks have been handed to the store, and which it has applied.
 
 use std::collections::VecDeque;
 

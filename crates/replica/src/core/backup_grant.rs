@@ -1,10 +1,12 @@
-//! Base backup grants: which replicas may copy this one's state, and which log is retained
-//! meanwhile.
+//! Base backup grants: decides whether another replica may copy the primary's state, and retains
+//! the log that it will need.
 //!
-//! A member may be rebuilt in its place, because a set that does not shrink has no other way to get
-//! it back. Its backup then covers all that it has acknowledged, since that may still be counted.
-//! Log for a rebuild or repair is retained up to a limit.
-//! [`crate::rebuild`] transfers the state.
+//! A replica may be rebuilt while it is still a member, because a recorded set that never drops
+//! failed members has no other way to restore it. Its earlier acknowledgements may still count
+//! towards commits, so the backup includes everything that it has acknowledged.
+//!
+//! The log that is retained for a rebuild or a repair is limited in size. [`crate::rebuild`]
+//! transfers the state.
 
 use std::collections::BTreeMap;
 

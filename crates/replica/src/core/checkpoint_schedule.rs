@@ -1,14 +1,14 @@
-//! When a replica asks its store for a checkpoint.
+//! Checkpoint scheduling: decides when a replica asks its store for a checkpoint.
 //!
-//! A store that writes only what has changed gets one after a fixed amount of log. One that writes
-//! its whole state gets one when the log since the last is about as large as that state, so that
-//! checkpoints cost no more than the log, and a restart replays no more than it loads (Ongaro's
-//! dissertation, section 5.1.2).
+//! A store with incremental checkpoints is asked after a fixed amount of log. A store that rewrites
+//! its whole state is asked when the log since the last checkpoint is about as large as the state.
+//! Checkpoints then write about as much as the log does, and a restart replays about as much as it
+//! loads (Ongaro's dissertation, section 5.1.2).
 //!
-//! Such a checkpoint takes memory and may pause the store, so the replicas take turns. They need no
-//! messages for that: the log is divided into periods, and each replica has its own place in every
-//! period. Periods come in steps of a factor of two, so that replicas whose states differ a little
-//! in size nearly always choose the same.
+//! A full checkpoint takes memory and may pause the store, so the replicas stagger their
+//! checkpoints. This needs no messages: the log is divided into periods, and each replica uses a
+//! different offset within the period. The possible period lengths differ by factors of two, so
+//! replicas with slightly different state sizes nearly always choose the same length.
 
 use outrigger_wal::{InstanceId, Lsn};
 

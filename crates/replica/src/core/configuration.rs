@@ -1,4 +1,5 @@
-//! Recorded configurations: accepted durably first, then acted on, in order of their versions.
+//! Handles configurations from the configuration store. The replica persists each one before acting
+//! on it, and acts on them in version order.
 //!
 //! S0: messages of a deposed coordinator are ignored, and so are older versions, however late they
 //! arrive. S3: only a recorded configuration makes this replica primary.

@@ -1,7 +1,7 @@
-//! Connections to other replicas: finds the part of the core that an event belongs to.
+//! Dispatches connection events and messages from other replicas to the right part of the core.
 //!
-//! S0: a higher epoch at a mirror ends the primary's own. S1: an acknowledgement counts only in its
-//! own stream session and epoch.
+//! S0: a primary steps down when a mirror reports a higher epoch. S1: an acknowledgement counts
+//! only in the stream session and epoch in which it was sent.
 
 use bytes::Bytes;
 use outrigger_net::{

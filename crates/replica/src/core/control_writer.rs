@@ -1,8 +1,9 @@
-//! Writes of the control file, one generation after the other.
+//! Schedules and performs updates of the control file, one at a time.
 //!
-//! A generation counts as persisted when it is durable in both slots. So the corruption of one slot
-//! takes back nothing that this replica has acted on. A crash between the two writes leaves an old
-//! and a new slot. Both are valid, because nothing was acted on yet.
+//! Each update has a number, its `generation`, and counts as persisted once it is durable in both
+//! file slots. Corruption of one slot therefore cannot undo anything that the replica has acted on.
+//! A crash between the two writes leaves an old and a new slot. Either is safe to restart from,
+//! because the replica had not acted on the update yet.
 
 use bytes::Bytes;
 use outrigger_net::ConfigVersion;

@@ -1,18 +1,21 @@
-//! A primary that cannot work steps down, so that a mirror takes over.
+//! Detects a primary that cannot make progress, and makes it step down so that a mirror can take
+//! over.
 //!
-//! Its disk or its store counts as hung only while a mirror is further on. So neither a command
-//! that is slow everywhere nor a stall of shared storage causes a failover, and a primary never
-//! steps down without a successor. A store that runs ahead is not judged at all while its epoch
-//! serves: commits do not wait for it, and a long transaction looks just like a hang.
+//! The primary's log or store counts as stalled only while a mirror is ahead of it. A command that
+//! is slow on every replica, or a stall of shared storage, therefore causes no failover. A store
+//! that runs ahead of the commit LSN is exempt while the primary serves: commits do not wait for
+//! it, and a long transaction would look just like a hang.
 //!
-//! A replica that cannot serve yet yields too, even while it makes progress. One that waits for its
-//! store yields to a mirror that could serve at once, so the fastest store always keeps the role. A
-//! candidate yields when its election takes long, because another one may reach more members or
-//! have less to fetch. It keeps what it has fetched, so it still wins if nobody else can.
+//! A replica that is not serving yet may step down even though it is making progress. A new primary
+//! whose store is not ready yields to a mirror that could serve at once, so the fastest store never
+//! has to yield. A candidate yields when its election takes too long, because another replica may
+//! reach more members or have less log to fetch. The candidate keeps the log that it has fetched,
+//! so it eventually wins if no other replica can.
 //!
-//! With a hung disk it cannot end its epoch durably (S9), so it announces nothing. It stops serving
-//! and closes its connections, which to the others is a crash: a higher epoch fences it (S0), and
-//! it serves again only in a new one.
+//! A primary with a hung disk cannot persist the end of its epoch as a switchover does (S9), so
+//! this step-down is not announced. The primary stops serving and closes its connections, which the
+//! other replicas treat as a crash. A higher epoch then fences it (S0), and it can serve again only
+//! in a new epoch.
 
 use std::time::Duration;
 

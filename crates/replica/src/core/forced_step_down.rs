@@ -1,11 +1,11 @@
 //! Forced step-down: an administrator promotes a replica that may lack commits (S10).
 //!
-//! Unlike a switchover (S9), it waits for nothing. The primary stops at once and durably ends its
-//! epoch. Then it announces the LSN up to which anything may have been committed, so that the loss
-//! can be named. The configuration store records that loss.
+//! Unlike in a switchover (S9), the primary does not wait for its successor to catch up. It stops
+//! at once, durably ends its epoch, and announces the highest LSN that may have been committed. The
+//! configuration store uses that LSN to record the extent of the loss.
 //!
-//! After the announcement nothing is sealed, committed or served in that epoch, whatever crashes.
-//! If no replica takes over for a while, this one proposes a new epoch.
+//! After the announcement, the old primary never seals, commits or serves in that epoch again, even
+//! if it restarts. If no replica takes over in time, the old primary proposes a new epoch.
 
 use outrigger_wal::{Epoch, Lsn, Micros};
 

@@ -1,9 +1,9 @@
-//! What must hold after every step of the core.
+//! Invariants of the replica core, which hold after every step.
 //!
-//! Debug builds and the simulators check this, so that a defect shows in the step that causes it,
-//! and not only if it grows into a lost commit. Nothing that a disk or a peer delivers may break an
-//! invariant: bad input gets an error. An invariant that rests on a safety rule is skipped while
-//! that rule is switched off, because the simulator must then run on until it finds the loss.
+//! Debug builds and the simulators check them, so that a bug is caught in the step that causes it,
+//! even if it never leads to a lost commit. Bad input from a disk or a peer must produce an error,
+//! and never a violation. An invariant that depends on a safety rule is skipped while that rule is
+//! switched off, because the simulator must then keep running until it finds the data loss.
 
 use outrigger_net::ConfigVersion;
 use outrigger_wal::Lsn;

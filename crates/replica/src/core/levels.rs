@@ -1,8 +1,10 @@
-//! Sync levels other than commit: how far the log of an epoch has reached each of them.
+//! Tracks an epoch's progress for writers that wait at the sync levels `Local`, `Received` or
+//! `Applied`.
 //!
-//! Mirrors report their durable LSN on their own. They report the received and applied LSN only if
-//! the primary asks by a `Commit` message. It asks only while a writer waits for such a level, so
-//! normal commits cost no extra message. Nothing here moves the commit LSN.
+//! Mirrors report their durable LSN unprompted. To get timely reports of the received and applied
+//! LSNs, the primary has to request them in a `Commit` message. It does so only while a writer
+//! waits at such a level, so ordinary commits cost no extra messages. These levels never affect the
+//! commit LSN.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::Lsn;

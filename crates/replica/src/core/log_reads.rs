@@ -1,7 +1,7 @@
 //! Reads from the log's files, for other replicas and for the store.
 //!
-//! A peer may request log that was recycled, or that does not start at a block boundary. Then only
-//! that peer is refused.
+//! If a peer requests an LSN that was recycled or is not a block boundary, that peer is refused,
+//! and this replica keeps running.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,12 @@
-//! A mirror: handshake with its primary, truncation, blocks, acknowledgements.
+//! The mirror role: accepts a primary's handshake, truncates any divergent log, and then writes and
+//! acknowledges blocks.
 //!
-//! - S0: connections and messages of stale primaries are refused.
-//! - S4: a mirror persists that it has joined before it confirms that.
-//! - S5: it finishes its running writes before it tells where its log ends.
-//! - S6: a lost mirror answers no primary before it knows the recorded epoch.
-//! - S7: it marks a truncation in the control file before it removes anything.
+//! - S0: a mirror refuses connections and messages from deposed primaries.
+//! - S4: a mirror persists that it has joined the recorded set before it confirms the join.
+//! - S5: a mirror finishes its in-flight writes before it reports where its log ends.
+//! - S6: a mirror that may have lost acknowledged records answers no primary until it knows the
+//!   recorded epoch.
+//! - S7: a mirror records a truncation in the control file before it removes any data.
 
 use bytes::Bytes;
 use outrigger_net::{

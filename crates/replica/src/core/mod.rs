@@ -1,19 +1,21 @@
-//! Deterministic core of one replica of one shard: primary or mirror, promotion, restart, rejoin.
+//! The replica core: a deterministic state machine that makes all decisions of one replica, whether
+//! it is the primary or a mirror.
 //!
 //! The core does no I/O and owns no clock, socket, thread or random source. [`ReplicaCore::step`]
 //! takes an [`Input`] and returns [`Action`]s for a driver: the runtime, the simulator or the model
 //! checker. Every step ends by doing whatever has become possible and requesting whatever is due.
 //! The result therefore does not depend on the order in which answers arrive.
 //!
-//! A record is committed once a majority of the recorded set holds it durably, as in Raft. Unlike
-//! in Raft, a configuration store outside the shard records the set and the epochs, as in Vertical
-//! Paxos and PacificA. So a pair can go on without its mirror.
+//! A record is committed once a majority of the shard's members, the *recorded set*, holds it
+//! durably, as in Raft. Unlike in Raft, the set and the epochs are recorded by a configuration
+//! store outside the shard, as in Vertical Paxos and PacificA. This is what allows the primary of a
+//! pair to continue without its mirror.
 //!
-//! Guarantees: the safety rules S0 to S7, S9, S10 and S12 (docs/design/failover.md). Each one is
-//! named where it is enforced.
+//! The core enforces the safety rules S0 to S7, S9, S10 and S12 of `docs/design/failover.md`.
+//! Comments cite each rule by its number where it is enforced.
 //!
-//! [`ReplicaCore`] owns the parts below and routes events between them. Each part has private
-//! fields, decides by these and a few arguments, and returns values or adds actions:
+//! [`ReplicaCore`] owns the following parts and routes events between them. Each part keeps its
+//! state private, and either returns its decisions or emits actions:
 //!
 //! - `peers`: the other replicas, as a primary sees them: connections, acknowledgements, and who
 //!   joins or leaves the recorded set
@@ -25,7 +27,7 @@
 //! - `durable_floor`: what this replica is known to hold durably
 //! - `links`, `op_ids`: ids; `output`: actions and messages of a step
 //!
-//! What involves several parts is a method of [`ReplicaCore`]:
+//! Logic that involves several parts is written as methods of [`ReplicaCore`], in these modules:
 //!
 //! - `connections`: finds the part that a connection or message belongs to
 //! - `configuration`: accepts recorded configurations and acts on them
@@ -39,10 +41,10 @@
 //! - `store_ahead`: when a store that runs ahead of the commit LSN is reopened (S12)
 //! - `backup_grant`: who may take a base backup; `queries`: what the driver asks
 //!
-//! `phase` holds the phases of a replica and the state of each, `event` the inputs and actions,
-//! `options` timeouts and limits. `model_check` has hooks for the model checker, in a test-only
-//! build. `invariants` says what holds after every step. `checkpoint_schedule` tells the applier
-//! when to ask the store for a checkpoint.
+//! `phase` defines the phases of a replica, `event` the inputs and actions, and `options` the
+//! timeouts and limits. `model_check` has test-only hooks for the model checker, and `invariants`
+//! has the assertions that run after every step. `checkpoint_schedule` decides when the store
+//! writes a checkpoint.
 
 mod apply_queue;
 mod backup_grant;

@@ -1,8 +1,8 @@
 //! Hooks for the model checker: independent clones, timers on demand, and fingerprints.
 //!
-//! A model has no clock. It always steps a replica at the same time and lets a timer expire
-//! whenever it likes. It also chooses the random numbers, so that two paths to the same state agree
-//! on them.
+//! The model checker has no clock: it passes the same time to every step, and fires timers
+//! explicitly. It also controls the random numbers, so that two paths to the same state draw the
+//! same values.
 //!
 //! Replicas with equal fingerprints behave alike from then on, if their disks and connection ids
 //! agree as well. Shipped builds do not contain this module.

@@ -1,4 +1,4 @@
-//! Output of one step: actions for the driver, and messages with the fields that all of them share.
+//! Collects the actions of one step, and fills in the envelope of each outgoing message.
 
 use outrigger_net::{Envelope, Message, RebuildRisk, SessionId};
 use outrigger_wal::format::Block;

@@ -1,9 +1,9 @@
-//! Whether a mirror keeps up: it holds what was committed a moment ago.
+//! Decides whether a mirror has caught up with its primary.
 //!
-//! Under load no mirror ever holds everything that is committed right now, and any limit in bytes
-//! is too small for some link. So time is measured in rounds, as in section 4.2.1 of Ongaro's
-//! thesis: a round ends when the mirror holds what was committed at its start. None of this matters
-//! for safety.
+//! Under load a mirror may always trail the commit LSN, and no lag limit in bytes suits every link.
+//! Lag is therefore measured in rounds, as in section 4.2.1 of Ongaro's dissertation. A round ends
+//! when the mirror holds everything that was committed at the start of the round, and the mirror
+//! has caught up when its rounds are short. Safety does not depend on this estimate.
 
 use std::time::Duration;
 

@@ -1,15 +1,16 @@
 //! The other replicas, as a primary sees them: connections, acknowledgements, the recorded set.
 //!
-//! [`Peers`] decides from its own state and the recorded configuration. It adds messages to the
-//! output and returns what only the core can do, such as reading the log.
+//! [`Peers`] bases its decisions on its own state and the recorded configuration. It emits messages
+//! itself, and returns to the core any work that needs other state, such as reading the log.
 //!
-//! - `connections`: dialling, timeouts, disconnects; `address_failover`: replicas with several
-//!   addresses
-//! - `handshake`: messages of the replicas up to the start of streaming, and acknowledgements
-//! - `answers`: what they have told a candidate (S5)
-//! - `log_streams`: the blocks sent to them
-//! - `membership`: how the recorded set changes (S2, S4); `pace`: which replicas keep up
-//! - `quorum`: what a majority has reached; `progress`: commit LSN (S1), sync levels, reads
+//! - `connections`: dialling, timeouts and disconnects
+//! - `address_failover`: switching between the addresses of a replica
+//! - `handshake`: handshake responses and acknowledgements
+//! - `answers`: the log histories that a candidate has collected (S5)
+//! - `log_streams`: sending blocks
+//! - `membership`: changes of the recorded set (S2, S4)
+//! - `quorum`: the position that a majority has reached
+//! - `progress`: the commit LSN (S1), sync levels and linearizable reads
 //! - `status`: the state of each stream, for administrators
 
 mod address_failover;

@@ -1,7 +1,7 @@
 //! Phases of a replica and the state of each.
 //!
-//! The state of a phase is plain data of [`ReplicaCore`](super::ReplicaCore). Its parts, such as
-//! [`Peers`] and [`PrimaryStream`], have private fields.
+//! [`ReplicaCore`](super::ReplicaCore) accesses the fields of a phase directly. Components within a
+//! phase, such as [`Peers`] and [`PrimaryStream`], keep their fields private.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};

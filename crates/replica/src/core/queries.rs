@@ -1,4 +1,5 @@
-//! Queries of the driver: role, progress, and the state of other replicas.
+//! Accessors through which a driver reads the replica's role, its progress and the state of its
+//! peers.
 
 use std::sync::Arc;
 

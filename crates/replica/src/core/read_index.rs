@@ -1,14 +1,15 @@
 //! Linearizable reads: the other replicas confirm that this one is still primary (Raft's
 //! ReadIndex).
 //!
-//! A deposed primary may not know that it is deposed, and then holds outdated rows. Its successor
-//! has the promise of some member of every majority (S5). So the primary asks the members after a
-//! read has arrived. If a majority answers in the current epoch, no later epoch had served when the
-//! read arrived. Then everything that was committed by that time is here.
+//! A deposed primary may not know that it was deposed, and would then serve stale data. However, a
+//! successor serves only after some member of every majority has promised to reject older
+//! epochs (S5). So after a read arrives, the primary asks the members to confirm its epoch. If a
+//! majority does, no successor was serving when the read arrived, and the primary has everything
+//! that was committed by then.
 //!
-//! Reads are numbered. A request carries the number of the last read that had arrived, and its
-//! answer confirms no later one. Each replica has at most one request in flight; further reads
-//! share the next one. No clock is involved.
+//! Confirmations are batched. Reads are numbered, and a request covers all reads that had arrived
+//! when it was sent. At most one request per replica is in flight, and later reads share the next
+//! request. No clock or lease is involved.
 
 use outrigger_net::ShardConfig;
 

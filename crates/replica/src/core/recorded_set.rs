@@ -1,7 +1,8 @@
-//! The primary's recorded set, and how the primary steps down.
+//! Carries out the primary's membership changes, and its step-down.
 //!
-//! `peers` decides which replicas join and leave (S2, S4). This module supplies what that depends
-//! on, and acts on the recorded changes.
+//! `peers` decides which replicas join and leave the recorded set (S2, S4). This module passes it
+//! the primary's log positions, and acts on each change once the configuration store has recorded
+//! it.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::Lsn;

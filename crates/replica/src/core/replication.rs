@@ -1,4 +1,5 @@
-//! Blocks that a primary sends to its mirrors, from memory or from the log's files.
+//! Fetches the blocks that each mirror needs next, from memory or from the segment files, and sends
+//! them.
 
 use outrigger_wal::Fetch;
 

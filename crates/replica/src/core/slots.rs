@@ -1,8 +1,8 @@
 //! Replication slots: log that a primary retains for replicas that lack it.
 //!
-//! The pure function [`exceeded_limit`] decides how long; docs/operating/settings.md shows its
-//! table. Log for a member without which no majority streams is always retained. For any other
-//! replica a budget limits it, so that an absent mirror cannot fill the primary's disk.
+//! The log is always retained for a member that commits depend on. For any other replica, retention
+//! is limited by a budget, so that an absent mirror cannot fill the primary's disk. The pure
+//! function [`exceeded_limit`] applies the budget, which `docs/operating/settings.md` describes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! How much recycled log a replica keeps as spare files.
+//! Decides how many recycled segment files a replica keeps for reuse.
 //!
-//! A checkpoint of a large state frees much log at once, and the log then grows by as much again.
-//! Deleting those files can stall the device, and their replacements have to be filled with zeros.
-//! So the replica estimates the log between two checkpoints, as PostgreSQL does in
-//! `UpdateCheckPointDistanceEstimate`, and keeps files for it.
+//! A checkpoint of a large state frees many segments at once, and the log needs as many again
+//! before the next checkpoint. Deleting the files can stall the device, and their replacements
+//! would have to be filled with zeros. So the replica estimates the distance between checkpoints,
+//! as PostgreSQL does in `UpdateCheckPointDistanceEstimate`, and keeps enough files to cover it.
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SpareSpace {

@@ -1,13 +1,15 @@
-//! A store that [runs ahead](crate::StateStore::runs_ahead) of the commit LSN on the primary.
+//! Handles a store that [runs ahead](crate::StateStore::runs_ahead) of the commit LSN on the
+//! primary.
 //!
-//! Such a store learns that its own records are committed only from the LSN up to which it is
-//! advanced. Once its epoch has ended, another primary may commit other records at the same LSNs.
-//! So S12: the store is advanced no further than its own epoch has committed, and is then reopened
-//! from its checkpoint. The log goes on meanwhile, so the replica still counts for commits and
-//! elections.
+//! Such a store assumes that its own records are committed once the replica advances it past their
+//! LSNs. After the epoch has ended, however, another primary may commit different records at the
+//! same LSNs. The replica therefore advances the store only as far as its own epoch has committed,
+//! and then reopens the store from its checkpoint (S12). Replication continues meanwhile, so the
+//! replica still counts for commits and elections.
 //!
-//! The applied LSN does not go back while the store replays. The first block of any later epoch
-//! comes after it, so the replica serves again only with a store that has replayed everything.
+//! The applied LSN does not decrease while the reopened store replays the log. The first block of
+//! any later epoch comes after that LSN, so the replica cannot serve again until the replay is
+//! complete.
 
 use outrigger_wal::{Epoch, Lsn};
 

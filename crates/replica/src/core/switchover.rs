@@ -1,12 +1,13 @@
 //! Switchover: a planned change of primary that loses nothing (S9).
 //!
-//! The primary stops accepting appends. It waits until everything is committed, and until the
-//! chosen mirror holds and has applied it. Then it durably ends its epoch, and only afterwards
-//! announces that. The configuration store records the new primary.
+//! The primary stops accepting appends, and waits until its whole log is committed and the chosen
+//! mirror has stored and applied it. The primary then persists the end of its epoch, and only
+//! afterwards announces that it has stepped down. Finally the configuration store records the new
+//! primary.
 //!
-//! Before the primary ends its epoch, it can resume as if nothing had happened. Afterwards it needs
-//! a new epoch. Once the end is announced, nothing is sealed, committed or served in that epoch,
-//! whatever crashes.
+//! Until the primary ends its epoch, it can abandon the switchover and resume. Afterwards it can
+//! serve only in a new epoch. Once the step-down is announced, nothing is sealed, committed or
+//! served in the old epoch, even after a restart.
 
 use std::time::Duration;
 

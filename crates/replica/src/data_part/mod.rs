@@ -1,14 +1,15 @@
-//! The two large parts of a data directory, `wal/` and `store/`, and how their files are replaced.
+//! Atomic replacement of `wal/` and `store/`, the two *parts* of a data directory.
 //!
-//! A part may be a *volume*: a mount or a symbolic link, as `pg_wal` may be in PostgreSQL. A volume
-//! cannot be renamed, and no file can be renamed across its border. So whatever is staged or set
-//! aside for a part lies in its *work directory*, on the same file system. That is the data
-//! directory for an ordinary part, and `outrigger-volume/` inside a volume.
+//! A part may be a *volume*: a mount point or a symbolic link, as `pg_wal` may be in PostgreSQL. A
+//! volume cannot be replaced by a rename, and files cannot be renamed across file systems. Files
+//! are therefore staged and set aside in the part's *work directory*, which is on the same file
+//! system. An ordinary part uses the data directory for this, and a volume uses its own
+//! subdirectory `outrigger-volume/`.
 //!
-//! The files of a volume move one by one, through `in-transit/` in its work directory. What is there
-//! belongs to the part, and [`claim_volumes`] moves it into the part before anybody reads that. The
-//! rename of `in-transit/` itself therefore decides a move, which makes it as atomic as the rename
-//! of an ordinary part.
+//! The files of a volume have to move one by one, so they pass through `in-transit/` in the work
+//! directory. Files in `in-transit/` count as belonging to the part: after a crash,
+//! [`claim_volumes`] moves them into the part before it is opened. The rename of `in-transit/`
+//! itself is thus the commit point, which makes the whole move atomic.
 
 mod ownership;
 #[cfg(test)]

@@ -1,12 +1,14 @@
 //! Proof that a volume belongs to a data directory.
 //!
-//! The volume and the data directory hold the same random id. So a disk that is not mounted is not
-//! taken for an empty one, and the disk of another replica is not taken for this one's, although
-//! it has the same log. A copy of a data directory has the id too, so the volume also holds the path
-//! of its owner, and passes to another path only when the directory at that one is gone.
+//! The volume and the data directory store the same random id. This keeps an unmounted disk from
+//! being mistaken for an empty one, and detects the disk of another replica even though it holds
+//! the same log. A copied data directory has the same id, so the volume also stores the path of its
+//! owner. The volume accepts an owner at a new path only when the directory at the old path is
+//! gone.
 //!
-//! Only an empty disk can replace a recorded one. A log without segments never opens beside a
-//! control file, so the replica counts again only after a rebuild, which marks it as lost (S6).
+//! A volume can be replaced only by an empty disk. A replica that has a control file but no log
+//! segments refuses to open, so it has to be rebuilt. The rebuild marks it as lost, which keeps it
+//! from counting in elections until it has caught up (S6).
 
 use std::ffi::OsString;
 use std::fs;

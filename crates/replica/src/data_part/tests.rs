@@ -1,4 +1,4 @@
-//! Tests of parts that are links. A mount differs only in how it is recognized.
+//! Tests of volumes, using symbolic links. Mount points differ only in how they are detected.
 
 use std::os::unix::fs::symlink;
 

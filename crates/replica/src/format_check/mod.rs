@@ -1,4 +1,5 @@
-//! The description of a format from which both its fixtures and its fuzzing follow.
+//! Descriptions of wire and file formats, from which compatibility fixtures and fuzz targets are
+//! derived.
 //!
 //! Each crate lists its formats in a module `formats`, with the encoders and decoders that it
 //! ships. The encoded samples are committed as fixtures, and those are the fuzzer's corpus.

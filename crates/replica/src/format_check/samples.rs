@@ -1,9 +1,10 @@
-//! Samples of any type that derives `Deserialize`, one for each variant of each enum inside it.
+//! Generates sample values of any type that derives `Deserialize`, covering every variant of every
+//! nested enum.
 //!
 //! As in the crate `serde-reflection`, a deserializer invents whatever the type asks for, so no
-//! field or variant can be forgotten. Each option is present, and each list has one item. Numbers
-//! and texts follow from the names of their fields, so that the exchange of two fields changes the
-//! bytes even in a format without names.
+//! field or variant can be forgotten. Each `Option` is `Some`, and each list has one item. Numbers
+//! and strings are derived from their field names, so swapping two fields changes the bytes even in
+//! a format that does not store names.
 
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

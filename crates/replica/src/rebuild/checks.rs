@@ -1,5 +1,5 @@
-//! Checks before a rebuild: the identity of the directory, whether the log of the source can be
-//! continued, and whether its files are what it has announced.
+//! Checks before a rebuild: the directory must not belong to another replica, and the source's
+//! description of the base backup and its files must be consistent.
 
 use outrigger_wal::disk::DiskExt;
 use outrigger_wal::format::is_segment_bytes;

@@ -1,10 +1,10 @@
 //! Receiver for the files of a snapshot. It decides what is requested, written and read back, and
 //! [`StagedFiles`] does the I/O.
 //!
-//! Each chunk is requested with the hashes of what this replica has at the same place, from an
-//! earlier attempt or in its old store, and the source leaves out the bytes if one of them is right.
-//! So nothing needs to be remembered about an attempt: a rebuild resumes by starting again, with
-//! whichever snapshot its source has by then.
+//! The replica may already have data at a chunk's file and offset, from an earlier attempt or in
+//! its old store. Each request carries the hashes of those local copies, and the source omits the
+//! data if one matches. The receiver therefore persists no progress: an interrupted transfer starts
+//! over with the source's current snapshot, and skips the unchanged chunks.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;

@@ -1,9 +1,9 @@
-//! Receiver for the log during a rebuild. It gets blocks in parts, verifies them, and writes them
-//! to their position.
+//! Receives the log during a rebuild: reassembles blocks, verifies them, and writes them to the new
+//! segment files.
 //!
-//! A block is written once it is complete, its checksums are right, and it continues the running
-//! hash. Blocks of an earlier attempt are read back and reused. The final check is recovery with
-//! the control file of the new replica.
+//! A block is written once it is complete, its checksums are correct, and it continues the running
+//! hash. Blocks from an earlier attempt are read back and reused. As a final check, the rebuild
+//! runs log recovery with the new replica's control file.
 
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};

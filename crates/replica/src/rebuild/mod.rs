@@ -1,15 +1,16 @@
-//! Rebuild of a replica from another one, for when its log cannot be continued.
+//! Rebuilds a replica from a base backup, when it cannot catch up by streaming the log.
 //!
 //! The [source](crate::transfer) offers the files of a snapshot, and the log from there on. The
 //! [`RebuildTarget`] fetches the chunks of those files that it lacks, and then the log. It reads both
 //! back, opens the new store, and replaces the old files. After that the replica starts as a mirror
 //! that is not in sync, and streams the rest.
 //!
-//! Guarantees (see docs/design/recovery.md):
-//! - A replica whose rebuild is not complete never starts.
+//! Guarantees (see `docs/design/recovery.md`):
+//! - A partly rebuilt replica never starts.
 //! - The old files are set aside only after the new replica is complete and verified.
-//! - A rebuild that is interrupted at any step can be continued, and reaches the same result.
-//! - A member that is rebuilt gets all that it has acknowledged, and keeps its promise.
+//! - A rebuild that is interrupted at any step can be resumed, and reaches the same result.
+//! - A rebuilt member has every record that it had acknowledged, and still rejects epochs older
+//!   than the one that it had accepted.
 //! - The new store's files equal those of the source's snapshot, byte for byte.
 
 mod checks;

@@ -1,4 +1,4 @@
-//! Options of a rebuild, the next step of its caller, and its progress.
+//! The types with which a caller drives a rebuild: options, actions and progress reports.
 
 use outrigger_wal::{Lsn, Micros};
 

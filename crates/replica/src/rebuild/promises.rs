@@ -1,7 +1,7 @@
-//! What a replica still answers for after a rebuild: the epoch that it has promised, and the records
-//! that it has acknowledged (S6).
+//! Ensures that a rebuild preserves the replica's accepted epoch, and accounts for the records that
+//! the replica has acknowledged (S6).
 //!
-//! These decisions need no I/O, so the simulator makes them too.
+//! These functions do no I/O, so that the simulator can run them too.
 
 use outrigger_wal::DurableMark;
 

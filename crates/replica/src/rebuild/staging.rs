@@ -9,7 +9,8 @@
 //! | `set-aside/` | the old `wal/`, `store/` and control file |
 //!
 //! The old files are never written to. They are moved aside once the new replica is complete and
-//! verified. A [`DataPart`] that is a volume has its share of both directories on that volume.
+//! verified. A [`DataPart`] on a separate volume has its own `rebuilding/` and `set-aside/` on that
+//! volume.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! The file `rebuild`, which has the progress of a rebuild. While it exists, the instance does not
-//! start.
+//! The file `rebuild`, which records the progress of a rebuild and keeps the instance from
+//! starting.
 //!
-//! The file is replaced as a whole, durably. A corrupt file is an error, and is never taken for a
-//! missing one. It consists of one [slot](crate::slot) with generation 0.
+//! The file is replaced atomically and durably. A corrupt file is an error, and is never treated as
+//! missing. The contents are encoded as a single [file slot](crate::slot) whose `generation` is 0.
 
 use bytes::Bytes;
 use outrigger_net::{CodecError, FieldReader, FieldWriter};

@@ -1,7 +1,7 @@
-//! Directory of a store that is being received.
+//! Writes the received snapshot files into the directory of the new store.
 //!
-//! A thread syncs the files and reads them back from the device while later chunks arrive, so that
-//! little is left to wait for after the last one.
+//! A background thread syncs the files and reads them back from the device while later chunks are
+//! still arriving, so little verification is left when the transfer finishes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};

@@ -1,8 +1,8 @@
-//! The replica that is rebuilt, as a state machine: it returns requests, handles responses, and
-//! works on the given storage. It uses no clock, no thread and no socket.
+//! The receiving side of a rebuild, as a state machine that emits requests, handles responses and
+//! writes to the given storage. It uses no clock, thread or socket.
 //!
-//! If a transfer session ends, the next one may have a snapshot at another LSN. Only the chunks
-//! that differ are then fetched again.
+//! If the transfer session is lost, the next session may offer a snapshot at another LSN. Only the
+//! chunks that differ are then fetched again.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Repair of one corrupt range in one segment, with blocks from another replica.
 //!
-//! The running hash after the range proves what is written. The old segment stays untouched until
-//! all of the new one is durable. In a running log, [`crate::runtime::Replica::replace_segment`]
-//! does the last step, because the log must allow it.
+//! The fetched blocks are verified against the running hash that follows the range. The old segment
+//! stays untouched until its replacement is completely durable. In a running replica,
+//! [`crate::runtime::Replica::replace_segment`] performs the final rename, so that it cannot race
+//! with truncation or recycling.
 
 use std::ops::Range;
 

@@ -1,9 +1,10 @@
 //! Repair of a corrupt log, with blocks from another replica.
 //!
-//! A corrupt range is fetched block by block. The running hash must lead over it: from the block
-//! before it, if that can be read, to the block after it, always. So a primary and a mirror can
-//! both send the blocks, and the repaired range is exactly what was there before. Nothing after
-//! the last intact block is repaired, because nothing proves what it was.
+//! A corrupt range is fetched block by block. The running hash of the fetched blocks must match the
+//! intact block after the range, and also the block before the range if that is readable. This
+//! proves that the repair restores the original data, so any replica can supply the blocks.
+//! Corruption after the last intact block is not repaired, because there is no hash to verify it
+//! against.
 //!
 //! The new segment is written beside the old one, synced, and renamed. A crash at any step leaves
 //! the old segment or the new one. [`outrigger_wal::Scrub`] and recovery find corruption.

@@ -1,7 +1,8 @@
 //! Search for corrupt ranges in the directory of a log.
 //!
-//! Nothing is changed. Each range lies in one segment, begins where a block should start, and ends
-//! where a block does. Recovery decides whether an incomplete end of the log was acknowledged.
+//! The search is read-only. Each range lies within one segment, and starts and ends at block
+//! boundaries. An incomplete tail is left to recovery, which decides whether it had been
+//! acknowledged.
 
 use std::ops::{ControlFlow, Range};
 

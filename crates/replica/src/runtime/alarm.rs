@@ -1,7 +1,7 @@
-//! Deadline of the core, and the sleep of the network thread's timer.
+//! Passes the core's next deadline to the timer task on the network thread.
 //!
-//! The sleeper is woken only if it would sleep too long. If the deadline moves further away, the
-//! sleeper notices when it wakes up.
+//! The task is woken only if it would otherwise miss the deadline. If the deadline is postponed,
+//! the task finds out when its current sleep ends.
 
 use outrigger_wal::Micros;
 use parking_lot::Mutex;

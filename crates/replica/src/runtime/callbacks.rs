@@ -1,8 +1,8 @@
 //! Calls into the embedder: its configuration store and its event listeners.
 //!
-//! The calls run one at a time, in the order of the core's actions, and without any lock of the
-//! replica. A call may therefore ask the replica anything, and add listeners. Calls that it causes
-//! run after it. A panic ends only its call.
+//! Callbacks run one at a time, in the order of the core's actions, and with none of the replica's
+//! locks held. A callback may therefore query the replica or add listeners. Any callbacks that it
+//! triggers run after it has returned. A panic aborts only the callback in which it occurs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

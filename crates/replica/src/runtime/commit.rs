@@ -1,7 +1,8 @@
-//! Waiting for a commit, from the append to its outcome.
+//! The handles through which a writer waits for the outcome of an append.
 //!
-//! An outcome is `Committed` only by the commit LSN of the epoch in which the records were
-//! appended. Dropping a wait reports nothing.
+//! A write is reported as `Committed` only if the commit LSN reaches it within the epoch in which
+//! it was appended, because a later epoch may have other records at the same LSNs. Dropping a
+//! handle does not cancel the write.
 
 use std::fmt;
 use std::pin::pin;

@@ -1,8 +1,7 @@
-//! The configuration store as a replica sees it.
+//! The interface between a replica and its configuration store, such as a cluster's catalog.
 //!
-//! Requests do not wait for answers. The store pushes configurations to a [`ConfigSink`], as
-//! answers or on its own, in any order and any number of times. The cluster's catalog is one such
-//! store.
+//! Requests return without waiting for an answer. The configuration store pushes configurations to
+//! a [`ConfigSink`], either in response or unprompted, and may reorder or repeat them.
 
 use std::sync::Weak;
 

@@ -1,9 +1,9 @@
 //! Connections of a replica: the network thread, the listener, and the connections that the core
 //! dials.
 //!
-//! The first message of an incoming connection determines its kind. Primaries go to the core, all
-//! others to the [`ClientService`]. Nothing here waits for the core. A peer that does not read is
-//! disconnected when its send buffer is full.
+//! The first message on an incoming connection decides where it is routed: a primary's connection
+//! goes to the core, and any other to the [`ClientService`]. The network thread never waits for the
+//! core. A peer that does not read is disconnected when its send buffer is full.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
-//! Known corrupt ranges of the log. While one of them is lost on every replica, appends are
-//! refused.
+//! Tracks the corrupt log ranges that have not been repaired yet.
+//!
+//! The replica refuses appends while any range is corrupt on every replica.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

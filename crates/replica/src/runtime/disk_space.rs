@@ -1,7 +1,8 @@
-//! Thread that monitors the disk space of log and store, and reports the replication slots as
-//! metrics.
+//! Thread that monitors the free disk space of the log and the store, and exports metrics for
+//! replication slots.
 //!
-//! It has its own thread because a hanging file system may never answer. It exits with the replica.
+//! The checks need their own thread because a call to a hung file system may never return. The
+//! thread exits with the replica.
 
 use std::path::Path;
 use std::sync::Weak;

@@ -1,9 +1,9 @@
-//! Rounds of fingerprints, by which the states of replicas are compared.
+//! Fingerprint rounds, in which all replicas hash their state at the same LSN.
 //!
-//! Replicas apply at their own pace and write checkpoints at different LSNs, so the log has to tell
-//! them where to compare, as in TiKV's consistency check. The primary logs a mark, at which every
-//! replica captures its state and hashes it in the background. A replica draws no conclusion from
-//! the result: that is up to whoever began the round.
+//! Replicas apply records at their own pace and write checkpoints at different LSNs, so the point
+//! of comparison has to come from the log, as in TiKV's consistency check. The primary logs a mark.
+//! On reaching the mark, every replica captures its state and hashes it in the background. This
+//! module only publishes the hashes, and leaves it to the caller to act on a state mismatch.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The labels and histograms that the owner of a replica gives it.
+//! The metric labels and latency histograms that an embedder can configure for a replica.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -5,11 +5,11 @@
 //! doing that. There are at least three disk threads, one for the network, one that applies
 //! records, and one for checkpoints. None of them waits for another.
 //!
-//! A commit ends as [`CommitOutcome::Committed`] only by the commit LSN of the epoch in which it
-//! was appended. If that epoch ends first, the outcome is [`CommitOutcome::InDoubt`].
+//! A write ends as [`CommitOutcome::Committed`] only if it commits within the epoch in which it was
+//! appended. If that epoch ends first, the outcome is [`CommitOutcome::InDoubt`].
 //!
-//! The embedder provides the configuration store ([`ConfigStore`]) and the meaning of the records
-//! ([`StateStore`]).
+//! The embedder provides the configuration store ([`ConfigStore`]) and the state to which records
+//! are applied ([`StateStore`]).
 
 mod alarm;
 pub(crate) mod applier;

@@ -1,8 +1,8 @@
-//! Appends that wait instead of being refused, for a writer whose later records depend on its
-//! earlier ones.
+//! Blocking appends, for a writer whose records depend on its earlier ones.
 //!
-//! A log refuses records while its buffer is full, and during a switchover that may yet be
-//! abandoned. If it then accepted the next record, the writer's history would have a hole.
+//! An ordinary append is refused while the log's buffer is full, and during a switchover that may
+//! still be abandoned. If the writer's next record were then accepted, its sequence of records
+//! would have a gap. The appends in this module wait instead, until they succeed or the epoch ends.
 
 use outrigger_wal::{Epoch, Error, LsnRange};
 

@@ -1,7 +1,8 @@
 //! Read consistency: waits until the local store shows the state that a read requires.
 //!
-//! The store shows a prefix of the log that never goes back while the replica runs. A read that
-//! refers to a write sees that write or fails. The reader then queries the store itself.
+//! The store reflects a prefix of the log, and that prefix never shrinks while the replica runs. A
+//! read that carries the token of a write either sees that write or fails. This module only waits,
+//! and the caller then queries the store directly.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,8 +1,8 @@
-//! The port of an instance whose replica is not open.
+//! An RPC listener that stands in for a replica while the replica is not open.
 //!
-//! A replica that does not exist yet, or that is being rebuilt, cannot listen. Its process may have
-//! other duties all the same, such as a vote. This port answers their requests with the same
-//! handshake as the replica, and tells primaries to try again later.
+//! A replica cannot listen before it is created or while it is being rebuilt, but its process may
+//! still have to answer requests, for example as a voter. This listener serves those requests with
+//! the same handshake as the replica, and tells primaries to try again later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! The first log of a replica whose store has a state already, from an archive or an import.
+//! Creates the initial log of a replica whose store was restored from an archive or imported.
 //!
-//! The log starts at a later LSN, as if everything before it was recycled. So an empty replica
-//! cannot follow it without fetching that state first.
+//! The log starts at a non-zero LSN, as if everything before had been recycled. This forces an
+//! empty replica to fetch a base backup, since the initial state is not in the log.
 
 use std::path::Path;
 

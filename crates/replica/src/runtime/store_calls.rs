@@ -1,10 +1,14 @@
-//! The one rule for calls into a store, whichever thread makes them: a panic is an error, and an
-//! error either fails the replica or shows in its status until the same call succeeds.
+//! Error handling for calls into the store, shared by all threads.
 //!
-//! An error of `apply` or `checkpoint` fails the replica, because the state or its files may be
-//! half changed. There are two exceptions. A full disk has changed nothing, and the disk of a mirror
-//! is likely to be just as full. A checkpoint that cannot be read back comes from a state that every
-//! replica has, so failing would stop the whole shard although nothing is lost.
+//! A panic is treated as an error. An error either fails the replica, or appears in the replica's
+//! status until the same call succeeds.
+//!
+//! An error from `apply` or `checkpoint` fails the replica, because the state or its files may be
+//! partly updated. There are two exceptions:
+//! - The disk is full. The call has changed nothing, and a failover is unlikely to help, because
+//!   the mirrors hold the same data.
+//! - A new checkpoint cannot be read back. Every replica has the same state and would fail in the
+//!   same way, which would stop the whole shard although no data is lost.
 
 use std::sync::{Arc, OnceLock, Weak};
 

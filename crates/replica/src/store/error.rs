@@ -1,7 +1,6 @@
 //! Errors of a store.
 //!
-//! An error says what failed, where, and what to do. It can be cloned, so a failed store returns
-//! the same error again.
+//! Errors can be cloned, so that a failed store can return the same error from every later call.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,5 @@
-//! The errors of a store that its replica outlives, and how long each one shows in the status.
+//! Tracks store errors that do not fail the replica, so that its status can report them until they
+//! are resolved.
 
 use std::collections::BTreeMap;
 use std::fmt;

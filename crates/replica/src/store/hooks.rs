@@ -1,4 +1,5 @@
-//! What a replica tells the owner of an engine's store when epochs change.
+//! Hooks through which a replica reports epoch changes to an engine's store, and closes and reopens
+//! that store.
 
 use outrigger_wal::Lsn;
 

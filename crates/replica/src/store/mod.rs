@@ -1,5 +1,5 @@
-//! State stores: the contract between the log and the state that it drives. With the feature
-//! `testing`, the module `conformance` tests a store against it.
+//! The `StateStore` trait: the contract between a replica and the state to which it applies the
+//! log. With the feature `testing`, the module `conformance` tests a store against this contract.
 //!
 //! [`crate::core`] decides when records are applied and when checkpoints are made.
 

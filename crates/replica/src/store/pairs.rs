@@ -1,4 +1,4 @@
-//! The smallest store that keeps the contract: pairs in memory, each record setting one of them.
+//! A minimal `StateStore`: an in-memory map in which each record sets one key.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! Validation of a run of records, and its division into batches.
+//! Validates a run of records, as passed to `StateStore::apply`, and splits it into atomic batches.
 //!
 //! A run that breaks the contract is refused as a whole, before anything is applied.
 

@@ -1,5 +1,5 @@
-//! Transfer of blocks: one side reads them from its segments, independently of the running log, and
-//! the other puts them together again.
+//! Transfer of log blocks. The server reads them directly from its segment files, bypassing the
+//! running log, and the client reassembles them from the responses.
 
 use bytes::{Bytes, BytesMut};
 use outrigger_wal::disk::{DiskOp, FileId};

@@ -1,4 +1,4 @@
-//! Chunks of the files of a snapshot: where they are, how they are read, and their hashes.
+//! Addressing, reading and hashing of the chunks in which snapshot files are transferred.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

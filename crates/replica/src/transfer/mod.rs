@@ -1,5 +1,5 @@
-//! The service that reads a replica for others: blocks of its log, and the files of a snapshot.
-//! [Rebuilds](crate::rebuild), comparisons and [repairs](crate::repair) are its clients.
+//! The transfer service, which serves a replica's log blocks and snapshot files to
+//! [rebuilds](crate::rebuild), comparisons and [repairs](crate::repair).
 
 pub(crate) mod blocks;
 pub(crate) mod chunk;

@@ -1,7 +1,8 @@
-//! Requests to a replica that is read, and its responses.
+//! Requests and responses of the transfer service.
 //!
-//! Blocks and chunks are not encoded. A response is the length of its encoded head (`u32`,
-//! little-endian), that head, and then these raw bytes, so that neither side copies them.
+//! Blocks and chunks bypass serialization, so that neither side has to copy them. A response
+//! consists of the length of its encoded head (`u32`, little-endian), the head itself, and then the
+//! raw data.
 
 use bytes::{Buf, Bytes};
 use outrigger_net::rpc::{self, Call, Encoding, Service};

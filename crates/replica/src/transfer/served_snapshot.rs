@@ -1,5 +1,6 @@
-//! The snapshot of a base backup, on its source. It keeps no position, so its chunks can be
-//! requested ahead and repeatedly.
+//! The snapshot that a source serves during a base backup.
+//!
+//! Each request specifies its own file and offset, so the client can pipeline and retry requests.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;

@@ -1,11 +1,11 @@
-//! The server of transfers. It uses no clock, no thread and no socket.
+//! The server side of the transfer service, as a state machine without a clock, thread or socket.
 //!
-//! A session is one base backup, so all its responses belong to the same snapshot. The log is
-//! retained from before the snapshot was taken until the session ends. The number of sessions is
-//! limited, and each holds only its list of files in memory.
+//! Each base backup has a transfer session, in which all responses come from the same snapshot. Log
+//! retention starts before the snapshot is taken, and lasts until the session ends. The number of
+//! sessions is limited, and each keeps only its list of files in memory.
 //!
 //! A session never expires while its connection is open, because copying or verifying a large state
-//! can take any time. The connection's keepalives reveal a client that has gone.
+//! can take arbitrarily long. The connection's keepalives detect a dead client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! What the service needs of the replica that it reads.
+//! The traits through which the transfer service reads a replica, and their implementation for a
+//! running replica.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Durable acceptor: saves each change before it replies.
 //!
-//! A reply is sent only after both file slots hold the new state. A voter whose file is lost or
-//! corrupt does not vote. After a failed write it answers nothing until it is reopened. The
-//! decisions are in [`Acceptor`](super::Acceptor).
+//! A reply is sent only after the new state is durable in both file slots. A voter whose file is
+//! missing or corrupt does not vote. After a failed write, the voter answers no requests until its
+//! file is reopened. The Paxos logic is in [`Acceptor`](super::Acceptor).
 
 use outrigger_net::rpc::Encoding;
 use outrigger_wal::DurableMark;

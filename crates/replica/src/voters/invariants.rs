@@ -1,7 +1,7 @@
-//! What holds for voters and candidates after every step.
+//! Invariants of voters and candidates, which hold after every step.
 //!
-//! Debug builds check all of this, and the simulators call `check_invariants` in every build.
-//! Nothing here depends on what a peer sends or a file holds, so a failure is a bug in this module.
+//! Debug builds check all invariants, and the simulators call `check_invariants` in every build. No
+//! input from a peer or a file can violate them, so a violation is a bug in `voters`.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! List of the voters, and the majorities that decide.
+//! The list of voters, and its quorum rule.
 //!
-//! Any two majorities of one list share a voter. While a change of the list is pending, a majority
-//! of the old and one of the new list must agree. So no candidate that knows only one of the lists
-//! can decide without meeting the other.
+//! Any two majorities of one list overlap. While the list is changing, a quorum needs majorities of
+//! both the old and the new list (joint consensus). Such a quorum overlaps with that of any
+//! candidate that knows only one of the lists.
 
 use std::collections::BTreeMap;
 

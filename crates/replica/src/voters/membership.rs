@@ -1,8 +1,8 @@
-//! Decisions about the members of a group: which change comes next when a node joins, returns
-//! without its files, moves to another address, or leaves.
+//! Plans the next step of a group's membership change, when a node joins, returns without its
+//! files, moves to another address, or leaves.
 //!
-//! The primary repeats the decision until nothing is left to change. So an interrupted change is
-//! finished by repeating the request, also on another primary. One voter changes at a time.
+//! The primary plans and executes steps until nothing is left to change, and changes one voter at a
+//! time. Repeating the request therefore completes an interrupted change, even after a failover.
 
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId};

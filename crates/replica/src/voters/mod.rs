@@ -1,18 +1,18 @@
-//! Replicated register for the catalog's own configuration, held by voters on up to five hosts.
+//! A Paxos register that stores the configuration of a group, or of a cluster's catalog.
 //!
-//! The protocol is Paxos for a single compare-and-swap register (safety rule S8). A value is
-//! recorded once a majority of the voters holds it durably. Every later start of a coordinator, or
-//! activation of a standby, finds that value or a newer one. No clock decides.
+//! The register is replicated on *voters* and is updated by compare-and-swap (safety rule S8). A
+//! value is *recorded* once a majority of the voters holds it durably, and every later candidate
+//! for primary finds that value or a newer one. Safety does not depend on clocks.
 //!
-//! The nodes of a group use the same register for the group's configuration. The primary of the
-//! catalog is the coordinator, so in this module both words mean the primary that the register
-//! names. It gets its epoch in one of these ways, each of which is an election:
+//! In a cluster, the primary of the catalog is the coordinator. This module therefore uses both
+//! words for the primary in the register's configuration. A primary obtains its epoch in one of
+//! three ways, each of which is an election:
 //! - A *start*: the recorded primary takes a new epoch, as it must after a restart (S5).
 //! - An *activation*: an operator makes another replica the primary.
 //! - A *takeover*: a replica activates itself, because the primary is silent or has stepped down.
 //!
-//! `crates/node/src/voter_client.rs` connects the [`QuorumClient`] of a coordinator to the voters,
-//! and `crates/node/src/node_core/` steps that of a node.
+//! [`QuorumClient`] does no I/O. The crate `outrigger-node` drives it: in `voter_client` for a
+//! coordinator, and in `node_core` for the node of a group.
 
 mod acceptor;
 mod event;

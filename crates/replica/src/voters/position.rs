@@ -1,10 +1,11 @@
-//! The position of a candidate's own replica, and whether its log reaches what the voters know to
-//! be committed (S6).
+//! Rollback detection: checks that a candidate's log reaches the commit LSN that the voters
+//! know (S6).
 //!
-//! Being a member proves nothing about a disk that was rolled back, and such a replica cannot tell
-//! by itself. So the primary sends its commit LSN to the voters, and a candidate compares its log
-//! with the highest one that they return. A member of a pair that lacks it has lost data. A member
-//! of a larger set may merely lag, and fetches what it lacks in its election.
+//! A replica whose disk was rolled back is still a member, and cannot detect the rollback by
+//! itself. So the primary sends its commit LSN to the voters, and a candidate compares its log with
+//! the highest commit LSN that they return. If the log is shorter, a member of a pair has lost
+//! data, because every commit needed both members. A mirror in a larger set may merely be lagging,
+//! and fetches the missing records during its election.
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};

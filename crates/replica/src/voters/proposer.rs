@@ -1,21 +1,24 @@
-//! Paxos proposer: one candidate's way to a recorded value (S8), without time.
+//! Paxos proposer: the state machine by which a candidate gets a value recorded (S8). It has no
+//! timers.
 //!
-//! A start or an activation takes these steps:
+//! To become primary, the candidate takes these steps:
 //!
-//! 1. Read the accepted values, without promises. The newest one decides whether the candidate is
-//!    eligible.
-//! 2. Prepare an epoch above every number seen.
-//! 3. Check the values of the voters that promised once more.
-//! 4. Have the newest value accepted again, with the candidate as primary.
+//! 1. Read the voters' accepted values, without asking for promises. The newest value determines
+//!    whether the candidate is eligible.
+//! 2. Prepare an epoch that is higher than any seen so far (Paxos phase 1).
+//! 3. Check eligibility again, against the values that came with the promises.
+//! 4. Propose the newest value, with the candidate as its primary (Paxos phase 2).
 //!
-//! Later changes follow one after the other within that epoch.
+//! Later changes in the same epoch need only phase 2.
 //!
-//! A value names its voters, and only a majority of these can record it. A candidate learns of
-//! newer voters from the answers, and asks them too. A change of the voters takes two values: the
-//! first one needs majorities of both lists, and the second one only of the new list.
+//! Each value contains the list of voters whose majority must accept it. If a reply reveals a newer
+//! list, the candidate asks those voters too. Changing the list takes two values: the first needs
+//! majorities of both the old and the new list, and the second needs only a majority of the new
+//! list.
 //!
-//! [`ProposerAction::Recorded`] is emitted only when a majority holds the value durably. Nothing
-//! overrides that: the way back from a lost majority is a new [generation](crate::generation).
+//! [`ProposerAction::Recorded`] is emitted only when a majority holds the value durably. This rule
+//! cannot be overridden. If the majority is lost for good, a forced recovery has to start a new
+//! [generation](crate::generation).
 //!
 //! A retry repeats request id, epoch, version and value. At most one change is pending. Replies to
 //! earlier requests are ignored.

@@ -1,17 +1,18 @@
 //! Paxos client with retries and timeouts, used by coordinators, standbys, and the nodes of a
 //! group.
 //!
-//! It connects the [`PaxosProposer`](super::PaxosProposer) with the voters, the process's own
-//! catalog replica and the operator.
+//! The client connects the [`PaxosProposer`](super::PaxosProposer) to the voters, the local replica
+//! and the operator.
 //!
-//! - The replica learns only recorded configurations.
-//! - A process starts as coordinator only if it is the primary of the newest value. Otherwise an
-//!   operator activates it, or it takes over because a majority does not hear the primary
-//!   ([`QuorumOptions::takeover`]).
-//! - Only the process that has recorded an epoch can record changes in it. So the replica is never
-//!   promoted in an epoch that the proposer does not hold, and a proposer that has lost its epoch
-//!   keeps asking until it has a new one or knows its successor.
-//! - Time decides only when to retry, when to report a timeout, and when to give way.
+//! - The replica is given only recorded configurations.
+//! - A process starts as primary only if the newest value lists it as the primary. Any other
+//!   process must be activated by an operator, or take over after a majority of the voters has
+//!   stopped hearing from the primary ([`QuorumOptions::takeover`]).
+//! - Only the process that recorded an epoch can record changes in that epoch, so the replica is
+//!   never promoted in an epoch that its proposer does not hold. A proposer that has lost its epoch
+//!   keeps asking the voters until it obtains a new epoch or learns of its successor.
+//! - Time determines only when to retry, when to report a timeout, and when to yield to another
+//!   replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! When the primary of a group gives way, and which mirror is the first to take its place.
+//! Failover timing in a group: when the primary steps down, and which mirror tries to take over
+//! first.
 //!
-//! All of this is timing, which decides who asks the voters and when. What they answer decides who
-//! serves.
+//! These delays affect only which replica asks the voters, and when. The voters decide which
+//! replica becomes primary, so safety does not depend on the timing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A running voter: its durable acceptor, whom it hears, and the commit LSN that it was told.
+//! A running voter: a durable Paxos acceptor that also tracks the primary's liveness and commit
+//! LSN.
 //!
 //! Time is an argument, so production and the simulators make the same decisions.
 

@@ -1,11 +1,11 @@
 //! Failover between the addresses of one replica.
 //!
-//! If a replica stops answering at one address and answers at another, its stream continues there.
-//! The new stream session starts at the end of the replica's log. Late messages on the old
-//! connection belong to a closed session and release nothing (S1).
+//! If a replica stops answering at one address but answers at another, the primary starts a new
+//! stream session there, from the end of the replica's log. Late acknowledgements on the old
+//! connection belong to a closed session, and do not count towards commits (S1).
 //!
-//! A replica whose disk hangs keeps its path, because it answers a `Commit` message without its
-//! disk. `outrigger_net::path_monitor` decides when a path has failed.
+//! A hung disk does not cause an address failover, because the probe is a `Commit` message, which a
+//! replica answers without disk I/O. `outrigger_net::path_monitor` decides when a path has failed.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The answers that a candidate has: whether they suffice, and who has the best log (S5).
+//! Evaluates the members' answers in an election: whether enough have arrived, and which member has
+//! the best log (S5).
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Answers of the other replicas: handshake, acknowledgements, confirmations.
+//! Handles the responses of other replicas: handshake messages, acknowledgements and confirmations.
 //!
-//! S1: an acknowledgement counts only in its own stream session and epoch, and if it matches the
-//! log. The core checks session and epoch before it calls these methods.
+//! S1: an acknowledgement counts only if it belongs to the current stream session and epoch, and
+//! matches the primary's log. The core checks the session and the epoch before it calls these
+//! methods.
 
 use outrigger_net::{Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig};
 use outrigger_wal::{DurableMark, Error, InstanceId, Lsn, Micros, RunningHash};

@@ -1,14 +1,14 @@
-//! How the recorded set changes. One rule covers a join, an exit and a replacement.
+//! Membership changes. The same protocol adds, removes or replaces a member of the recorded set:
 //!
-//! 1. The primary begins to require a majority of the new set too, for commits and reads (S4). It
-//!    may still give the change up.
-//! 2. It requests the new set once a majority of that set holds the commit LSN and the first block
-//!    of this epoch.
-//! 3. It requires both majorities until it learns a higher version (S2). A timeout ends nothing,
-//!    because the request may have been recorded.
+//! 1. The primary starts to require majorities of both the old and the new set, for commits and
+//!    reads (S4). At this stage it may still abandon the change.
+//! 2. Once a majority of the new set holds everything committed, as well as the first block of this
+//!    epoch, the primary asks the configuration store to record the new set.
+//! 3. The primary requires both majorities until it learns of a higher configuration version (S2).
+//!    A timeout does not cancel the change, because the request may have been recorded.
 //!
-//! The old set need not commit anything for this, because the configuration store orders the
-//! changes. That is how a pair goes on without its mirror.
+//! The old set does not have to commit the change, because the configuration store orders all
+//! changes. This allows the primary of a pair to drop a failed mirror.
 
 use outrigger_net::{ConfigVersion, Message, ReplicaKind, SenderStage, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId, Lsn, Micros};

@@ -1,4 +1,5 @@
-//! What the replicas hold together: commit LSN, sync levels, confirmed reads.
+//! Combines the progress of all replicas into the commit LSN, the other sync levels, and the
+//! confirmation of linearizable reads.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! What a majority of the members has reached.
+//! Quorum calculation: the highest value, such as an LSN, that a majority of the members has
+//! reached.
 //!
 //! The primary is part of every majority. While the recorded set changes, a value counts only if a
 //! majority of the old set and one of the new set have reached it, as in Raft's joint consensus

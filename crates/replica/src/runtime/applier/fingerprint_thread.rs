@@ -1,7 +1,8 @@
 //! Thread that computes a fingerprint of the store while records are applied.
 //!
-//! One job runs at a time, so a replica that is still busy at a mark misses that round. A job that
-//! fails or panics does not fail the replica, because nothing depends on a comparison.
+//! Only one fingerprint is computed at a time, so a replica that is still busy skips the next
+//! request. An error or a panic in the computation does not fail the replica, because replication
+//! does not depend on fingerprints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

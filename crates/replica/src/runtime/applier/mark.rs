@@ -1,10 +1,12 @@
-//! Marks: the places in the log at which replicas compare their states.
+//! Fingerprint marks: log entries that make all replicas hash their state at the same LSN, or that
+//! announce the primary's hash.
 //!
-//! A mark is the body of a void record. Every reader of a log skips those, and no record of a user
-//! has that flag, so marks and records cannot be mistaken for each other whatever their bytes.
+//! A mark is stored as a void record. Log readers skip void records and users cannot append them,
+//! so no user record can be mistaken for a mark, whatever it contains.
 //!
-//! The text at the start of a mark is its version. Another layout, or another way to compute
-//! fingerprints, needs another text, so that earlier releases skip it and compare nothing.
+//! The text prefix of a mark serves as its version. A change to the layout or to the fingerprint
+//! algorithm needs a new prefix, so that older releases skip the mark instead of reporting a false
+//! state mismatch.
 
 use outrigger_wal::Lsn;
 

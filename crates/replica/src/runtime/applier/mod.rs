@@ -1,15 +1,15 @@
-//! The replay applier: rebuilds the state of a store from the committed log, on every replica.
+//! The applier, which replays the committed log into the store on every replica.
 //!
-//! The core decides which blocks are committed. They are applied by a thread of their own, so that
-//! a slow store does not delay replication, and [`Replay`] decodes them into runs of records.
+//! The core decides which blocks are committed, and [`Replay`] decodes them into runs of records. A
+//! dedicated thread applies the records, so that a slow store does not delay replication.
 //!
-//! The store receives records in LSN order and batches as a whole. If its disk is full, the thread
-//! waits for free space. Any other error or a panic of the store fails the replica.
-//! `checkpoint_thread` writes the checkpoints, and `fingerprint_thread` acts on the marks.
+//! The store receives records in LSN order, and an atomic batch is never split. If the store's disk
+//! is full, the thread waits for free space. Any other error or a panic in the store fails the
+//! replica. `checkpoint_thread` writes checkpoints, and `fingerprint_thread` computes fingerprints.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
-//! borrow it to apply a few blocks itself, which saves two thread switches. There is only one
-//! worker, and blocks are taken together with it, so they stay in order.
+//! borrow the worker and apply a few blocks itself, which saves two context switches. Blocks stay
+//! in order because there is only one worker, and only its holder can take blocks from the queue.
 
 mod checkpoint_thread;
 mod fingerprint_thread;

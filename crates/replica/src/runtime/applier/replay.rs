@@ -1,8 +1,8 @@
 //! Replay of log blocks into a store.
 //!
-//! Each block is decoded once, and the store gets its records in runs. The runs are in LSN order,
-//! contain whole batches, and have no void records. `runtime::apply_thread` passes committed
-//! blocks.
+//! Each block is decoded once, and its records are passed to the store in slices called *runs*.
+//! Runs are in LSN order, never split an atomic batch, and contain no void records. The caller must
+//! pass only committed blocks.
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Block, Record, RecordFlag};

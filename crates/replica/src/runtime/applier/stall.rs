@@ -1,4 +1,4 @@
-//! A store that hangs, for tests of a replica that commits and does not apply.
+//! Test hook that simulates a hung store: the replica keeps committing, but applies nothing.
 
 use std::sync::Arc;
 

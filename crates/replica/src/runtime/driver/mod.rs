@@ -1,8 +1,8 @@
-//! Driver of the replica core: the lock around it, and the inbox in front of it.
+//! Driver of the replica core: queues events in an inbox, and feeds them to the core under a lock.
 //!
-//! Events reach the core one at a time, and none is left behind. A thread that finds the
-//! [`CombiningLock`] taken leaves its event to the holder. Waiting writers are woken outside the
-//! lock.
+//! The core handles one event at a time. If a thread finds the [`CombiningLock`] taken, the current
+//! holder processes that thread's event, so no event is stranded in the inbox. Waiting writers are
+//! woken outside the lock.
 //!
 //! `actions` carries out what the core requests, and `queries` reads its state.
 
