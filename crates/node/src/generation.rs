@@ -1,6 +1,7 @@
-//! What a new generation does to a data directory: it fences it, admits it, or sets it aside.
+//! Applies a forced recovery to a data directory: fences the replica, admits it to the new
+//! generation, or sets its files aside.
 //!
-//! [`outrigger_replica::generation`] has the decisions.
+//! The decisions are made in [`outrigger_replica::generation`].
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Id of a cluster or group, together with its generation.
 //!
-//! The survivors of a cluster that has lost its majority start a new generation. It is part of the
-//! id, so every check that keeps two clusters apart keeps two generations apart as well.
+//! When a cluster has lost its majority, a forced recovery starts a new generation. The generation
+//! is part of the id, so every check that keeps two clusters apart also keeps two generations
+//! apart.
 
 use std::fmt;
 use std::num::ParseIntError;

@@ -1,4 +1,4 @@
-//! The archive of a cluster whose lost hosts keep running after a new generation was started.
+//! Tests of archiving after a forced recovery, while hosts of the old generation keep running.
 
 use outrigger_wal::{ClusterId, LogId};
 

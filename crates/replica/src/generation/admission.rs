@@ -1,8 +1,10 @@
-//! The return of a replica that was not fenced into the present generation.
+//! Readmits a replica that did not take part in the forced recovery that started the current
+//! generation.
 //!
-//! Its old generation may have gone on, with higher epochs than the new one has. If it took the new
-//! id first, a later forced recovery would rank that log above the true ones. So it is truncated
-//! first.
+//! The old generation may have kept running and reached higher epochs than the new one. If such a
+//! log took the new cluster id unchanged, a later forced recovery would rank it above the logs of
+//! the new generation. The log is therefore truncated to a prefix of the primary's log before it
+//! gets the new id.
 
 use outrigger_net::{History, RebuildRisk, Verdict, compare_histories};
 use outrigger_wal::disk::{Disk, DiskExt};

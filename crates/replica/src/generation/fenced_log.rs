@@ -1,4 +1,5 @@
-//! What a forced recovery learns from the files of a replica, and the step that fences them.
+//! Fences a stopped replica during a forced recovery, by writing the new cluster id into its
+//! control file, and reports the history of its log.
 
 use outrigger_net::{ConfigVersion, History};
 use outrigger_wal::disk::{Disk, DiskExt};

@@ -1,6 +1,8 @@
-//! The decisions of a forced recovery: who survives, what may be lost, and which logs go on.
+//! The decisions of a forced recovery: which hosts survive, which commits may be lost, and which
+//! replica becomes the primary of each shard.
 //!
-//! Clusters and groups differ only in how they ask their hosts and create their voters.
+//! Clusters and groups share this code. They differ only in how they contact their hosts and create
+//! their voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

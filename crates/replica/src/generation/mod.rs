@@ -1,28 +1,31 @@
-//! Generations: the way back after a majority is lost (safety rule S11).
+//! Forced recovery after the permanent loss of a majority (safety rule S11).
 //!
-//! Nothing is ever forced inside a generation, so it has one history. When too few hosts are left
-//! to decide, an administrator names the lost ones, and the survivors start a new generation:
+//! The voters are never overridden. If too few of them remain, an administrator declares the
+//! missing hosts lost, and the survivors start a new *generation* under a new cluster id. Each
+//! generation therefore has a single history. The steps are:
 //!
-//! 1. **Name.** Every host answers, or is named as lost. [`ForcedRecovery::plan`] checks that.
+//! 1. **Name.** [`ForcedRecovery::plan`] checks that every host either answers or was declared
+//!    lost.
 //! 2. **Fence.** Each survivor records the [`Fence`] in its [`Standing`] and stops its replicas.
-//!    Only then does [`fence_log`] give them the new id and read where their logs end.
-//! 3. **Choose.** [`ForcedRecovery::choose`] makes the best log of each shard its primary.
-//! 4. **Create.** One survivor enters the generation with a new vote. That is the only step which
-//!    starts it, and the others enter when they hear of it.
-//! 5. **Return.** A replica of a lost host takes the generation by [`admit_log`], after its log has
-//!    become a prefix of its primary's.
+//!    Only then does [`fence_log`] give the replicas the new id and read where their logs end.
+//! 3. **Choose.** For each shard, [`ForcedRecovery::choose`] makes the replica with the best log
+//!    the primary. Logs rank by their last epoch, and then by length.
+//! 4. **Create.** One survivor becomes the first voter of the new generation. This step is the
+//!    commit point, and the other survivors follow when they learn of it.
+//! 5. **Return.** If a lost host comes back, [`admit_log`] admits each of its replicas once that
+//!    replica's log is a prefix of the primary's.
 //!
-//! In one history, the best log among some replicas has every commit that any of them has
-//! acknowledged, and after its fence a survivor acknowledges nothing for the old generation. So a
+//! Within one history, the best log among a set of replicas contains every commit that any of them
+//! has acknowledged. A fenced survivor acknowledges nothing more for the old generation. So a
 //! commit is lost only if every replica that acknowledged it is on a lost host, or has lost its
 //! data.
 //!
-//! A forced recovery that is interrupted is not resumed. The next one draws a later id and fences
-//! again, much as a proposer in Paxos takes a higher ballot. The same rule settles two forced
-//! recoveries at once.
+//! An interrupted forced recovery is not resumed. The next attempt chooses a later id and fences
+//! the survivors again, much as a Paxos proposer retries with a higher ballot. The same rule
+//! decides between two concurrent attempts.
 //!
-//! etcd restores a cluster under a new id for the same reason. CockroachDB and TiKV also collect
-//! the state of all survivors first, and then apply one plan.
+//! etcd also gives a restored cluster a new id, to keep the old members out. CockroachDB and TiKV
+//! also collect the state of all survivors first, and then apply one plan.
 
 mod admission;
 mod error;

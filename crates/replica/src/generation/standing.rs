@@ -1,4 +1,5 @@
-//! Where a host stands among the generations of its cluster.
+//! A host's persistent record of its generation, of the fences that it has accepted, and of any
+//! later generation that was started without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! Salvage writes nothing and takes no lock, so the log may be in use. It finds every valid block
 //! that lies at its own LSN, provided that some file still contains the log's id. Blocks are
 //! grouped into a run only if the running hash proves that they belong together. Where a gap makes
-//! that proof impossible, the report marks the continuity as unknown.
+//! that proof impossible, the report marks the continuity as unproven.
 //!
 //! [`verify`](mod@crate::verify) checks whether a log is valid, and [`recover`](mod@crate::recover)
 //! decides what may be truncated.
