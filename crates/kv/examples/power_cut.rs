@@ -289,6 +289,12 @@ fn write(directory: &Path, early: bool) -> Result<(), Failure> {
                 let record = [&[writer], body(writer, number).as_slice()].concat();
                 let Ok(at) = wal.append(&record) else { return };
 
+                // In some runs the load stops early, so that small commits follow it.
+                let has_short_load = std::process::id().is_multiple_of(3);
+                if writer == BULK_WRITER && has_short_load && number - last > BACKLOG {
+                    return;
+                }
+
                 // This writer appends many records without waiting, and then waits once.
                 let is_among_first = number - last < 25 * BACKLOG;
                 if writer == BULK_WRITER && is_among_first && !number.is_multiple_of(BACKLOG) {
