@@ -1,6 +1,6 @@
-# What .ci/run and .ci/soak share: where things are, timed parts, the demo's proof, the fuzzer.
-# Sourced, not run. Each script sets `bin` to the directory of its executables, and `fuzzers` to
-# the directory in which the fuzz targets are built.
+# shellcheck shell=bash
+# What .ci/run and .ci/soak share: directories, timed parts, tools, and the checks of the demo.
+# Each script sources this file, and sets `bin` to the directory of its executables.
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
@@ -88,8 +88,7 @@ print_report() {
   for name in "${failed[@]}"; do
     echo "=== the last lines of $name"
     tail -n 25 "$scratch/part-$name.txt" | cut -c -700 || true
-    sed -n '/^---- .* stdout ----$/,/^test result/p' "$scratch/part-$name.txt" |
-      grep -A 3 'panicked at' | head -n 30 | cut -c -700 || true
+    grep -a -A 3 'panicked at' "$scratch/part-$name.txt" | head -n 30 | cut -c -700 || true
   done
   echo "=== parts"
   for line in "${report[@]}"; do echo "$line"; done
@@ -129,6 +128,12 @@ need_tools() {
   cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
   cargo --version
   rustc --version
+}
+
+# ignored_tests PROFILE ARGUMENTS...: runs the slow tests that a profile of .config/nextest.toml selects.
+ignored_tests() {
+  cargo nextest show-config version &>/dev/null || cargo install --locked cargo-nextest
+  TMPDIR=$tmp limit 5400 cargo nextest run --workspace --locked --run-ignored only --profile "$@"
 }
 
 # Processes of this clone's binary; none may outlive what started it.
@@ -196,32 +201,4 @@ demo_once() {
   fi
   rm -rf "$own"
   return $ok
-}
-
-fuzz_targets() {
-  basename -s .rs fuzz/fuzz_targets/*.rs
-}
-
-host=$(rustc -vV 2>/dev/null | sed -n 's/^host: //p') || true
-
-# fuzz_build ARGUMENTS...: builds the targets into `fuzzers`, with libFuzzer and coverage. They have
-# no sanitizer, which stable Rust lacks.
-fuzz_build() {
-  local coverage=(-Cllvm-args=-sanitizer-coverage-{level=4,inline-8bit-counters,pc-table,trace-compares})
-  RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module ${coverage[*]}" limit 3600 cargo build --locked \
-    --manifest-path fuzz/Cargo.toml --target "$host" --target-dir "$fuzzers" "$@"
-}
-
-# fuzz_one SECONDS TARGET: new inputs go to the first directory, which is scratch, because the
-# corpus in the tree changes only by hand.
-fuzz_one() {
-  local seconds=$1 target=$2 bad=0
-  mkdir -p fuzz/artifacts "$scratch/corpus/$target" "fuzz/corpus/$target"
-  echo "fuzz $target, $seconds s"
-  limit $((seconds + 120)) "$fuzzers/$host/debug/$target" \
-    "$scratch/corpus/$target" "fuzz/corpus/$target" -artifact_prefix=fuzz/artifacts/ \
-    -max_total_time="$seconds" -rss_limit_mb=1024 -timeout=60 -print_final_stats=1 \
-    >"$scratch/fuzz-$target.txt" 2>&1 || { tail -n 40 "$scratch/fuzz-$target.txt"; bad=1; }
-  grep -E '^stat::(number_of_executed_units|peak_rss_mb)' "$scratch/fuzz-$target.txt" || bad=1
-  return $bad
 }

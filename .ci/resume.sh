@@ -43,9 +43,13 @@ limit() {
   timeout --foreground -k 10 "$@"
 }
 
-# soak [--list] [NAME...]
+# soak [--parts | --list] [NAME...]
 soak() {
   local only_list=false name
+  if [[ ${1:-} == --parts ]]; then
+    printf '%s\n' "${pieces[@]%%/*}" | sort -u
+    return
+  fi
   if [[ ${1:-} == --list ]]; then
     only_list=true
     shift

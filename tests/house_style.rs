@@ -296,7 +296,7 @@ fn tests_and_parts() -> BTreeSet<String> {
     }
 
     for line in include_str!("../.ci/run").lines() {
-        if let ["part" | "beside", name, ..] = line.split(' ').collect::<Vec<_>>()[..] {
+        if let ["part" | "beside", name, ..] = line.split_whitespace().collect::<Vec<_>>()[..] {
             names.insert(name.to_owned());
         }
     }

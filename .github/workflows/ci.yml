@@ -4,30 +4,82 @@ on:
   push:
     branches: [main]
   pull_request:
-  schedule:
-    - cron: "17 2 * * 6"
   workflow_dispatch:
 
 permissions:
   contents: read
 
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
 jobs:
-  run:
-    if: github.event_name != 'schedule'
+  # Together these jobs run all parts of .ci/run. Jobs that make the same build share a cache.
+  check:
+    name: ${{ matrix.parts }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { parts: format nightly_matrix lints, cache: lints }
+          - { parts: build tests portable, cache: tests }
+          - { parts: build slow_tests demo, cache: tests }
+          - { parts: fuzz, cache: fuzz-smoke }
     steps:
       - uses: actions/checkout@v4
-      # Some tests mount file systems or create network namespaces, which needs root.
-      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ matrix.cache }}
+      - uses: taiki-e/install-action@nextest
+      - run: bash .ci/run ${{ matrix.parts }}
+
+  # These tests create network namespaces and start PostgreSQL. Only their run has root.
+  privileged:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: false
+      - uses: taiki-e/install-action@nextest
+      - run: bash .ci/run build
+      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/run privileged_tests
+
+  # The parts of the soak that only compile. `compare` is benches/compare.
+  compile:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [features, msrv, crates, compare]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ matrix.part }}
+      - run: bash .ci/soak ${{ matrix.part }}
+        env:
+          SOAK_RESULTS: ${{ runner.temp }}/soak
+
+  actionlint:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - uses: docker://rhysd/actionlint:1.7.7
 
   # Only the library: the programs and the tests with real processes need Linux.
   macos:
-    if: github.event_name != 'schedule'
     runs-on: macos-15
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
       - run: cargo check --locked -p outrigger --features archive,clap,tls
       - run: cargo run --locked -p outrigger --example log
       - run: cargo build --locked -p outrigger --example mirror
@@ -35,14 +87,14 @@ jobs:
         timeout-minutes: 2
         run: |
           mirror=target/debug/examples/mirror data=$(mktemp -d) host=127.0.0.1
-          reports() { until $mirror status $host:$1 | grep "^$2"; do sleep 1; done; }
+          reports() { until $mirror status "$host:$1" | grep "^$2"; do sleep 1; done; }
           trap 'kill $(jobs -p)' EXIT
-          $mirror authority $data/authority $host:7400 >$data/log &
-          until grep listening $data/log; do sleep 1; done
-          $mirror replica $data/a $host:7401 $host:8401 $host:7400 &
+          $mirror authority "$data/authority" $host:7400 >"$data/log" &
+          until grep listening "$data/log"; do sleep 1; done
+          $mirror replica "$data/a" $host:7401 $host:8401 $host:7400 &
           reports 8401 primary
           $mirror append $host:8401 5000
-          $mirror replica $data/b $host:7402 $host:8402 $host:7400 &
+          $mirror replica "$data/b" $host:7402 $host:8402 $host:7400 &
           reports 8402 'mirror in sync'
           $mirror promote $host:7402 $host:7400
           reports 8402 'primary; 5000 records'
@@ -53,20 +105,3 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2
-
-  soak:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 360
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # The upgrade test builds the commit in .ci/api-baseline.
-      - uses: mamba-org/setup-micromamba@v2 # It installs the newest PostgreSQL.
-      # Network namespaces and loop devices need root. A part that was not run fails the job too.
-      - run: sudo --preserve-env env "PATH=$PATH" bash .ci/soak
-      - if: always()
-        uses: actions/upload-artifact@v4
-        with:
-          name: soak-${{ github.run_attempt }}
-          path: target/soak

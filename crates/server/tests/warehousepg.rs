@@ -1,7 +1,7 @@
 //! One short test with real processes for each behaviour of WarehousePG's high availability. The
 //! test of two networks is in `network_loss.rs`.
 //!
-//! These are the clusters that `cargo test` starts. `.ci/slow-tests` runs all the others.
+//! These are the clusters that `cargo test` starts. All others belong to the slow tests.
 
 use outrigger_testkit::{eventually, is_alive};
 

@@ -324,7 +324,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 /// rule.
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
-#[ignore = "soak: needs an optimised build"]
+#[ignore = "soak: takes minutes"]
 fn every_rule_is_necessary() {
     use outrigger_replica::Rule;
 

@@ -13,7 +13,7 @@ use outrigger_testkit::{CommandResult, LoopbackNetwork, PORTS, Process, eventual
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{BINARY, agent};
+use super::{agent, program};
 
 /// Settings under which a busy machine causes no failover.
 pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
@@ -157,7 +157,7 @@ impl Hosts {
     }
 
     fn shell_command(&self, line: &str) -> Command {
-        let directory = Path::new(BINARY).parent().unwrap().display().to_string();
+        let directory = program().parent().unwrap().display().to_string();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
@@ -230,7 +230,7 @@ impl Hosts {
     }
 
     pub(crate) fn start_agent(&mut self, host: u8) {
-        self.start_agent_from(host, BINARY.as_ref());
+        self.start_agent_from(host, &program());
     }
 
     /// Starts the agent of a host from another executable.

@@ -6,12 +6,17 @@ pub(crate) mod runbook;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use outrigger_testkit::{CommandResult, Process};
 
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_outrigger");
+
+/// Returns the executable that the hosts of a test run. The soak substitutes one with other features.
+fn program() -> PathBuf {
+    std::env::var_os("OUTRIGGER_PROGRAM").map_or_else(|| BINARY.into(), PathBuf::from)
+}
 
 /// Runs an `outrigger` command that neither reads nor saves a context.
 pub(crate) fn run(arguments: &[&str]) -> CommandResult {
