@@ -1,16 +1,16 @@
-//! How a node without a vote enters a group: by a bootstrap, or by joining a group that runs.
+//! How a node without a vote enters a group: by a bootstrap, or by joining a running group.
 //!
 //! An empty node cannot know whether it is new or has lost its disk, so it never bootstraps a group
 //! unless somebody asks for that, as with `cockroach init`. The request may reach any node, or
 //! several at once, but only the first peer acts on it. That makes the bootstrap unique without an
 //! election: the first peer draws the group's id and creates its vote, and each other peer accepts
-//! the bootstrap by creating the vote that it names. Creating a vote is durable and happens once,
-//! and no primary starts before all of them exist.
+//! the bootstrap by creating the vote that the first value lists for it. Creating a vote is durable
+//! and happens once, and no primary starts before all of them exist.
 //!
 //! A node joins a running group only if that group's primary expects a node at its address. Being
 //! among its peers is not enough, because the address of a peer may have passed to another group.
 //!
-//! These are decisions without I/O, which `entry` carries out.
+//! These decisions do no I/O. `entry` gathers their input and carries them out.
 
 use std::collections::BTreeMap;
 
@@ -40,58 +40,79 @@ pub(super) enum EntryStep {
 
 /// Decides the next step of the node `me`, which has no vote.
 pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
-    let mut expecting = groups_expecting(me, others).into_iter();
-    match (expecting.next(), expecting.next()) {
-        (Some((group, accepted)), None) => {
-            let members = others.values().filter(|node| node.group() == Some(group));
-            let mut sizes = members.map(|node| node.terms.segment_bytes);
-            return match sizes.find(|bytes| *bytes != me.terms.segment_bytes) {
-                Some(bytes) => EntryStep::Blocked(format!(
-                    "group {group} has other segments; set `segment_bytes` to {bytes}"
-                )),
-                None => EntryStep::Join { group, accepted },
-            };
-        }
-        (Some((one, _)), Some((other, _))) => {
-            return EntryStep::Blocked(format!(
-                "both group {one} and group {other} expect a node at this address; leave only the \
-                 nodes of the right one among the peers"
-            ));
-        }
-        (None, _) => {}
+    if let Some(step) = join_step(me, others) {
+        return step;
     }
+
+    // A node that still has its replica belongs to that group, and must enter no other one.
     if let Some(group) = me.group() {
         return EntryStep::Blocked(format!(
             "this node has lost its vote, and waits for the primary of group {group} to accept a \
              new one"
         ));
     }
+
+    // This comes before the obstacles, because a peer that has accepted a bootstrap is not empty.
     if let Some(step) = others.values().find_map(|other| accept(me, other, others)) {
         return step;
     }
+
     if let Some(reason) = others.iter().find_map(|(address, other)| obstacle(me, address, other)) {
         return EntryStep::Blocked(reason);
     }
     if me.terms.replicas > 2 && others.values().chain([me]).any(|node| node.waits_for_apply) {
         return EntryStep::Blocked(APPLIED_NEEDS_PAIR.to_owned());
     }
-    bootstrap(me, others)
+
+    bootstrap_step(me, others)
+}
+
+/// Decides the next step if a running group expects a node at this address.
+fn join_step(me: &Description, others: &Survey) -> Option<EntryStep> {
+    let mut expecting = groups_expecting(me, others);
+    let (group, accepted) = expecting.pop_first()?;
+
+    // Addresses are reused, and an empty node cannot tell which group it is meant for.
+    if let Some(other) = expecting.keys().next() {
+        return Some(EntryStep::Blocked(format!(
+            "both group {group} and group {other} expect a node at this address; leave only the \
+             nodes of the right one among the peers"
+        )));
+    }
+
+    // All replicas store the same blocks at the same LSNs, which requires equal segments.
+    let members = others.values().filter(|node| node.group() == Some(group));
+    let mut sizes = members.map(|node| node.terms.segment_bytes);
+    if let Some(bytes) = sizes.find(|bytes| *bytes != me.terms.segment_bytes) {
+        return Some(EntryStep::Blocked(format!(
+            "group {group} has other segments; set `segment_bytes` to {bytes}"
+        )));
+    }
+
+    Some(EntryStep::Join { group, accepted })
 }
 
 /// Returns the groups whose primary expects a node at this address, each with its newest value.
 fn groups_expecting(me: &Description, others: &Survey) -> BTreeMap<ClusterId, RegisterValue> {
-    let expects = |primary: &Description| {
-        let (group, value) = (primary.group()?, primary.accepted()?);
-        let is_listed = value.members().contains(&me.address);
-        let is_expected = is_listed || primary.invited.contains(&me.address);
-        (is_expected && me.group().is_none_or(|own| own == group)).then_some((group, value))
-    };
-    others.values().filter(|other| other.is_primary).filter_map(expects).collect()
+    let mut groups = BTreeMap::new();
+    for primary in others.values().filter(|node| node.is_primary) {
+        let Some(group) = primary.group() else { continue };
+        let Some(value) = primary.accepted() else { continue };
+
+        let is_expected =
+            value.members().contains(&me.address) || primary.invited.contains(&me.address);
+        if is_expected && me.group().is_none_or(|own| own == group) {
+            groups.insert(group, value);
+        }
+    }
+    groups
 }
 
 /// Accepts the bootstrap that `other` has accepted, if it names this node.
 fn accept(me: &Description, other: &Description, others: &Survey) -> Option<EntryStep> {
-    let (group, first) = (other.group()?, other.accepted()?);
+    let group = other.group()?;
+    let first = other.accepted()?;
+
     // A group starts only after this vote was created. If the vote is missing now, it was lost, and
     // creating it again would forget its promises.
     let has_started = others.values().any(|node| node.group() == Some(group) && node.has_started());
@@ -123,47 +144,59 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
 }
 
 /// Decides the next step while every peer that answers is empty.
-fn bootstrap(me: &Description, others: &Survey) -> EntryStep {
-    let peers = &me.terms.peers;
-    let node = |peer: &String| if *peer == me.address { Some(me) } else { others.get(peer) };
-    let silent: Vec<_> = peers.iter().filter(|peer| node(peer).is_none()).cloned().collect();
+fn bootstrap_step(me: &Description, others: &Survey) -> EntryStep {
+    let mut nodes = Vec::new();
+    let mut silent = Vec::new();
+    for peer in &me.terms.peers {
+        if *peer == me.address {
+            nodes.push(me);
+        } else if let Some(node) = others.get(peer) {
+            nodes.push(node);
+        } else {
+            silent.push(peer.as_str());
+        }
+    }
     let silent = silent.join(", ");
-    let nodes: Vec<_> = peers.iter().filter_map(node).collect();
-    let is_wanted = nodes.iter().any(|node| node.wants_bootstrap);
-    EntryStep::Wait(match (is_wanted, nodes.first()) {
-        (false, _) if silent.is_empty() => {
+
+    // Nodes that have all lost their disks look the same as new ones, so somebody has to ask.
+    if !nodes.iter().any(|node| node.wants_bootstrap) {
+        let reason = if silent.is_empty() {
             "this node and its peers are empty, and wait for the bootstrap of a group (`init`); if \
              they belong to a group already, name one of its running members among the peers"
                 .to_owned()
-        }
-        (false, _) => format!(
-            "this node is empty, and waits for its group or for the bootstrap of one (`init`); \
-             there is no answer from {silent}"
-        ),
-        (true, Some(first)) if silent.is_empty() && first.address == me.address => {
-            return EntryStep::Bootstrap { first: first_value(&nodes, me.terms.replicas) };
-        }
-        (true, Some(first)) if silent.is_empty() => {
-            format!("this node waits for {} to bootstrap the group", first.address)
-        }
-        (true, _) => {
-            format!("a bootstrap needs every peer, and there is no answer from {silent}")
-        }
-    })
+        } else {
+            format!(
+                "this node is empty, and waits for its group or for the bootstrap of one (`init`); \
+                 there is no answer from {silent}"
+            )
+        };
+        return EntryStep::Wait(reason);
+    }
+
+    // A silent peer may be the survivor of an existing group.
+    if !silent.is_empty() {
+        let reason = format!("a bootstrap needs every peer, and there is no answer from {silent}");
+        return EntryStep::Wait(reason);
+    }
+
+    // Only the first peer acts, so that concurrent requests create one group.
+    if let Some(first) = nodes.first()
+        && first.address != me.address
+    {
+        let reason = format!("this node waits for {} to bootstrap the group", first.address);
+        return EntryStep::Wait(reason);
+    }
+
+    EntryStep::Bootstrap { first: first_value(&nodes, me.terms.replicas) }
 }
 
 /// Returns the value that all first votes hold. The first node is the first primary.
 pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterValue {
     let primary = nodes.first().map(|node| InstanceId(node.instance)).unwrap_or_default();
-    let replica = |node: &&Description| ReplicaInfo {
-        instance: InstanceId(node.instance),
-        addresses: vec![node.address.clone()],
-        is_member: true,
-        durable: DurableMark::NONE,
-        excluded: false,
-        kind: ReplicaKind::Full,
-        command_version: node.command_version,
-    };
+    let members = nodes
+        .iter()
+        .take(replicas)
+        .map(|node| ReplicaInfo { is_member: true, ..node.new_replica(ReplicaKind::Full) });
 
     // A witness exists so that a pair can go on without its mirror.
     let has_witness = replicas < nodes.len();
@@ -177,15 +210,17 @@ pub(super) fn first_value(nodes: &[&Description], replicas: usize) -> RegisterVa
         version: ConfigVersion(1),
         epoch: Epoch::NONE,
         primary,
-        replicas: nodes.iter().take(replicas).map(replica).collect(),
+        replicas: members.collect(),
         min_in_sync: setting.unwrap_or(default),
         recheck_epoch: 0,
         accepted_loss: None,
         commit: if has_first_state { FIRST_STATE } else { DurableMark::NONE },
     };
-    let voter =
-        |node: &&Description| (first_voter(InstanceId(node.instance)), vec![node.address.clone()]);
-    RegisterValue { config, voters: nodes.iter().map(voter).collect() }
+
+    let voters = nodes
+        .iter()
+        .map(|node| (first_voter(InstanceId(node.instance)), vec![node.address.clone()]));
+    RegisterValue { config, voters: voters.collect() }
 }
 
 /// Returns the id that a bootstrap gives to the vote of an instance.

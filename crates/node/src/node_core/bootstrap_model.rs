@@ -1,9 +1,10 @@
-//! A model check of the bootstrap: three nodes take the shipped steps in every possible order.
+//! A model check of the bootstrap: three nodes run the production decisions in every possible
+//! order.
 //!
 //! A node learns of each peer at a different moment, or not at all, so it may decide on answers
 //! that are out of date. A restart only forgets answers, which the model covers by letting a node
 //! wait for ever. A disk is lost at any moment, and every node keeps asking for a bootstrap, as if
-//! the flag had stayed in its unit file.
+//! `--init` had stayed in its unit file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -84,6 +85,7 @@ fn decide(at: usize, view: View) -> Decision {
         .filter_map(|node| Some((ADDRESSES[node].to_owned(), describe(node, view[node]?))))
         .collect();
     let me = others.remove(ADDRESSES[at]).unwrap();
+
     if let Some(bootstrap) = view[at].unwrap().vote {
         let at_own_address = std::slice::from_ref(&me);
         let findings =
@@ -91,6 +93,7 @@ fn decide(at: usize, view: View) -> Decision {
         let begins = matches!(next_step(&findings), FormationStep::Begin { .. });
         return if begins { Decision::Begin(bootstrap) } else { Decision::Wait };
     }
+
     match entry_step(&me, &others) {
         EntryStep::Bootstrap { first } => {
             let disks = view.map(|disk| disk.expect("a bootstrap without a peer").number);
@@ -114,6 +117,7 @@ impl Model {
     fn act(&mut self, world: &mut World, at: usize) {
         let mut view = std::mem::take(&mut world.heard[at]);
         view[at] = Some(world.disks[at]);
+
         match *self.decisions.entry((at, view)).or_insert_with(|| decide(at, view)) {
             Decision::Wait => {}
             Decision::Vote(bootstrap) => {
@@ -134,15 +138,19 @@ impl Model {
 
     /// Returns every world that can be reached if at most this many disks are lost.
     fn explore(&mut self, losses: u8) -> HashSet<World> {
-        let (mut seen, mut pending) = (HashSet::new(), vec![World::default()]);
+        let mut seen = HashSet::new();
+        let mut pending = vec![World::default()];
+
         while let Some(world) = pending.pop() {
             if !seen.insert(world.clone()) {
                 continue;
             }
+
             for at in 0..3 {
                 let mut acted = world.clone();
                 self.act(&mut acted, at);
                 pending.push(acted);
+
                 // A node that has begun takes no further step of the bootstrap.
                 let is_asking = !world.disks[at].has_started;
                 for peer in (0..3).filter(|peer| *peer != at && is_asking) {
@@ -152,6 +160,7 @@ impl Model {
                         pending.push(asked);
                     }
                 }
+
                 if world.disks.iter().map(|disk| disk.number).sum::<u8>() < losses {
                     let mut lost = world.clone();
                     lost.disks[at] = Disk { number: lost.disks[at].number + 1, ..Disk::default() };

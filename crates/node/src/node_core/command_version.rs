@@ -2,14 +2,15 @@
 //!
 //! A committed command that a replica cannot decode stops that replica, so one early write during
 //! an upgrade could stop a majority. As with etcd's cluster version, each replica therefore
-//! announces what it can apply, and the primary accepts no write that requires more than the lowest.
+//! announces what it can apply, and the primary accepts no write that requires more than the
+//! lowest.
 //!
 //! The versions are part of the recorded configuration. If the primary had to ask for them, it
-//! would not know that of a dead member, and would refuse writes after every failover. A replica
-//! enters the configuration together with its version, so none is ever unknown. A witness applies
-//! nothing, and has no version until it becomes a replica.
+//! would not know the version of a dead member, and would refuse writes after every failover. A
+//! replica enters the configuration together with its version, so none is ever unknown. A witness
+//! applies nothing, and has no version until it becomes a replica.
 
-use outrigger_net::{ReplicaInfo, ShardConfig};
+use outrigger_net::ShardConfig;
 use outrigger_wal::InstanceId;
 
 use super::event::{MemberChange, Request};
@@ -34,6 +35,8 @@ impl NodeCore {
     /// The request carries no version, so a late one of an earlier process cannot undo a rollback.
     pub(super) fn announce_command_version(&mut self, answers: Option<Answers>) {
         if answers.is_some() {
+            // Only the recorded value shows whether the request has worked, so the answer is
+            // ignored.
             self.sleep(Task::Announcement, PollPause::LONGEST);
         } else if self.must_announce() {
             let change = MemberChange::Rejoin { address: self.options.address.clone() };
@@ -43,9 +46,13 @@ impl NodeCore {
         }
     }
 
-    /// A node in any other phase may be a copy, or is about to be recorded anyway.
+    /// Returns whether the group has recorded another version for this node. Only a member
+    /// announces, because a node in any other phase may be a copy, or is about to be recorded
+    /// anyway.
     pub(super) fn must_announce(&self) -> bool {
-        let (Phase::Member, Some(value)) = (&self.phase, &self.recorded) else { return false };
+        let Phase::Member = &self.phase else { return false };
+        let Some(value) = &self.recorded else { return false };
+
         let own = value.config.replica(self.options.instance);
         own.is_some_and(|replica| replica.command_version != self.options.command_version)
     }
@@ -54,14 +61,14 @@ impl NodeCore {
 /// Returns the lowest version of all replicas. The rollback of the node `me` counts before it is
 /// recorded, and its upgrade only afterwards, so that a failover does not take an upgrade back.
 fn lowest(config: &ShardConfig, me: InstanceId, own_version: u32) -> Option<u32> {
-    let version = |replica: &ReplicaInfo| {
+    let versions = config.replicas.iter().map(|replica| {
         if replica.instance == me {
             replica.command_version.min(own_version)
         } else {
             replica.command_version
         }
-    };
-    config.replicas.iter().map(version).min()
+    });
+    versions.min()
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! The conditions that a node shows in its status while it goes on running.
+//! The conditions that a running node reports in its status.
 //!
-//! Programs match on them, and people read their messages, which are also their form in serde.
+//! Each is a type that programs can match on. With `Display` and with serde, each is a message for
+//! an administrator.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -54,8 +55,8 @@ pub enum Staleness {
     /// The node has not applied what was committed several seconds ago. Its link, its disk or its
     /// `apply` is too slow.
     Lagging,
-    /// The node gets the log, but its own requests have not reached the primary for several seconds.
-    /// Its writes and its linearizable reads fail.
+    /// The node gets the log, but its own requests have not reached the primary for several
+    /// seconds. Its writes and its linearizable reads fail.
     Unanswered,
 }
 

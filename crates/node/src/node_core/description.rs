@@ -1,4 +1,7 @@
-//! What a node says of itself to the others. All decisions about other nodes rest on this.
+//! The description that a node returns when another node or an administrator asks for it.
+//!
+//! A *survey* is the set of descriptions from one round of such requests. Bootstrap, joining,
+//! member changes and forced recovery all decide from surveys.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +18,16 @@ use super::requests::Pending;
 /// The only shard of a group.
 pub(crate) const SHARD: ShardId = ShardId(0);
 
-/// A larger set commits without its slowest members, so no write can wait until all have applied it.
+/// A larger set commits without its slowest members, so no write can wait until all have applied
+/// it.
 pub(super) const APPLIED_NEEDS_PAIR: &str = "the `sync_level` applied allows at most two replicas; \
                                              use durable, and read linearizably on the mirrors";
 
-/// What a node says of itself.
+/// The identity and the state of a node, as it reports them to others.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Description {
     pub(super) address: String,
-    /// The address from which it has moved, on the word of an administrator.
+    /// The address from which it has moved, as an administrator has declared.
     #[serde(default)]
     pub(super) previous_address: Option<String>,
     pub(super) instance: u128,
@@ -51,7 +55,7 @@ pub struct Description {
     /// The LSN up to which it has applied commands.
     #[serde(default)]
     pub(super) applied: Lsn,
-    /// Whether its state is stale or differs from that of others, or its disk is full.
+    /// Whether its state is stale or mismatched, its disk full, or its store faulty or held up.
     #[serde(default)]
     pub(super) is_troubled: bool,
     #[serde(default)]
@@ -148,7 +152,8 @@ impl Description {
         }
     }
 
-    /// Names this node, which was reached at `address`. An empty node has no name yet.
+    /// Returns the target for requests to this node, which was reached at `address`; `None` if the
+    /// node is empty, and so has no group.
     pub(super) fn target(&self, address: &str) -> Option<RpcTarget> {
         Some(target(vec![address.to_owned()], self.group()?, InstanceId(self.instance)))
     }
@@ -162,20 +167,14 @@ impl NodeCore {
         let primary = config.as_ref().and_then(|config| config.replica(config.primary));
 
         let is_asked_to_bootstrap =
-            self.requests.values().any(|it| matches!(it, Pending::Init { .. }));
+            self.requests.values().any(|request| matches!(request, Pending::Init { .. }));
         let invited = self.requests.values().filter_map(|request| match request {
             Pending::Change(change) => change.invited().cloned(),
             _ => None,
         });
 
         let report = self.replica_report();
-        let fenced_end = report.iter().flatten().find_map(|it| Some(it.log.as_ref()?.history.end));
-        let holds_log = match replica.map(|replica| replica.position.end).or(fenced_end) {
-            Some(end) => end > Lsn::ZERO,
-            None => {
-                self.newest_value().is_some_and(|it| it.config.kind(options.instance).is_some())
-            }
-        };
+        let holds_log = self.holds_log(report.iter().flatten().next());
 
         Description {
             address: options.address.clone(),
@@ -197,13 +196,7 @@ impl NodeCore {
             primary: primary.map(|primary| primary.addresses.clone()).unwrap_or_default(),
             client_address: options.client_address.clone(),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
-            is_troubled: self.status.stale.is_some()
-                || self.status.state_mismatch.is_some()
-                || replica.is_some_and(|replica| {
-                    replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional())
-                        || replica.holdup.is_some()
-                })
-                || self.status.disk_full.is_some(),
+            is_troubled: self.is_troubled(),
             state_hash: replica.and_then(|replica| replica.state_hash),
             is_replica_open: replica.is_some(),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
@@ -212,6 +205,31 @@ impl NodeCore {
             replica: report,
             holds_log,
         }
+    }
+
+    /// Returns whether the log has any record.
+    fn holds_log(&self, report: Option<&ReplicaReport>) -> bool {
+        if let Some(replica) = self.replica() {
+            return replica.position.end > Lsn::ZERO;
+        }
+        if let Some(log) = report.and_then(|report| report.log.as_ref()) {
+            return log.history.end > Lsn::ZERO;
+        }
+
+        // The log has not been read, so it is assumed to have records if the group lists it.
+        self.newest_value().is_some_and(|value| value.config.kind(self.options.instance).is_some())
+    }
+
+    /// Returns whether this node would be a poor successor in a switchover.
+    fn is_troubled(&self) -> bool {
+        let status = &self.status;
+        if status.stale.is_some() || status.state_mismatch.is_some() || status.disk_full.is_some() {
+            return true;
+        }
+
+        let Some(replica) = self.replica() else { return false };
+        let has_fault = replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional());
+        has_fault || replica.holdup.is_some()
     }
 
     /// Returns the node of a survey that is the primary of this node's group.
@@ -236,7 +254,7 @@ pub(crate) const fn target(
     RpcTarget { addresses, cluster: group, shard: SHARD, instance, role: Role::Operator }
 }
 
-/// Stands for whichever node is at this address.
+/// Returns the target for requests that any node at this address may answer.
 pub(crate) fn anybody_at(address: &str) -> RpcTarget {
     target(vec![address.to_owned()], ClusterId::default(), InstanceId::default())
 }

@@ -1,4 +1,8 @@
-//! The phase of a node without a vote. It asks its peers until `bootstrap` names a vote to create.
+//! The phase of a node that has no vote yet.
+//!
+//! The node surveys its peers repeatedly, until the decisions in `bootstrap` return a vote to
+//! create. The node that bootstraps a group first stages the state to import or restore, if there
+//! is one.
 
 use outrigger_replica::voters::Acceptor;
 
@@ -18,6 +22,7 @@ pub(super) struct Entry {
     is_peer_restoring: bool,
 }
 
+/// How far the import or restore of a new group's first state has come.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum FirstState {
     #[default]
@@ -31,6 +36,7 @@ impl NodeCore {
         let Some(others) = answers.map(Answers::into_survey) else {
             return self.survey(Task::Phase);
         };
+
         let step = entry_step(&self.describe(), &others);
         let Phase::Bootstrap(entry) = &mut self.phase else { return };
 
@@ -46,6 +52,8 @@ impl NodeCore {
             EntryStep::Wait(reason) | EntryStep::Blocked(reason) => {
                 return self.wait(WaitingFor::Bootstrap, reason);
             }
+            // ORDER: the state is staged before the vote exists, so that a failed import or restore
+            // creates no group.
             EntryStep::Bootstrap { .. } if entry.first_state != FirstState::Staged => {
                 entry.first_state = FirstState::Staging;
                 return self.stage_first_state();

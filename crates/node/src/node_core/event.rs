@@ -1,4 +1,4 @@
-//! The inputs and actions of a [`NodeCore`](super::NodeCore).
+//! The inputs and actions of a [`NodeCore`](super::NodeCore), and the requests that it answers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,9 +73,9 @@ pub enum Action {
         addresses: Vec<String>,
         request: VoterRequest,
     },
-    /// The same for the vote of this node.
+    /// Send a request to the vote of this node.
     AskOwnVoter(VoterRequest),
-    /// Close the connections to the voters, so that they need not wait for a silence.
+    /// Close the connections to the voters, so that they notice at once that this node has gone.
     DisconnectVoters,
     /// Let the vote adopt what these votes hold.
     CatchUpVote(Vec<Acceptor>),
@@ -142,13 +142,13 @@ pub enum FileJob {
     UpholdState { at: Lsn },
     /// Close the vote, the replica and the port.
     Withdraw,
-    /// The same, and remove the vote.
+    /// Close the vote, the replica and the port, and remove the vote.
     DiscardVote,
     /// Close everything and unlock the directory, for this request.
     Shut(RequestId),
 }
 
-/// Names a request. The caller chooses it, and never uses it twice.
+/// Identifies a request. The caller chooses it, and never uses it twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RequestId(pub u64);
 

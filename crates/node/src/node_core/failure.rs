@@ -7,8 +7,8 @@ use crate::error::{Error, ErrorKind};
 /// Why a node has stopped for good.
 ///
 /// A failed node has closed its replica, so it answers no reads and another node takes over.
-/// [`Failure::can_restart_help`] tells a program whether to start it again or to call a person.
-/// With serde it is its message.
+/// [`Failure::can_restart_help`] tells a program whether to start it again or to alert an
+/// administrator. It serializes as its message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {

@@ -224,7 +224,8 @@ impl NodeCore {
                 let nodes = self.with_own_description(answers.into_survey());
                 let next = announcement.check_entry(&nodes);
 
-                // A retry announces again, since a survivor may have looked before the vote existed.
+                // A retry announces again, since a survivor may have looked before the vote
+                // existed.
                 attempt.stage = Stage::Announcing(announcement.clone());
                 Ok(next)
             }
@@ -496,8 +497,9 @@ impl Plan {
 
     /// Raises the epoch and the version of a choice to the highest that any survivor knows.
     ///
-    /// A node ignores a configuration below any number that it has heard of, even if it is a witness
-    /// whose log was not compared. A group's epochs also stand in for those of a coordinator.
+    /// A node ignores a configuration below any number that it has heard of, even if it is a
+    /// witness whose log was not compared. A group's epochs also stand in for those of a
+    /// coordinator.
     fn with_highest_numbers(&self, mut choice: Choice) -> Choice {
         let reports = self.survey.hosts.values().flatten().flat_map(|host| host.replicas.values());
         for log in reports.flatten().filter_map(|report| report.log.as_ref()) {

@@ -1,11 +1,13 @@
 //! How a node leaves one generation of its group and enters the next (S11).
 //!
-//! A survivor is fenced by the forced recovery, and enters as soon as it finds a node of the new
-//! generation. Any other node stands down when it hears of that generation, and enters only when it
-//! is added again. Meanwhile its replica is closed, and its vote answers nobody.
+//! A forced recovery fences each survivor, which then enters the new generation as soon as it finds
+//! a node of it. Any other node stands down when it hears of that generation, and enters only when
+//! an administrator adds it again. In between, the node's replica is closed and its vote answers
+//! nobody.
 //!
-//! Entering replaces the vote, in one step. A saved standing counts only as long as the vote is
-//! that of its generation.
+//! The node's `Standing` is the durable record of its fences and of the generation that has
+//! superseded it. Entering a generation replaces the vote in one step. A saved standing is ignored
+//! once the vote is of another generation, so the two files need not change together.
 
 use std::time::Duration;
 
@@ -45,8 +47,10 @@ pub fn standing_at_start(
     saved: Option<Standing>,
 ) -> Standing {
     let group = group.unwrap_or_default();
-    let is_current = |saved: &Standing| !has_vote || saved.generation() == group;
-    saved.filter(is_current).unwrap_or_else(|| Standing::new(group))
+    match saved {
+        Some(saved) if !has_vote || saved.generation() == group => saved,
+        _ => Standing::new(group),
+    }
 }
 
 impl NodeCore {
@@ -61,6 +65,8 @@ impl NodeCore {
 
         let mut standing = self.standing.clone();
         standing.fence(fence, self.options.rules).map_err(|error| error.to_string())?;
+
+        // Fences are repeated, and a repetition must not restart the reading of the log.
         if standing != self.standing {
             self.stand_down(standing);
         }
@@ -90,8 +96,17 @@ impl NodeCore {
             return self.stand_down(standing);
         }
 
+        // ORDER: the node enters only after its standing is saved and its replica is closed.
         let Phase::BetweenGenerations(Interim::Waiting(_)) = self.phase else { return };
-        let Some(value) = node.accepted().filter(|_| node.group() == Some(started)) else { return };
+
+        // The new vote starts from a value of that generation, which only its own nodes have.
+        if node.group() != Some(started) {
+            return;
+        }
+        let Some(value) = node.accepted() else { return };
+
+        // The first value lists the vote of a survivor. Any other node gets a new id, which counts
+        // only once the group has recorded it.
         if meeting == Meeting::Entered {
             self.enter_generation(started, first_voter(self.options.instance), value);
         } else if node.invited.contains(&self.options.address) && standing.readmit(started) {
@@ -102,20 +117,21 @@ impl NodeCore {
     /// Looks at a voter that does not answer. It may have left for a new generation, which the
     /// nodes that were named as lost learn in no other way if they still run.
     pub(super) fn look_for_absentee(&mut self, voter: VoterId) {
-        let Some(session) = &mut self.session else { return };
-        let due = session.absentee_looks.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
+        let Some(open) = &mut self.open_replica else { return };
+        let due = open.absentee_looks.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
         if *due <= self.now && !self.tasks.is_waiting(Task::Absentee) {
             *due = self.now.plus(ABSENTEE_PAUSE);
-            let addresses = session.quorum.addresses(voter).to_vec();
+            let addresses = open.quorum.addresses(voter).to_vec();
             self.describe_all(Task::Absentee, addresses);
         }
     }
 
+    /// Stops all work for the present generation, and saves `standing`.
     pub(super) fn stand_down(&mut self, standing: Standing) {
         // Some corruption shows only when the log is replayed, which a fence does not do.
         let known = self.corruption().map(Err);
 
-        self.end_session();
+        self.detach_replica();
         self.enter(Phase::BetweenGenerations(Interim::StandingDown(known)));
         self.standing = standing.clone();
         self.waiting = Some(self.interim_reason());
@@ -128,6 +144,8 @@ impl NodeCore {
         }
     }
 
+    /// Begins to look for the new generation. If the standing has changed since `saved`, the report
+    /// is out of date, and the job for the newer standing supplies another one.
     pub(super) fn on_stood_down(&mut self, saved: &Standing) {
         if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase
             && let Some(report) = last.take()
@@ -138,7 +156,7 @@ impl NodeCore {
         }
     }
 
-    /// Asks the others again and again, because [`Self::hear_of`] acts on their answers.
+    /// Repeats the survey. The answers are not used here, because [`Self::hear_of`] has seen each.
     pub(super) fn continue_interim(&mut self, answers: Option<Answers>) {
         if answers.is_none() {
             return self.survey(Task::Phase);
@@ -148,6 +166,7 @@ impl NodeCore {
         self.wait(on, reason);
     }
 
+    /// Replaces the vote with one of `generation`, which holds `value`.
     pub(super) fn enter_generation(
         &mut self,
         generation: ClusterId,
@@ -181,8 +200,8 @@ impl NodeCore {
         self.open(Attempt::Later);
     }
 
-    /// Returns what a forced recovery has to know of the replica; `None` while that is being found
-    /// out.
+    /// Returns the replica's report for a forced recovery; `None` if the node is empty, is still
+    /// reading its log, or is entering a generation.
     pub(super) fn replica_report(&self) -> Option<Result<ReplicaReport, String>> {
         let generation = self.group()?;
         let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
@@ -200,18 +219,14 @@ impl NodeCore {
     }
 
     fn corruption(&self) -> Option<Error> {
-        let is_unusable = matches!(&self.phase, Phase::Rebuilding(it) if it.is_unusable());
+        let is_unusable =
+            matches!(&self.phase, Phase::Rebuilding(rebuild) if rebuild.is_unusable());
         is_unusable.then(|| Error::new(ErrorKind::CorruptState, "its state is corrupt"))
     }
 
     const fn may_stand_down(&self) -> bool {
-        !matches!(
-            self.phase,
-            Phase::BetweenGenerations(Interim::Entering)
-                | Phase::Withdrawing(_)
-                | Phase::Failed(_)
-                | Phase::Closed
-        )
+        !self.phase.is_stopped()
+            && !matches!(self.phase, Phase::BetweenGenerations(Interim::Entering))
     }
 
     fn interim_reason(&self) -> Waiting {

@@ -1,8 +1,8 @@
-//! Whether a node keeps up with its group, as far as it can tell by itself.
+//! Detects that a node's state is stale: the node is cut off, lags, or cannot reach its primary.
 //!
 //! A replica knows only the commits that have reached it, so behind a slow link it would believe
-//! that it is up to date. The voters know better: the primary tells them its commit LSN, and they
-//! repeat it in every reply.
+//! that it is up to date. The node therefore also uses the commit LSN that the primary reports to
+//! the voters, and that they repeat in every reply.
 
 use std::time::Duration;
 
@@ -17,22 +17,28 @@ use super::timeouts::Timeouts;
 pub(super) struct Health {
     /// When the node last heard a primary, or served as one.
     heard_at: Micros,
-    /// The highest commit LSN that a voter has told.
-    told: DurableMark,
+    /// The highest commit LSN that a voter has reported.
+    reported: DurableMark,
     /// A commit LSN that the node has to apply, and since when it knows that.
     target: DurableMark,
     target_since: Micros,
     is_lagging: bool,
-    /// The epoch whose primary has answered none of this node's requests since that time.
-    unanswered: Option<(u64, Micros)>,
+    unanswered: Option<Unanswered>,
     staleness: Option<Staleness>,
+}
+
+/// The primary of an epoch has answered none of this node's requests for some time.
+#[derive(Clone, Copy, Debug)]
+struct Unanswered {
+    epoch: u64,
+    since: Micros,
 }
 
 impl Health {
     pub(super) const fn new(now: Micros) -> Self {
         Self {
             heard_at: now,
-            told: DurableMark::NONE,
+            reported: DurableMark::NONE,
             target: DurableMark::NONE,
             target_since: now,
             is_lagging: false,
@@ -41,16 +47,16 @@ impl Health {
         }
     }
 
-    pub(super) fn on_commit_told(&mut self, commit: DurableMark) {
-        self.told = self.told.max(commit);
+    pub(super) fn on_commit_reported(&mut self, commit: DurableMark) {
+        self.reported = self.reported.max(commit);
     }
 
     /// Takes note of a request to the vote of the primary of `epoch`. It takes the same way as
     /// forwarded writes and reads, and every node sends one each second.
     pub(super) fn on_primary_asked(&mut self, now: Micros, epoch: u64, is_answered: bool) {
-        self.unanswered.take_if(|(earlier, _)| is_answered || *earlier != epoch);
+        self.unanswered.take_if(|earlier| is_answered || earlier.epoch != epoch);
         if !is_answered {
-            self.unanswered.get_or_insert((epoch, now));
+            self.unanswered.get_or_insert(Unanswered { epoch, since: now });
         }
     }
 
@@ -61,6 +67,7 @@ impl Health {
             .as_ref()
             .is_some_and(|config| config.replica(options.instance).is_none());
 
+        // No primary streams to a witness, so requests from other processes are its sign of life.
         let heard_ago = if replica.is_serving {
             Some(Duration::ZERO)
         } else if is_witness {
@@ -72,9 +79,10 @@ impl Health {
             let micros = u64::try_from(heard_ago.as_micros()).unwrap_or(u64::MAX);
             self.heard_at = self.heard_at.max(Micros(now.0.saturating_sub(micros)));
         }
+
         self.measure_lag(now, replica, limit);
 
-        let is_unanswered = self.unanswered.is_some_and(|(epoch, since)| {
+        let is_unanswered = self.unanswered.is_some_and(|Unanswered { epoch, since }| {
             epoch == replica.epoch.number && now.since(since) > limit
         });
         self.staleness = if now.since(self.heard_at) > limit {
@@ -92,11 +100,13 @@ impl Health {
         self.staleness
     }
 
+    /// Checks that the node applies each sampled commit LSN within `limit`. A lag in bytes would
+    /// depend on the load.
     fn measure_lag(&mut self, now: Micros, replica: &ReplicaView, limit: Duration) {
         // An LSN of an earlier epoch says nothing about the progress of this one.
         let epoch = replica.epoch.number;
-        let told = if self.told.epoch == epoch { self.told.lsn } else { Lsn::ZERO };
-        let commit = told.max(replica.commit);
+        let reported = if self.reported.epoch == epoch { self.reported.lsn } else { Lsn::ZERO };
+        let commit = reported.max(replica.commit);
         if self.target.epoch != epoch {
             self.target = DurableMark { epoch, lsn: self.target.lsn.min(commit) };
         }

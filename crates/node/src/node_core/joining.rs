@@ -1,8 +1,12 @@
 //! The phases of a node whose replica is open: joining, member and removed.
 //!
-//! Until a majority has confirmed it, the node repeats one round. It surveys the others, asks them
-//! whom they reach at its own address, lets `formation` decide, and asks the primary to record it
-//! if that is needed.
+//! Until a majority has confirmed that it is a member, the node repeats this round:
+//!
+//! 1. It surveys the other nodes.
+//! 2. It asks the nodes of its group which process they reach at its own address.
+//! 3. It lets `formation` decide whether it may begin to ask the voters.
+//! 4. Its vote adopts any newer value that another vote holds.
+//! 5. It asks the primary to record it, if the group has not done so.
 
 use outrigger_replica::voters::{Acceptor, VoterList};
 
@@ -17,14 +21,13 @@ use super::{NodeCore, Phase};
 /// How far a round has come.
 #[derive(Default, Debug)]
 pub(super) enum Round {
+    /// The other nodes are asked to describe themselves.
     #[default]
     Surveying,
+    /// The nodes of this survey are asked whom they reach at this node's address.
     CheckingAddress(Survey),
-    CatchingUp {
-        others: Survey,
-        voters: VoterList,
-        membership: Membership,
-    },
+    /// The vote adopts newer values, before the node asks these voters.
+    CatchingUp { others: Survey, voters: VoterList, membership: Membership },
     /// The primary is asked to record this node.
     Rejoining,
     /// The primary is asked to look at this node, from which it learns that it was rolled back.
@@ -58,22 +61,22 @@ impl NodeCore {
         self.finish_round(round, Some(response));
     }
 
-    /// Follows the recorded value into another phase.
+    /// Changes the phase if the recorded value has gained or lost this node.
     pub(super) fn watch_membership(&mut self) {
-        let (Some(value), Some(vote), Some(session)) =
-            (&self.recorded, &self.vote, &mut self.session)
-        else {
-            return;
-        };
+        let Some(value) = &self.recorded else { return };
+        let Some(vote) = &self.vote else { return };
+        let Some(open) = &mut self.open_replica else { return };
 
         let instance = self.options.instance;
         let is_named =
             value.voters.addresses(vote.id()).is_some() || value.config.replica(instance).is_some();
-        let was_named = std::mem::replace(&mut session.is_named, is_named);
+        let was_named = std::mem::replace(&mut open.is_named, is_named);
         let is_complete = is_recorded(value, &self.options.address, instance, vote.id());
 
         match self.phase {
+            // A value may lack this node because it is old, so only a change proves a removal.
             Phase::Member if was_named && !is_named => self.begin_rounds(Phase::Removed),
+            // A primary may have failed after it recorded only the vote or only the replica.
             Phase::Member if !is_complete && !self.tasks.is_waiting(Task::Phase) => {
                 self.begin_rounds(Phase::Joining);
             }
@@ -97,10 +100,10 @@ impl NodeCore {
         }
 
         let members = others.iter().filter(|(_, node)| node.group() == group);
-        let witnesses = members.filter_map(|(address, node)| node.target(address));
+        let targets = members.filter_map(|(address, node)| node.target(address));
 
         let request = Request::DescribeAt { address: self.options.address.clone() };
-        self.ask(Task::Phase, witnesses, &request, self.timeouts.describe * 2);
+        self.ask(Task::Phase, targets, &request, self.timeouts.describe * 2);
         self.set_round(Round::CheckingAddress(others));
     }
 
@@ -152,6 +155,7 @@ impl NodeCore {
             Request::Change(MemberChange::Rejoin { address: self.options.address.clone() });
         self.set_round(round);
 
+        // A primary that has moved records its new address itself.
         if self.is_primary() {
             self.on_request(RequestId::OWN, request);
         } else {
@@ -180,12 +184,12 @@ impl NodeCore {
     }
 
     fn take_round(&mut self) -> Round {
-        self.session.as_mut().map(|session| std::mem::take(&mut session.round)).unwrap_or_default()
+        self.open_replica.as_mut().map(|open| std::mem::take(&mut open.round)).unwrap_or_default()
     }
 
     fn set_round(&mut self, round: Round) {
-        if let Some(session) = &mut self.session {
-            session.round = round;
+        if let Some(open) = &mut self.open_replica {
+            open.round = round;
         }
     }
 

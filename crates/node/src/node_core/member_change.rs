@@ -1,7 +1,8 @@
-//! A change of the members, which the primary carries out step by step.
+//! Adds, readmits or removes a member. The primary carries the change out step by step.
 //!
-//! `outrigger_replica::voters` decides each step from the recorded value. The primary looks at the
-//! node concerned before each one, and repeats the decision until nothing is left to change.
+//! `outrigger_replica::voters` decides each step from the recorded value. The primary asks a new
+//! node for its description before each step, and repeats the decision until nothing is left to
+//! change.
 
 use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_replica::Initiator;
@@ -23,11 +24,20 @@ use super::tasks::{Answers, RETRY_INTERVAL, Task};
 pub(super) struct Change {
     what: MemberChange,
     deadline: Micros,
+    /// Whether any step was proposed to the voters. A failure then leaves the change in doubt.
     is_proposed: bool,
-    /// For a removal: the voters that answered when it began.
-    answering: Option<Vec<VoterId>>,
-    /// For an admission: the node, while the primary looks at the address that it had before.
-    moved: Option<NodeIdentity>,
+    stage: Stage,
+}
+
+#[derive(Default, Debug)]
+enum Stage {
+    /// The primary asks for descriptions: of the node to admit, or of all nodes before a removal.
+    #[default]
+    Describing,
+    /// The node to admit has moved, and the primary asks who is at its old address.
+    CheckingOldAddress(NodeIdentity),
+    /// A node is being removed. These voters answered when the removal began.
+    Removing { answering: Vec<VoterId> },
 }
 
 impl Change {
@@ -47,8 +57,8 @@ impl Change {
 
 impl NodeCore {
     pub(super) fn begin_change(&mut self, id: RequestId, what: MemberChange) {
-        let deadline = self.now.plus(self.options.write_timeout);
-        let change = Change { what, deadline, is_proposed: false, answering: None, moved: None };
+        let deadline = self.request_deadline();
+        let change = Change { what, deadline, is_proposed: false, stage: Stage::Describing };
         self.requests.insert(id, Pending::Change(change));
         self.tasks.sleep_until(Task::Request(id), self.now);
     }
@@ -60,7 +70,7 @@ impl NodeCore {
     }
 
     pub(super) fn continue_change(&mut self, id: RequestId, answers: Option<Answers>) {
-        let value = self.recorded.clone().filter(|_| self.is_primary());
+        let value = if self.is_primary() { self.recorded.clone() } else { None };
         let Some(change) = self.change_mut(id) else { return };
         let Some(value) = value else {
             let response = change.interrupted("this node is not the primary".to_owned());
@@ -97,7 +107,7 @@ impl NodeCore {
         let found = answers.into_description();
         let setting = self.options.terms.pair_setting();
 
-        if let Some(node) = self.change_mut(id)?.moved.take() {
+        if let Stage::CheckingOldAddress(node) = std::mem::take(&mut self.change_mut(id)?.stage) {
             if found.is_some_and(|other| InstanceId(other.instance) == node.instance) {
                 let reason = "a node with the same files runs at another address";
                 return Some(MemberStep::Refuse(reason));
@@ -108,27 +118,19 @@ impl NodeCore {
         let Some(node) = found else {
             return Some(MemberStep::Wait("the node to be added does not answer the primary"));
         };
-        if self.group().zip(node.group()).is_some_and(|(own, its)| own.is_later_than(its)) {
-            // It may still work in its old generation, and learns of this one by a look at it.
-            let look = Request::DescribeAt { address: self.options.address.clone() };
-            self.ask(Task::Absentee, node.target(&address), &look, self.timeouts.describe * 2);
-            return Some(MemberStep::Wait("the node is still of an earlier generation"));
+        if let Some(step) = self.check_compatibility(value, &node, &address, added) {
+            return Some(step);
         }
-        if node.group.is_some() && node.group() != self.group() {
-            return Some(MemberStep::Refuse("the node belongs to another group"));
-        }
-        if added == Some(MemberKind::Replica)
-            && (node.waits_for_apply || self.options.waits_for_apply)
-            && is_third_replica(&value.config, &node)
-        {
-            return Some(MemberStep::Refuse(APPLIED_NEEDS_PAIR));
-        }
+
+        // The node's vote may prove that this primary has forgotten commits, and must not go on.
         if node.accepted().is_some_and(|other| is_rolled_back_first_node(value, &other)) {
             let reason = "the primary was rolled back, and has stopped serving";
             self.respond(id, Response::Refused(reason.to_owned()));
             self.fail(Failure::RolledBack { member: address });
             return None;
         }
+
+        // An empty node creates its vote when it sees that this primary invites it.
         let Some(voter) = node.voter() else {
             return Some(MemberStep::Wait(
                 "the node has not found this group; name a running member among its peers",
@@ -150,12 +152,40 @@ impl NodeCore {
         };
         match value.voters.addresses(voter).and_then(<[String]>::first) {
             Some(old) if *old != node.address => {
-                self.change_mut(id)?.moved = Some(node);
+                self.change_mut(id)?.stage = Stage::CheckingOldAddress(node);
                 self.describe_all(Task::Request(id), [old.clone()]);
                 None
             }
             _ => Some(admit_member(value, &node, added, setting)),
         }
+    }
+
+    /// Returns the step to take if the node at `address` does not fit into this group.
+    fn check_compatibility(
+        &mut self,
+        value: &RegisterValue,
+        node: &Description,
+        address: &str,
+        added: Option<MemberKind>,
+    ) -> Option<MemberStep> {
+        // The node may still work in its old generation, and learns of this one by looking here.
+        if self.group().zip(node.group()).is_some_and(|(own, other)| own.is_later_than(other)) {
+            let request = Request::DescribeAt { address: self.options.address.clone() };
+            self.ask(Task::Absentee, node.target(address), &request, self.timeouts.describe * 2);
+            return Some(MemberStep::Wait("the node is still of an earlier generation"));
+        }
+
+        if node.group.is_some() && node.group() != self.group() {
+            return Some(MemberStep::Refuse("the node belongs to another group"));
+        }
+
+        if added == Some(MemberKind::Replica)
+            && (node.waits_for_apply || self.options.waits_for_apply)
+            && is_third_replica(&value.config, node)
+        {
+            return Some(MemberStep::Refuse(APPLIED_NEEDS_PAIR));
+        }
+        None
     }
 
     /// Returns the next step of a removal; `None` while the primary asks for what it needs.
@@ -169,17 +199,20 @@ impl NodeCore {
         let own = self.vote.as_ref().map(|vote| vote.id());
         let setting = self.options.terms.pair_setting();
         let change = self.change_mut(id)?;
+
         if let Some(answers) = answers {
             let others = answers.into_survey();
             let voters = others.values().filter_map(Description::voter);
-            change.answering = Some(voters.chain(own).collect());
+            change.stage = Stage::Removing { answering: voters.chain(own).collect() };
         }
 
-        if let Some(answering) = &change.answering {
+        if let Stage::Removing { answering } = &change.stage {
             return Some(remove_member(value, address, setting, |voter| {
                 answering.contains(&voter)
             }));
         }
+
+        // The decision needs to know which voters answer, so that the group keeps a majority.
         if value.members().contains(address) {
             self.survey(Task::Request(id));
         } else {
@@ -214,6 +247,8 @@ impl NodeCore {
         let now = self.now;
         let Some(change) = self.change_mut(id) else { return };
         change.is_proposed |= is_proposal;
+
+        // A proposal may still be recorded after the deadline, so it cannot be reported as refused.
         if now < change.deadline {
             self.sleep(Task::Request(id), RETRY_INTERVAL);
         } else if change.is_proposed {

@@ -1,20 +1,32 @@
 //! The decisions of a node, as one step function without I/O, clock or random source.
 //!
-//! [`NodeCore`] owns everything that a node knows beside its replica and its vote: its phase, the
-//! client of the voters, the requests that it works on, and its status. The control task of a
-//! `Node` and the simulator are its only callers, so the simulator runs what ships.
+//! [`NodeCore`] owns all the state of a node except its replica and its *vote*, which is its Paxos
+//! acceptor for the group's configuration. Its only callers are the control task of a `Node` and
+//! the simulator, so the simulator tests the production code.
 //!
-//! Writes and reads do not pass through it. They go to the replica, or to the primary that the
-//! [`Outlook`] names.
+//! Writes and reads do not pass through the core. They go to the replica, or to the primary in the
+//! node's [`Outlook`].
+//!
+//! A node is always in one of these phases:
 //!
 //! ```text
 //! Bootstrap -> Opening -> Joining <-> Member -> Removed -> Joining
-//!              ^   |        |          |
-//!              |   v        v          v
-//!              `-- Rebuilding <--------'          any phase -> Failed, Closed
+//!               ^   |        |          |
+//!               |   v        v          v
+//!               `-- Rebuilding <--------'          any phase -> Failed, Closed
 //!
 //! any phase -> BetweenGenerations -> Opening
 //! ```
+//!
+//! | topic | modules |
+//! |---|---|
+//! | getting a vote | `bootstrap` decides, `entry` acts |
+//! | becoming a member | `formation` decides, `joining` acts; `moves` |
+//! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding` |
+//! | requests | `requests`, `member_change`, `switchover` |
+//! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
+//! | reporting | `status`, `readiness`, `health`, `conditions`, `failure`, `description` |
+//! | plumbing | `event`, `tasks`, `timeouts` |
 
 mod bootstrap;
 #[cfg(test)]
@@ -32,10 +44,10 @@ mod health;
 mod joining;
 mod member_change;
 mod moves;
+mod open_replica;
 mod readiness;
 mod rebuilding;
 mod requests;
-mod session;
 mod state_mismatch;
 mod status;
 mod store_watch;
@@ -57,9 +69,9 @@ use self::entry::Entry;
 use self::forced_recovery::RecoveryAttempt;
 use self::generations::Interim;
 use self::moves::Moves;
+use self::open_replica::OpenReplica;
 use self::rebuilding::{FailedFetch, Rebuild};
 use self::requests::Pending;
-use self::session::Session;
 use self::switchover::Departure;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
@@ -76,13 +88,13 @@ pub use self::event::{
 pub use self::failure::Failure;
 pub use self::forced_recovery::{ForceRequest, NewGeneration};
 pub use self::generations::standing_at_start;
+pub use self::open_replica::set_group_times;
 pub use self::readiness::Readiness;
-pub use self::session::set_group_times;
 pub use self::status::{NodeRole, NodeStatus, Outlook};
 pub use self::tasks::QuestionId;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
-/// What a node is told at its start.
+/// The settings and the identity with which a node starts.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
     pub address: String,
@@ -129,7 +141,7 @@ pub struct NodeCore {
     recorded: Option<RegisterValue>,
     moves: Moves,
     /// Exists while the replica is open.
-    session: Option<Session>,
+    open_replica: Option<OpenReplica>,
     /// What the replica showed at the beginning of this step.
     seen: Option<ReplicaView>,
     tasks: Tasks,
@@ -165,13 +177,21 @@ enum Phase {
     Removed,
     /// The node is fenced for a new generation, or was left out of one.
     BetweenGenerations(Interim),
-    /// The node has failed, but does not say so before its vote is out of use. A program that exits
-    /// on the news would otherwise vote again after its restart.
+    /// The node has failed, but does not report it before its vote is out of use. A program that
+    /// exits on the news would otherwise vote again after its restart.
     Withdrawing(Failure),
     Failed(Failure),
     Closed,
 }
 
+impl Phase {
+    /// Returns whether the node has failed or was shut down. It never works again then.
+    const fn is_stopped(&self) -> bool {
+        matches!(self, Self::Withdrawing(_) | Self::Failed(_) | Self::Closed)
+    }
+}
+
+/// Which attempt to open the replica this is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Attempt {
     /// An error is most likely one of the configuration, and fails the node.
@@ -210,7 +230,7 @@ impl NodeCore {
             standing: standing.clone(),
             recorded: None,
             moves: Moves::default(),
-            session: None,
+            open_replica: None,
             seen: None,
             tasks,
             pause: PollPause::default(),
@@ -263,7 +283,7 @@ impl NodeCore {
     /// Returns when the next [`Input::Tick`] is due.
     #[must_use]
     pub fn deadline(&self) -> Option<Micros> {
-        let voters = self.session.as_ref().and_then(|session| session.quorum.deadline());
+        let voters = self.open_replica.as_ref().and_then(|open| open.quorum.deadline());
         [self.tasks.deadline(), voters, self.next_look()].into_iter().flatten().min()
     }
 
@@ -276,14 +296,19 @@ impl NodeCore {
     /// Panics if the parts of the state contradict each other.
     pub fn check_invariants(&self) {
         let is_open = matches!(self.phase, Phase::Joining | Phase::Member | Phase::Removed);
-        assert_eq!(self.session.is_some(), is_open, "a session exists in {:?}", self.phase);
+        assert_eq!(
+            self.open_replica.is_some(),
+            is_open,
+            "the replica does not fit {:?}",
+            self.phase
+        );
         assert!(self.vote.is_some() || !is_open, "a replica is open without a vote");
         assert!(is_open || self.status.role == NodeRole::Starting, "a role without a replica");
         assert!(self.standing.is_active() || !is_open, "a replica is open between generations");
         assert!(is_open || self.departure.is_none(), "a switchover without a replica");
 
-        if let Some(session) = &self.session {
-            session.quorum.check_invariants();
+        if let Some(open) = &self.open_replica {
+            open.quorum.check_invariants();
         }
     }
 
@@ -301,7 +326,8 @@ impl NodeCore {
             Input::VoteChanged(vote) => self.on_vote_changed(*vote),
             Input::VoteCaughtUp => self.on_vote_caught_up(),
             Input::VoteFailed(error) => {
-                // The group would look healthy, although it cannot survive the loss of another node.
+                // The group would look healthy, although it cannot survive the loss of another
+                // node.
                 if self.options.rules.enforces(Rule::S8FailedVote) {
                     self.fail(Failure::Vote(error));
                 }
@@ -390,23 +416,27 @@ impl NodeCore {
     /// Its replica closes, so that another node takes over. Unless the failure discredits them, its
     /// vote and its port stay, for the group's majority and for administrators.
     fn fail(&mut self, failure: Failure) {
-        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+        if self.phase.is_stopped() {
             return;
         }
 
         self.end_forced_recovery(Response::InDoubt(failure.to_string()));
+
+        // A copied vote could complete a second majority, and a rolled-back one has forgotten its
+        // promises. So both must stop answering.
         let (job, phase) = match failure {
             Failure::Copied => (FileJob::Withdraw, Phase::Withdrawing(failure)),
             Failure::RolledBack { .. } => (FileJob::DiscardVote, Phase::Withdrawing(failure)),
             _ => (FileJob::CloseReplica { outvoted_at: None }, Phase::Failed(failure)),
         };
-        self.end_session();
+
+        self.detach_replica();
         self.enter(phase);
         self.waiting = None;
         self.actions.push(Action::Files(job));
     }
 
-    /// Says what the phase waits for, and lets it ask again after a pause.
+    /// Reports what the phase waits for, and lets it ask again after a pause.
     fn wait(&mut self, on: WaitingFor, reason: String) {
         let waiting = Some(Waiting { on, reason });
         if self.waiting != waiting {

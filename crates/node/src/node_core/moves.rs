@@ -2,7 +2,7 @@
 //!
 //! Only a primary records an address, and its election may need the very vote that has moved. So a
 //! node also asks a vote where it has last seen it. Two processes with one vote could each complete
-//! a majority, so this needs an administrator's word that the node has left its recorded address.
+//! a majority, so an administrator must have declared that the node has left its recorded address.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ struct Move {
 }
 
 impl Moves {
-    /// Remembers where a node is, if it belongs to `group` and says that it has moved.
+    /// Remembers where a node is, if it belongs to `group` and reports that it has moved.
     pub(super) fn note(&mut self, group: Option<ClusterId>, node: &Description) {
         if let (Some(voter), Some(from)) = (node.voter(), node.previous_address.clone())
             && node.group() == group

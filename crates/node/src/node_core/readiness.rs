@@ -1,4 +1,4 @@
-//! Whether a node does its full part in its group, so that another one may be stopped.
+//! Readiness: whether the group can rely on a node, so that another node may be stopped.
 //!
 //! The absence of trouble proves nothing, because a node that has just started has noticed none
 //! yet. So a node is ready only on evidence that it has gathered since it opened its replica.
@@ -8,6 +8,7 @@ use std::fmt::{self, Display, Formatter};
 use outrigger_net::ReplicaKind;
 use outrigger_replica::voters::RegisterValue;
 use outrigger_replica::{Fitness, Role, StoreFault};
+use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::conditions::StateMismatch;
@@ -80,14 +81,16 @@ impl NodeCore {
     /// A read returns a recorded configuration, but not its voters. The node's own vote has those,
     /// if it holds the same version. Later changes of other voters do not undo the result.
     pub(super) fn watch_vote(&mut self) {
-        let (Some(session), Some(vote)) = (&mut self.session, &self.vote) else { return };
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(vote) = &self.vote else { return };
+
         let RegisterValue { config, voters } = vote.accepted();
 
         if voters.iter().all(|(voter, _)| voter != vote.id()) {
-            session.does_vote_count = false;
+            open.does_vote_count = false;
         } else if !voters.is_changing() {
-            session.does_vote_count |=
-                self.recorded.as_ref().is_some_and(|it| it.config == *config);
+            open.does_vote_count |=
+                self.recorded.as_ref().is_some_and(|recorded| recorded.config == *config);
         }
     }
 
@@ -96,7 +99,7 @@ impl NodeCore {
         let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
         let is_corrupt = status.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
 
-        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+        if self.phase.is_stopped() {
             Readiness::Stopped
         } else if status.waiting.is_some() {
             Readiness::Waiting
@@ -114,36 +117,36 @@ impl NodeCore {
     }
 
     fn has_joined(&self) -> bool {
-        let (Phase::Member, Some(session), Some(vote), Some(value)) =
-            (&self.phase, &self.session, &self.vote, &self.recorded)
-        else {
-            return false;
-        };
+        let Phase::Member = &self.phase else { return false };
+        let Some(open) = &self.open_replica else { return false };
+        let Some(vote) = &self.vote else { return false };
+        let Some(value) = &self.recorded else { return false };
 
         let me = self.options.instance;
         let is_learner = value.config.kind(me).is_some_and(ReplicaKind::is_learner);
         is_recorded(value, &self.options.address, me, vote.id())
-            && (session.does_vote_count || is_learner)
+            && (open.does_vote_count || is_learner)
             && !self.must_announce()
     }
 
     fn replica_readiness(&self) -> Readiness {
-        let (Some(replica), Some(recorded), Some(newest)) =
-            (self.replica(), &self.recorded, self.newest_value())
-        else {
-            return Readiness::Joining;
-        };
+        let Some(replica) = self.replica() else { return Readiness::Joining };
+        let Some(recorded) = &self.recorded else { return Readiness::Joining };
+        let Some(newest) = self.newest_value() else { return Readiness::Joining };
 
+        // The primary that this replica follows, or is, is being replaced.
         if replica.epoch.number < newest.config.epoch.number {
             return Readiness::NoPrimary;
         }
+
         if replica.role == Role::Primary {
             let can_commit =
                 replica.is_serving && matches!(replica.position.fitness, Fitness::Working(_));
             return if can_commit { Readiness::Ready } else { Readiness::NoPrimary };
         }
 
-        // After this silence the primary closes the stream, and a pair may go on without its mirror.
+        // After this silence the primary closes the stream, and a pair may go on without its
+        // mirror.
         let max_silence = self.timeouts.stream_silence;
         if replica.primary_heard_ago.is_none_or(|silence| silence > max_silence) {
             return Readiness::NoPrimary;
@@ -151,14 +154,21 @@ impl NodeCore {
 
         // An entry into the set counts when it is recorded, and an exit as soon as it is proposed.
         let me = self.options.instance;
-        let has_place = |value: &RegisterValue| {
-            value.config.kind(me) == Some(ReplicaKind::ReadReplica)
-                || (value.config.is_member(me) && !replica.position.is_lost)
-        };
-        if replica.has_caught_up && has_place(recorded) && has_place(newest) {
+        let is_lost = replica.position.is_lost;
+        if replica.has_caught_up
+            && has_place(recorded, me, is_lost)
+            && has_place(newest, me, is_lost)
+        {
             Readiness::Ready
         } else {
             Readiness::CatchingUp
         }
     }
+}
+
+/// Returns whether a replica has reached its final place in `value`: as a read replica, or as an
+/// intact member.
+fn has_place(value: &RegisterValue, instance: InstanceId, is_lost: bool) -> bool {
+    value.config.kind(instance) == Some(ReplicaKind::ReadReplica)
+        || (value.config.is_member(instance) && !is_lost)
 }

@@ -1,13 +1,15 @@
-//! The one way in which a node heals: it closes its replica, and fetches the state of a primary.
+//! The rebuild of a replica: the node closes it, and fetches the state of a primary.
 //!
-//! That serves a replica which lacks log that nobody has any more, a missing or corrupt snapshot, a
-//! corrupt log, and a state that differs from a majority's. Meanwhile the node votes and forwards
-//! writes, but it neither answers reads nor becomes primary. Its files stay as they are until a
-//! primary has supplied the replacement, and its vote is never touched.
+//! This is the remedy for a replica that needs log which has been recycled, for a missing or
+//! corrupt snapshot, for a corrupt log, and for a state that differs from the majority's. During a
+//! rebuild the node votes and forwards writes, but neither answers reads nor becomes primary. Its
+//! files stay as they are until a primary has supplied the replacement, and its vote is never
+//! touched.
 //!
-//! A closed replica answers no election, and the next primary may need its answer. So a fetch
-//! belongs to the epoch of its source. When the node's vote accepts a later one, the fetch is
-//! cancelled, the old replica opens if it can, and the next fetch resumes without a pause.
+//! A closed replica cannot answer in an election, and the next primary may need that answer. So a
+//! fetch lasts only as long as the epoch of its source. When the node's vote accepts a later epoch,
+//! the fetch is cancelled, the old replica opens if it can, and the next fetch resumes without a
+//! pause.
 //!
 //! A replica with commits that the primary lacks is not rebuilt, because it may be their last copy.
 
@@ -66,8 +68,13 @@ pub(super) enum Cause {
 }
 
 impl Rebuild {
+    /// Returns whether the old files must not be chosen in a forced recovery.
     pub(super) const fn is_unusable(&self) -> bool {
         matches!(self.cause, Cause::Damaged(_) | Cause::Outvoted(_))
+    }
+
+    fn has_corrupt_log(&self) -> bool {
+        matches!(&self.cause, Cause::Damaged(error) if error.kind() == ErrorKind::CorruptLog)
     }
 
     pub(super) const fn state_mismatch(&self) -> Option<StateMismatch> {
@@ -86,7 +93,7 @@ impl Display for Source {
 
 impl NodeCore {
     pub(super) fn on_opened(&mut self, attempt: Attempt, result: Result<(), Error>) {
-        let Err(error) = result else { return self.begin_session() };
+        let Err(error) = result else { return self.attach_replica() };
 
         if error.is_corruption() {
             self.heal(error);
@@ -102,7 +109,7 @@ impl NodeCore {
     }
 
     pub(super) fn on_replica_failed(&mut self, cause: FailureCause, text: String) {
-        if self.session.is_none() {
+        if self.open_replica.is_none() {
             return;
         }
 
@@ -123,7 +130,8 @@ impl NodeCore {
         let Some(need) = &replica.rebuild_need else { return };
 
         // A replica learns no configuration until its node has joined, which waits for silent
-        // peers. Commits may be waiting for this rebuild, so the vote suffices if nothing is at risk.
+        // peers. Commits may be waiting for this rebuild, so the vote suffices if nothing is at
+        // risk.
         let config = match (&replica.config, self.newest_value()) {
             (Some(config), _) => config,
             (None, Some(value)) if need.risk == RebuildRisk::None => &value.config,
@@ -131,6 +139,7 @@ impl NodeCore {
         };
         let Some(primary) = config.replica(config.primary) else { return };
 
+        // Only the newest primary may demand a rebuild, because an earlier one may lack commits.
         let is_due = need.epoch == config.epoch && config.may_rebuild(self.options.instance);
         if !is_due || need.epoch.number < self.newest_epoch() || self.now < self.next_rebuild {
             return;
@@ -151,7 +160,7 @@ impl NodeCore {
             _ => None,
         };
 
-        self.end_session();
+        self.detach_replica();
         self.enter(Phase::Rebuilding(Rebuild { cause, source, is_fetching: false }));
         self.show_rebuild();
         if let Some(waiting) = &mut self.waiting {
@@ -160,6 +169,7 @@ impl NodeCore {
         self.actions.push(Action::Files(FileJob::CloseReplica { outvoted_at }));
     }
 
+    /// Continues when the replica has closed: fetches the state, or first looks for a primary.
     pub(super) fn on_closed(&mut self) {
         let Phase::Rebuilding(rebuild) = &self.phase else { return };
         if rebuild.source.is_some() {
@@ -176,7 +186,7 @@ impl NodeCore {
         let Phase::Rebuilding(rebuild) = &self.phase else { return };
         let Some(answers) = answers else { return self.survey(Task::Phase) };
 
-        let has_corrupt_log = matches!(&rebuild.cause, Cause::Damaged(error) if error.kind() == ErrorKind::CorruptLog);
+        let has_corrupt_log = rebuild.has_corrupt_log();
         match self.source_in(answers.into_survey()) {
             Some(source) => {
                 self.set_source(Some(source));
@@ -201,6 +211,7 @@ impl NodeCore {
             return self.open(Attempt::Later);
         };
 
+        // The same primary would probably fail again at once, but its successor need not.
         match rebuild.source.take() {
             Some(source) if source.epoch >= self.newest_epoch() => {
                 self.failed_fetch = Some(FailedFetch { source, error });
@@ -229,10 +240,11 @@ impl NodeCore {
         }
     }
 
-    /// Forgets a failed fetch if no other will follow, as when the next primary has retained the log
-    /// that this replica lacks.
+    /// Forgets a failed fetch if no other will follow, as when the next primary has retained the
+    /// log that this replica lacks.
     pub(super) fn forget_needless_fetch(&mut self) {
-        let has_state = self.replica().is_some_and(|it| it.has_caught_up || it.is_serving);
+        let has_state =
+            self.replica().is_some_and(|replica| replica.has_caught_up || replica.is_serving);
         if has_state || self.status.role == NodeRole::Witness {
             self.failed_fetch = None;
         }
@@ -261,6 +273,7 @@ impl NodeCore {
         self.newest_value().map_or(0, |value| value.config.epoch.number)
     }
 
+    /// Continues after the attempt to bring the replica into the vote's generation.
     pub(super) fn on_admitted(&mut self, result: Result<(), Error>) {
         let Phase::Rebuilding(rebuild) = &mut self.phase else { return };
         match result {
@@ -268,6 +281,7 @@ impl NodeCore {
                 let primary = rebuild.source.as_ref().map(Source::to_string).unwrap_or_default();
                 self.fail(Failure::HasOnlyCopy { primary, reason: error.cause().to_owned() });
             }
+            // Another attempt would fail in the same way, so the files are replaced instead.
             Err(error) if !matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::System) => {
                 rebuild.cause = Cause::Damaged(error);
                 self.fetch();
@@ -292,6 +306,7 @@ impl NodeCore {
         self.set_source(None);
         self.show_rebuild();
 
+        // A replica that is only behind opens again meanwhile, so that it can answer in elections.
         if matches!(self.phase, Phase::Rebuilding(Rebuild { cause: Cause::Behind(_), .. })) {
             self.open(Attempt::Later);
         } else {
@@ -306,7 +321,9 @@ impl NodeCore {
         let sources = primaries.filter_map(|(address, node)| {
             Some(Source { addresses: vec![address], epoch: node.accepted()?.config.epoch.number })
         });
-        sources.max_by_key(|source| source.epoch).filter(|it| it.epoch >= self.newest_epoch())
+        sources
+            .max_by_key(|source| source.epoch)
+            .filter(|source| source.epoch >= self.newest_epoch())
     }
 
     fn fetch(&mut self) {
@@ -316,6 +333,8 @@ impl NodeCore {
         else {
             return;
         };
+
+        // The source may have been deposed while the replica was closing.
         if source.epoch < newest_epoch {
             return self.retry_rebuild(Duration::ZERO);
         }
@@ -344,6 +363,7 @@ impl NodeCore {
         }
     }
 
+    /// Reports the cause and the source of the rebuild in the status.
     fn show_rebuild(&mut self) {
         let Phase::Rebuilding(Rebuild { cause, source, .. }) = &self.phase else { return };
         let activity = match source {

@@ -10,6 +10,7 @@ use super::switchover::{Succession, Urgency};
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 use super::{NodeCore, Phase};
 
+/// A request that has no response yet.
 #[derive(Debug)]
 pub(super) enum Pending {
     DescribeAt { address: String },
@@ -19,6 +20,12 @@ pub(super) enum Pending {
     ForcePrimary,
     Leave,
     Close,
+}
+
+impl Pending {
+    const fn needs_replica(&self) -> bool {
+        matches!(self, Self::Change(_) | Self::TakeOver(_))
+    }
 }
 
 impl NodeCore {
@@ -50,13 +57,13 @@ impl NodeCore {
             Request::Close => {
                 self.requests.insert(id, Pending::Close);
                 self.end_forced_recovery(Response::InDoubt("this node was shut down".to_owned()));
-                self.end_session();
+                self.detach_replica();
                 self.enter(Phase::Closed);
                 self.actions.push(Action::Files(FileJob::Shut(id)));
             }
         }
 
-        if self.session.is_none() {
+        if self.open_replica.is_none() {
             self.end_replica_requests();
         }
     }
@@ -91,6 +98,7 @@ impl NodeCore {
         }
     }
 
+    /// Answers a request, unless it was answered or abandoned before.
     pub(super) fn respond(&mut self, id: RequestId, response: Response) {
         if !self.requests.contains_key(&id) {
             return;
@@ -111,14 +119,11 @@ impl NodeCore {
 
     /// Ends the requests that need an open replica.
     pub(super) fn end_replica_requests(&mut self) {
-        let needs_replica =
-            |request: &Pending| matches!(request, Pending::Change(_) | Pending::TakeOver(_));
-
-        for id in self.request_ids(needs_replica) {
+        for id in self.request_ids(Pending::needs_replica) {
             let reason = "it has no open replica".to_owned();
             let response = match self.requests.get(&id) {
                 Some(Pending::Change(change)) => change.interrupted(reason),
-                Some(Pending::TakeOver(succession)) if succession.is_requested => {
+                Some(Pending::TakeOver(succession)) if succession.is_requested() => {
                     Response::InDoubt(reason)
                 }
                 _ => Response::Unavailable(reason),
@@ -148,7 +153,9 @@ impl NodeCore {
         }
     }
 
+    /// Answers `init` if the bootstrap has succeeded, cannot succeed, or has timed out.
     fn poll_init(&mut self, id: RequestId) {
+        // `init` is idempotent, so it succeeds on a node whose group has started before.
         let has_started = self.vote.as_ref().is_some_and(|vote| vote.promised().number > 0);
         if has_started || matches!(self.phase, Phase::Member) {
             return self.respond(id, Response::Done);
@@ -161,10 +168,11 @@ impl NodeCore {
             _ => None,
         };
         if let Some(reason) = obstacle {
-            return self
-                .respond(id, Response::Refused(format!("no group was bootstrapped: {reason}")));
+            let reason = format!("no group was bootstrapped: {reason}");
+            return self.respond(id, Response::Refused(reason));
         }
 
+        // A restore may take hours, which must not count against the request.
         let awaits_restore = self.awaits_restore();
         let Some(Pending::Init { deadline }) = self.requests.get_mut(&id) else { return };
         if awaits_restore {
@@ -176,7 +184,8 @@ impl NodeCore {
             return self.tasks.sleep_until(Task::Request(id), next_poll);
         }
 
-        let reason = self.waiting.as_ref().map_or("the nodes are still starting", |it| &it.reason);
+        let reason =
+            self.waiting.as_ref().map_or("the nodes are still starting", |waiting| &waiting.reason);
         self.respond(id, Response::InDoubt(format!("the bootstrap has not finished: {reason}")));
     }
 }

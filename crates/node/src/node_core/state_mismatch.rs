@@ -1,16 +1,16 @@
-//! The verdict on a comparison of the replicas' states.
+//! Decides which replica is wrong when the fingerprints of the states differ.
 //!
 //! The primary's state is no more likely to be right than any other. So after each comparison every
 //! node asks the others for their hashes, and the majority of the replicas decides. A node that is
 //! outvoted is rebuilt, even if it is the primary. Without a majority nothing is decided, and the
-//! mirrors that differ from the primary only report that.
+//! mirrors that differ from the primary only report the state mismatch.
 //!
-//! Only hashes of the node's own build count, because another build may hash a correct state
-//! differently. The majority is still one of all replicas, so that an upgrade does not let a few
-//! nodes decide.
+//! Only hashes from the node's own build of the program count, because another build may hash a
+//! correct state differently. A verdict still needs a majority of all replicas, so that an upgrade
+//! does not let a few nodes decide.
 //!
-//! A node whose new state is outvoted too only reports that as well. Its `apply` is at fault, so
-//! each further rebuild would just set another copy aside.
+//! A node that is outvoted again after its rebuild only reports the mismatch. Its `apply` is at
+//! fault, so another rebuild would not help.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use outrigger_wal::InstanceId;
 
 use super::NodeCore;
 use super::conditions::{NotCompared, StateMismatch};
-use super::description::{StateHash, Survey};
+use super::description::{StateHash, Survey, find_instance};
 use super::event::{Action, FileJob};
 use super::rebuilding::Cause;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -41,37 +41,47 @@ pub(super) struct Judgement {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
-    /// Replicas that have not told their hash could still make a majority.
+    /// Replicas that have not reported their hash could still make a majority.
     Open,
     NoMajority,
+    /// A majority has the state of this node.
     Upheld,
+    /// A majority agrees on another state.
     Outvoted,
 }
 
+impl Judgement {
+    const fn new(own: StateHash) -> Self {
+        Self {
+            own,
+            verdict: Verdict::Open,
+            other_builds: Vec::new(),
+            pause: RETRY_INTERVAL,
+            is_store_told: false,
+        }
+    }
+}
+
 impl NodeCore {
+    /// Asks the other nodes for their hashes whenever the replica has computed a new one.
     pub(super) fn watch_comparison(&mut self) {
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
         let Some(own) = replica.state_hash else { return };
 
-        match &mut session.judgement {
+        match &mut open.judgement {
             Some(judgement) if judgement.own == own => {
-                let is_wronged = judgement.verdict == Verdict::Upheld
+                // The state was marked for differing from the primary's, but a majority shares it.
+                let is_wrongly_marked = judgement.verdict == Verdict::Upheld
                     && replica.differs_at.is_some_and(|at| at <= own.at);
-                if is_wronged && !judgement.is_store_told {
+                if is_wrongly_marked && !judgement.is_store_told {
                     judgement.is_store_told = true;
                     self.actions.push(Action::Files(FileJob::UpholdState { at: own.at }));
                 }
             }
             judgement => {
-                let verdict = Verdict::Open;
-                let pause = RETRY_INTERVAL;
-                *judgement = Some(Judgement {
-                    own,
-                    verdict,
-                    other_builds: Vec::new(),
-                    pause,
-                    is_store_told: false,
-                });
+                *judgement = Some(Judgement::new(own));
                 self.survey(Task::Comparison);
             }
         }
@@ -85,21 +95,25 @@ impl NodeCore {
         nodes.retain(|_, node| node.group() == self.group());
 
         let config = self.known_config();
-        let Some(judgement) = self.session.as_mut().and_then(|it| it.judgement.as_mut()) else {
+        let Some(judgement) = self.open_replica.as_mut().and_then(|open| open.judgement.as_mut())
+        else {
             return;
         };
         let own = judgement.own;
-        judgement.verdict = config.as_ref().map_or(Verdict::Open, |it| judge(it, own, &nodes));
+        judgement.verdict =
+            config.as_ref().map_or(Verdict::Open, |config| judge(config, own, &nodes));
         judgement.other_builds = other_builds(own, &nodes);
 
         let me = self.options.instance;
         let has_successor = config.is_some_and(|config| can_elect_without(&config, me, &nodes));
         match judgement.verdict {
+            // The last rebuild has not helped, so another one would not either.
             Verdict::Outvoted if self.was_outvoted => {}
             Verdict::Outvoted if has_successor => {
                 self.was_outvoted = true;
                 self.begin_rebuild(Cause::Outvoted(own.at), None);
             }
+            // More hashes may arrive, or the other members may become able to elect a primary.
             Verdict::Open | Verdict::Outvoted => {
                 let pause = judgement.pause;
                 judgement.pause = (pause * 2).min(LONGEST_PAUSE);
@@ -115,7 +129,7 @@ impl NodeCore {
 
     pub(super) fn not_compared(&self) -> Option<NotCompared> {
         let Judgement { own, verdict, other_builds, .. } =
-            self.session.as_ref()?.judgement.as_ref()?;
+            self.open_replica.as_ref()?.judgement.as_ref()?;
         if other_builds.is_empty() || matches!(verdict, Verdict::Upheld | Verdict::Outvoted) {
             return None;
         }
@@ -125,7 +139,7 @@ impl NodeCore {
     /// Returns how the state of the open replica differs from that of others.
     pub(super) fn state_mismatch(&self) -> Option<StateMismatch> {
         let differs_at = self.replica()?.differs_at;
-        match &self.session.as_ref()?.judgement {
+        match &self.open_replica.as_ref()?.judgement {
             Some(Judgement { own, verdict: Verdict::Outvoted, .. }) => {
                 Some(StateMismatch::FromMajority { at: own.at })
             }
@@ -140,36 +154,34 @@ impl NodeCore {
 /// Returns whether the other members can elect a primary. If they cannot, a replica has to go on
 /// with its wrong state, because nobody could supply another one.
 fn can_elect_without(config: &ShardConfig, me: InstanceId, nodes: &Survey) -> bool {
-    let is_intact = |member: &InstanceId| {
-        nodes.values().any(|node| node.instance == member.0 && node.is_intact)
-    };
-    let others = config.members().filter(|member| *member != me);
-    others.filter(is_intact).count() >= config.election_quorum()
+    let intact_others = config.members().filter(|member| {
+        *member != me && nodes.values().any(|node| node.instance == member.0 && node.is_intact)
+    });
+    intact_others.count() >= config.election_quorum()
 }
 
 fn other_builds(own: StateHash, nodes: &Survey) -> Vec<String> {
     let others =
-        nodes.values().filter(|node| node.state_hash.is_some_and(|it| it.build != own.build));
+        nodes.values().filter(|node| node.state_hash.is_some_and(|hash| hash.build != own.build));
     others.map(|node| node.address.clone()).collect()
 }
 
 /// Compares a hash with those of the replicas that are no learners.
 fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
-    let hash_of = |instance: InstanceId| {
-        nodes.values().find(|node| node.instance == instance.0).and_then(|node| node.state_hash)
-    };
     let replicas = config.replicas.iter().filter(|replica| !replica.kind.is_learner());
-    let mut hashes: Vec<_> = replicas.map(|replica| hash_of(replica.instance)).collect();
+    let mut hashes: Vec<_> =
+        replicas.map(|replica| find_instance(nodes, replica.instance)?.state_hash).collect();
 
     // One replica alone is no evidence against a learner.
     let majority = (hashes.len() / 2 + 1).max(2);
-    hashes.retain(|hash| hash.is_none_or(|it| it.build == own.build));
+    hashes.retain(|hash| hash.is_none_or(|hash| hash.build == own.build));
 
-    let votes_for = |hash: &StateHash| hashes.iter().flatten().filter(|it| *it == hash).count();
     let comparable = hashes.iter().flatten().filter(|hash| hash.at == own.at);
-    let best = comparable.max_by_key(|hash| votes_for(hash));
-    let best_votes = best.map_or(0, votes_for);
-    let undecided = hashes.iter().filter(|hash| hash.is_none_or(|it| it.at < own.at)).count();
+    let best = comparable.max_by_key(|hash| votes_for(hash, &hashes));
+    let best_votes = best.map_or(0, |hash| votes_for(hash, &hashes));
+
+    // A replica that has not reached this comparison yet may still agree with the best hash.
+    let undecided = hashes.iter().filter(|hash| hash.is_none_or(|hash| hash.at < own.at)).count();
 
     if best_votes >= majority {
         if best == Some(&own) { Verdict::Upheld } else { Verdict::Outvoted }
@@ -178,6 +190,10 @@ fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
     } else {
         Verdict::NoMajority
     }
+}
+
+fn votes_for(hash: &StateHash, hashes: &[Option<StateHash>]) -> usize {
+    hashes.iter().flatten().filter(|other| *other == hash).count()
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! What a node shows: its status to the embedder, and its outlook to its own writes and reads.
+//! The state that a node publishes after each step.
+//!
+//! [`NodeStatus`] is for the embedder. [`Outlook`] is the routing state that reads and writes use,
+//! so that they need not pass through the core.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +42,7 @@ pub struct NodeStatus {
     pub waiting: Option<Waiting>,
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
-    /// The address at which the primary serves clients, if it has told one
+    /// The primary's client address, if it has one
     /// ([`NodeConfig::client_address`](crate::NodeConfig::client_address)). It is this node's own
     /// only while its role is [`NodeRole::Primary`].
     pub primary_client_address: Option<String>,
@@ -110,7 +113,7 @@ pub struct Outlook {
     pub newest_value: Option<RegisterValue>,
     /// Whether the node is one of the group's replicas.
     pub holds_data: bool,
-    /// Whether the core has an open replica. One that it has given up may take a moment to close.
+    /// Whether the core has an open replica. This turns false before the replica has closed.
     pub is_open: bool,
     pub is_removed: bool,
 }
@@ -133,29 +136,35 @@ impl NodeCore {
             config: self.known_config(),
             newest_value: self.newest_value().cloned(),
             holds_data: self.holds_data(),
-            is_open: self.session.is_some(),
+            is_open: self.open_replica.is_some(),
             is_removed: matches!(self.phase, Phase::Removed),
         }
     }
 
     pub(super) fn update_status(&mut self) {
-        // A node that starts shows no configuration from its vote, because that may be very old.
-        let is_starting = matches!(self.phase, Phase::Bootstrap(_) | Phase::Opening(_));
-        let config = self.known_config().filter(|_| !is_starting || self.status.primary.is_some());
+        let status = self.current_status();
+
+        if status.primary != self.status.primary {
+            self.tasks.sleep_until(Task::ClientAddress, self.now);
+        }
+        if status.role != self.status.role
+            || status.epoch != self.status.epoch
+            || status.readiness != self.status.readiness
+        {
+            self.expect_changes();
+        }
+        self.status = status;
+    }
+
+    fn current_status(&self) -> NodeStatus {
+        let config = self.shown_config();
         let config = config.as_deref();
         let primary = config.and_then(|config| config.replica(config.primary)?.addresses.first());
-        let is_same_primary = self.status.primary.as_ref() == primary;
-
-        // A recorded primary that does not serve must not redirect its clients to itself.
         let role = self.role(config);
-        let primary_client_address = if primary == Some(&self.options.address) {
-            self.options.client_address.clone().filter(|_| role == NodeRole::Primary)
-        } else {
-            self.status.primary_client_address.clone().filter(|_| is_same_primary)
-        };
 
         let replica = self.replica();
-        let time_ahead = replica.map(|it| it.time_ahead).filter(|lead| *lead > CLOCK_TOLERANCE);
+        let time_ahead =
+            replica.map(|replica| replica.time_ahead).filter(|lead| *lead > CLOCK_TOLERANCE);
         let as_primary = replica.filter(|replica| replica.role == Role::Primary);
         let mut status = NodeStatus {
             readiness: Readiness::default(),
@@ -163,7 +172,7 @@ impl NodeCore {
             group: self.vote.as_ref().map(Acceptor::cluster),
             waiting: self.with_failed_fetch(self.shown_waiting()),
             primary: primary.cloned(),
-            primary_client_address,
+            primary_client_address: self.primary_client_address(primary, role),
             epoch: config.map_or(0, |config| config.epoch.number),
             commit: replica.map_or(Lsn::ZERO, |replica| replica.commit),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
@@ -179,29 +188,44 @@ impl NodeCore {
                 Phase::Rebuilding(rebuild) => rebuild.state_mismatch(),
                 _ => self.state_mismatch(),
             },
-            stale: self.session.as_ref().and_then(|session| session.health.staleness()),
+            stale: self.open_replica.as_ref().and_then(|open| open.health.staleness()),
             failed: match &self.phase {
                 Phase::Failed(failure) => Some(failure.clone()),
                 _ => self.status.failed.clone(),
             },
         };
-        status.readiness = self.readiness(&status);
 
-        if !is_same_primary {
-            self.tasks.sleep_until(Task::ClientAddress, self.now);
+        status.readiness = self.readiness(&status);
+        status
+    }
+
+    fn shown_config(&self) -> Option<Arc<ShardConfig>> {
+        // A node that starts shows no configuration from its vote, because that may be very old.
+        let is_starting = matches!(self.phase, Phase::Bootstrap(_) | Phase::Opening(_));
+        if is_starting && self.status.primary.is_none() {
+            return None;
         }
-        let stage = |status: &NodeStatus| (status.role, status.epoch, status.readiness);
-        if stage(&status) != stage(&self.status) {
-            self.expect_changes();
+        self.known_config()
+    }
+
+    fn primary_client_address(&self, primary: Option<&String>, role: NodeRole) -> Option<String> {
+        if primary == Some(&self.options.address) {
+            // A recorded primary that does not serve must not redirect its clients to itself.
+            if role == NodeRole::Primary { self.options.client_address.clone() } else { None }
+        } else if primary == self.status.primary.as_ref() {
+            self.status.primary_client_address.clone()
+        } else {
+            // A new primary has yet to be asked for its client address.
+            None
         }
-        self.status = status;
     }
 
     /// Asks a new primary at which address it serves clients.
     pub(super) fn learn_client_address(&mut self, answers: Option<Answers>) {
-        if matches!(self.phase, Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed) {
+        if self.phase.is_stopped() {
             return;
         }
+
         let Some(primary) = self.status.primary.clone() else { return };
         let Some(answers) = answers else {
             return self.describe_all(Task::ClientAddress, [primary]);
@@ -228,7 +252,12 @@ impl NodeCore {
     /// hangs accepts none, and a node that reaches no majority cannot tell what is recorded. Both
     /// still have to find the primary.
     pub(super) fn known_config(&self) -> Option<Arc<ShardConfig>> {
-        let newest = &self.newest_value().filter(|_| self.standing.is_active())?.config;
+        // Between generations, the old primary must no longer get this node's writes and reads.
+        if !self.standing.is_active() {
+            return None;
+        }
+
+        let newest = &self.newest_value()?.config;
         let Some(replica) = self.replica() else { return Some(Arc::new(newest.clone())) };
 
         match &replica.config {
@@ -243,20 +272,22 @@ impl NodeCore {
 
     /// Returns whether this node holds the data, as far as it knows.
     pub(super) fn holds_data(&self) -> bool {
-        let (Some(session), Some(replica)) = (&self.session, &self.seen) else { return false };
+        let Some(open) = &self.open_replica else { return false };
+        let Some(replica) = &self.seen else { return false };
+
         let config = replica.config.as_ref();
-        let has_place = config.is_some_and(|it| it.replica(self.options.instance).is_some());
+        let has_place =
+            config.is_some_and(|config| config.replica(self.options.instance).is_some());
 
         // A replica that was just accepted may serve or follow before the voters tell this node.
         replica.is_serving
             || replica.primary_heard_ago.is_some()
-            || (has_place && session.membership != Some(Membership::Missing))
+            || (has_place && open.membership != Some(Membership::Missing))
     }
 
     fn role(&self, config: Option<&ShardConfig>) -> NodeRole {
-        let (Some(replica), Some(config)) = (self.replica(), config) else {
-            return NodeRole::Starting;
-        };
+        let Some(replica) = self.replica() else { return NodeRole::Starting };
+        let Some(config) = config else { return NodeRole::Starting };
 
         match (replica.role, config.kind(self.options.instance)) {
             (Role::Primary, _) if replica.is_serving => NodeRole::Primary,
@@ -270,32 +301,32 @@ impl NodeCore {
     /// Returns whether the group has the vote of this node, but no replica on it. The replica's
     /// configuration cannot tell, because it may be from before the node was added.
     fn only_votes(&self) -> bool {
-        let (Phase::Member, Some(vote), Some(value)) =
-            (&self.phase, &self.vote, self.newest_value())
-        else {
-            return false;
-        };
+        let Phase::Member = &self.phase else { return false };
+        let Some(vote) = &self.vote else { return false };
+        let Some(value) = self.newest_value() else { return false };
 
         value.voters.addresses(vote.id()).is_some()
             && value.config.replica(self.options.instance).is_none()
     }
 
+    /// Returns the most important of the things that the node waits for.
     fn shown_waiting(&self) -> Option<Waiting> {
-        if let Some(reason) = self.session.as_ref().and_then(|session| session.rollback.clone()) {
+        if let Some(reason) = self.open_replica.as_ref().and_then(|open| open.rollback.clone()) {
             return Some(Waiting { on: WaitingFor::Commits, reason });
         }
 
-        let is_lost_member = self.replica().is_some_and(|replica| {
-            let config = replica.config.as_ref();
-            replica.position.is_lost && config.is_some_and(|it| it.is_member(self.options.instance))
-        });
-        let lost = is_lost_member.then(|| Waiting {
-            on: WaitingFor::Commits,
-            reason:
-                "this node may lack commits that it once held, and counts in no election until \
-                     it has caught up"
-                    .to_owned(),
-        });
-        self.waiting.clone().or(lost).or_else(|| self.lasting_holdup())
+        if let Some(waiting) = &self.waiting {
+            return Some(waiting.clone());
+        }
+
+        if self.is_in_recorded_set()
+            && self.replica().is_some_and(|replica| replica.position.is_lost)
+        {
+            let reason = "this node may lack commits that it once held, and counts in no election \
+                          until it has caught up";
+            return Some(Waiting { on: WaitingFor::Commits, reason: reason.to_owned() });
+        }
+
+        self.lasting_holdup()
     }
 }

@@ -1,5 +1,7 @@
-//! What a node does about a store that is slow or faulty, but has not failed: it reports what it
-//! waits for, and as the primary it switches over to a replica whose store is sound.
+//! Watches for a store that is slow or faulty, but has not failed.
+//!
+//! The node reports a lasting delay in its status. If the store of a primary is faulty, the node
+//! tries to switch over to a replica whose store is sound.
 
 use std::time::Duration;
 
@@ -21,8 +23,10 @@ pub(super) struct StoreWatch {
 
 impl NodeCore {
     pub(super) fn watch_store(&mut self) {
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
-        let watch = &mut session.store;
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
+        let watch = &mut open.store;
         if replica.holdup.is_some() {
             watch.held_up_since.get_or_insert(self.now);
         } else {
@@ -38,7 +42,7 @@ impl NodeCore {
 
     /// Returns what the replica waits for, unless it is as brief as in every change of primary.
     pub(super) fn lasting_holdup(&self) -> Option<Waiting> {
-        let since = self.session.as_ref()?.store.held_up_since?;
+        let since = self.open_replica.as_ref()?.store.held_up_since?;
         if self.now.since(since) < self.options.takeover {
             return None;
         }

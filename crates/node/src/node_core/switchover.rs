@@ -1,8 +1,9 @@
 //! Switchover in a group: a planned change of the primary, in which no write fails.
 //!
-//! The mirror that takes over requests it (S9). So that mirror hears when the primary has stepped
-//! down, and asks the voters for the next epoch at once. A primary that wants to leave chooses a
-//! mirror, and asks it to do so.
+//! The mirror that takes over requests the switchover (S9). It therefore hears when the primary has
+//! stepped down, and can ask the voters for the next epoch at once. That side is a [`Succession`].
+//! A primary that wants to leave chooses a mirror and asks it to take over, which is a
+//! [`Departure`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use outrigger_replica::voters::{self, RegisterValue};
 use outrigger_wal::Micros;
 
 use super::NodeCore;
-use super::description::{Description, Survey, target};
+use super::description::{Survey, find_instance, target};
 use super::event::{Action, ReplicaOrder, Request, RequestId, Response};
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
@@ -28,8 +29,24 @@ const LAG_STEP_BYTES: u64 = 256 << 10;
 #[derive(Debug)]
 pub(super) struct Succession {
     began: Micros,
-    pub(super) is_requested: bool,
-    is_confirming: bool,
+    stage: SuccessionStage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SuccessionStage {
+    /// This node is not eligible yet, and nothing has changed.
+    Waiting,
+    /// The primary was asked to step down, or this node is the primary already.
+    Requested,
+    /// This node serves, and proves with a linearizable read that it is still the primary.
+    Confirming,
+}
+
+impl Succession {
+    /// Returns whether the switchover may take effect even if the request fails now.
+    pub(super) fn is_requested(&self) -> bool {
+        self.stage != SuccessionStage::Waiting
+    }
 }
 
 /// A switchover away from this node.
@@ -53,10 +70,35 @@ pub(super) enum Urgency {
     MayStay,
 }
 
+/// How suitable a mirror is as a successor. Lower is better, and earlier fields weigh more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Rank {
+    Answered { is_lost: bool, is_troubled: bool, lag_steps: u64 },
+    Silent,
+}
+
+impl Rank {
+    fn of(mirror: &ReplicaInfo, nodes: &Survey) -> Self {
+        let Some(node) = find_instance(nodes, mirror.instance) else { return Self::Silent };
+        let most_applied = nodes.values().map(|node| node.applied).max().unwrap_or_default();
+
+        Self::Answered {
+            is_lost: !node.is_intact,
+            is_troubled: node.is_troubled,
+            lag_steps: most_applied.since(node.applied) / LAG_STEP_BYTES,
+        }
+    }
+
+    const fn is_sound(self) -> bool {
+        matches!(self, Self::Answered { is_lost: false, is_troubled: false, .. })
+    }
+}
+
 impl NodeCore {
     pub(super) fn begin_succession(&mut self, id: RequestId) {
-        let is_requested = self.is_primary();
-        let succession = Succession { began: self.now, is_requested, is_confirming: false };
+        let stage =
+            if self.is_primary() { SuccessionStage::Requested } else { SuccessionStage::Waiting };
+        let succession = Succession { began: self.now, stage };
         self.requests.insert(id, Pending::TakeOver(succession));
         self.tasks.sleep_until(Task::Request(id), self.now);
     }
@@ -65,11 +107,9 @@ impl NodeCore {
     pub(super) fn continue_succession(&mut self, id: RequestId) {
         let limit = self.switchover_limit();
         let holds_data = self.holds_data();
-        let is_eligible = self.replica().is_some_and(|replica| {
-            let config = replica.config.as_ref();
-            replica.role == Role::Mirror
-                && config.is_some_and(|config| config.is_member(self.options.instance))
-        });
+        let is_mirror = self.replica().is_some_and(|replica| replica.role == Role::Mirror);
+        let is_eligible = is_mirror && self.is_in_recorded_set();
+
         let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
         let elapsed = self.now.since(succession.began);
 
@@ -77,14 +117,17 @@ impl NodeCore {
         // because it would begin another pause.
         if holds_data && elapsed < MAX_PAUSE * 3 / 4 {
             if is_eligible {
-                succession.is_requested = true;
+                if succession.stage == SuccessionStage::Waiting {
+                    succession.stage = SuccessionStage::Requested;
+                }
                 let order = ReplicaOrder::RequestSwitchover { max_pause: MAX_PAUSE };
                 self.actions.push(Action::Replica(order));
             }
+
             // A mirror learns a configuration a moment after its primary, which refuses an old one.
             self.step_quorum(voters::Input::Read);
             self.sleep(Task::Request(id), RETRY_INTERVAL);
-        } else if !succession.is_requested {
+        } else if !succession.is_requested() {
             self.respond(id, Response::Refused("it is no mirror that is in sync".to_owned()));
         } else if elapsed < limit {
             self.sleep(Task::Request(id), limit - elapsed);
@@ -99,9 +142,8 @@ impl NodeCore {
         let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
 
         // A primary that is cut off may have been replaced without knowing it.
-        if is_serving && !succession.is_confirming {
-            succession.is_confirming = true;
-            succession.is_requested = true;
+        if is_serving && succession.stage != SuccessionStage::Confirming {
+            succession.stage = SuccessionStage::Confirming;
             let limit = self.switchover_limit();
             self.actions.push(Action::Replica(ReplicaOrder::ConfirmPrimary { id, limit }));
         }
@@ -109,17 +151,20 @@ impl NodeCore {
 
     /// Makes a mirror the primary, if this node is the primary.
     pub(super) fn begin_departure(&mut self, urgency: Urgency) {
+        // A shutdown during a voluntary switchover makes any successor acceptable.
         if let Some(Departure::Choosing(earlier @ Urgency::MayStay)) = &mut self.departure {
             *earlier = urgency;
         }
         if self.departure.is_some() {
             return;
         }
+
         if !self.replica().is_some_and(|replica| replica.is_serving) {
             return self.finish_departure();
         }
 
-        let addresses = self.mirrors().into_iter().filter_map(|it| it.addresses.into_iter().next());
+        let addresses =
+            self.mirrors().into_iter().filter_map(|mirror| mirror.addresses.into_iter().next());
         self.describe_all(Task::Departure, addresses);
         self.departure = Some(Departure::Choosing(urgency));
     }
@@ -135,10 +180,7 @@ impl NodeCore {
                 _ => self.ask_successor(others),
             },
             (Some(Departure::Announcing(until)), Some(answers)) => {
-                let forwards_here = |node: &Description| {
-                    node.group() == self.group() && node.primary.contains(&self.options.address)
-                };
-                if self.now < until && answers.into_survey().values().any(forwards_here) {
+                if self.now < until && self.is_primary_for_any(&answers.into_survey()) {
                     self.departure = Some(Departure::Announcing(until));
                     self.sleep(Task::Departure, RETRY_INTERVAL);
                 } else {
@@ -150,6 +192,7 @@ impl NodeCore {
         }
     }
 
+    /// Ends the switchover, and lets those who wait for it go on whether or not it has succeeded.
     pub(super) fn finish_departure(&mut self) {
         self.departure = None;
         self.tasks.cancel(Task::Departure);
@@ -172,31 +215,25 @@ impl NodeCore {
         self.departure = Some(Departure::Announcing(until));
     }
 
-    /// Returns the mirrors that may take over, the best one first: those that answer, have
-    /// lost no log, are in no trouble, and have applied most.
-    fn successors(&self, nodes: &Survey, urgency: Urgency) -> VecDeque<RpcTarget> {
-        let most = nodes.values().map(|node| node.applied).max().unwrap_or_default();
-        let rank = |mirror: &ReplicaInfo| {
-            let node = nodes.values().find(|node| node.instance == mirror.instance.0);
-            (
-                node.is_none(),
-                node.is_none_or(|node| !node.is_intact),
-                node.is_none_or(|node| node.is_troubled),
-                node.map_or(u64::MAX, |node| most.since(node.applied) / LAG_STEP_BYTES),
-            )
-        };
-        let mut mirrors = self.mirrors();
-        mirrors.sort_by_key(rank);
+    /// Returns whether any node of the group still forwards its writes to this one.
+    fn is_primary_for_any(&self, nodes: &Survey) -> bool {
+        nodes.values().any(|node| {
+            node.group() == self.group() && node.primary.contains(&self.options.address)
+        })
+    }
 
+    /// Returns the mirrors that may take over, the best one first.
+    fn successors(&self, nodes: &Survey, urgency: Urgency) -> VecDeque<RpcTarget> {
+        let mut mirrors = self.mirrors();
+        mirrors.sort_by_key(|mirror| Rank::of(mirror, nodes));
+
+        // A primary that can go on serving gains nothing from a successor that is in trouble too.
         if urgency == Urgency::MayStay {
-            mirrors.retain(|mirror| {
-                let node = nodes.values().find(|node| node.instance == mirror.instance.0);
-                node.is_some_and(|node| node.is_intact && !node.is_troubled)
-            });
+            mirrors.retain(|mirror| Rank::of(mirror, nodes).is_sound());
         }
 
         let group = self.group().unwrap_or_default();
-        mirrors.into_iter().map(|it| target(it.addresses, group, it.instance)).collect()
+        mirrors.into_iter().map(|mirror| target(mirror.addresses, group, mirror.instance)).collect()
     }
 
     fn switchover_limit(&self) -> Duration {
@@ -208,7 +245,7 @@ impl NodeCore {
         let config = self.replica().and_then(|replica| replica.config.as_ref());
         let replicas = config.into_iter().flat_map(|config| &config.replicas);
         replicas
-            .filter(|it| it.is_member && it.instance != self.options.instance)
+            .filter(|mirror| mirror.is_member && mirror.instance != self.options.instance)
             .cloned()
             .collect()
     }

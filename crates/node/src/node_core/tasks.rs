@@ -1,7 +1,8 @@
-//! The activities of a node that wait: for a moment in time, or for the answers of other nodes.
+//! The scheduler of a node. A task waits either for a point in time or for answers from other
+//! nodes.
 //!
-//! A task waits for one thing at a time, so beginning another wait ends the one before, and an
-//! answer that arrives too late finds nobody. That keeps stale answers out of all decisions.
+//! A task waits for one thing at a time, so a new wait replaces the previous one, and late answers
+//! to the previous one are dropped. That keeps stale answers out of the task's decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,8 +27,11 @@ pub(super) enum Task {
     /// The request to record this node's version of the commands.
     Announcement,
     ForcedRecovery,
+    /// The request for a new primary's client address.
     ClientAddress,
+    /// The collection of the other replicas' state hashes.
     Comparison,
+    /// A switchover away from this node.
     Departure,
     Request(RequestId),
 }
@@ -60,13 +64,25 @@ struct Inquiry {
 #[derive(Default, Debug)]
 pub(super) struct Answers(BTreeMap<String, Response>);
 
+impl Wait {
+    /// Returns when the task can go on; `None` while answers are outstanding.
+    fn due_at(&self) -> Option<Micros> {
+        match self {
+            Self::Until(time) => Some(*time),
+            Self::Answers(inquiry) => inquiry.open.is_empty().then_some(Micros(0)),
+        }
+    }
+}
+
 impl Answers {
     pub(super) fn into_survey(self) -> Survey {
-        let described = |(address, response)| match response {
-            Response::Description(node) => Some((address, *node)),
-            _ => None,
-        };
-        self.0.into_iter().filter_map(described).collect()
+        let mut survey = Survey::new();
+        for (address, response) in self.0 {
+            if let Response::Description(node) = response {
+                survey.insert(address, *node);
+            }
+        }
+        survey
     }
 
     /// Returns a node that has refused, and its reason.
@@ -103,6 +119,7 @@ impl Tasks {
         self.waits.remove(&task);
     }
 
+    /// Stores an answer, or drops it if no task waits for it any more.
     pub(super) fn record(&mut self, question: QuestionId, response: Option<Response>) {
         for wait in self.waits.values_mut() {
             if let Wait::Answers(inquiry) = wait
@@ -120,18 +137,12 @@ impl Tasks {
     }
 
     pub(super) fn deadline(&self) -> Option<Micros> {
-        let time = |wait: &Wait| match wait {
-            Wait::Until(time) => Some(*time),
-            Wait::Answers(inquiry) => inquiry.open.is_empty().then_some(Micros(0)),
-        };
-        self.waits.values().filter_map(time).min()
+        self.waits.values().filter_map(Wait::due_at).min()
     }
 
     fn pop_due(&mut self, now: Micros) -> Option<(Task, Wait)> {
-        let (&task, _) = self.waits.iter().find(|(_, wait)| match wait {
-            Wait::Until(time) => *time <= now,
-            Wait::Answers(inquiry) => inquiry.open.is_empty(),
-        })?;
+        let (&task, _) =
+            self.waits.iter().find(|(_, wait)| wait.due_at().is_some_and(|time| time <= now))?;
         self.waits.remove_entry(&task)
     }
 }
@@ -193,12 +204,15 @@ impl NodeCore {
         self.tasks.waits.insert(task, Wait::Answers(inquiry));
     }
 
+    /// Asks the nodes that the answers mention and that were not asked yet, because this node's
+    /// peers and members may be out of date. A survey is widened only once.
     fn widen_survey(&mut self, task: Task, answers: Answers, asked: &BTreeSet<String>) {
         let group = self.group();
         let mut named = BTreeSet::new();
         for response in answers.0.values() {
             if let Response::Description(node) = response
-                && group.is_none_or(|own| node.group().is_some_and(|it| it.is_same_cluster(own)))
+                && group
+                    .is_none_or(|own| node.group().is_some_and(|other| other.is_same_cluster(own)))
             {
                 named.extend(node.known_addresses());
             }

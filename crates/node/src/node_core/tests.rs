@@ -148,7 +148,8 @@ impl Member {
         let generation = standing.fenced_label(self.core.options.instance, self.replica_generation);
         let report = match self.log.clone() {
             Ok(log) => {
-                let is_fenced = standing.last_fence().is_some_and(|it| it.generation == generation);
+                let is_fenced =
+                    standing.last_fence().is_some_and(|fence| fence.generation == generation);
                 Ok(ReplicaReport { generation, is_lost: false, log: is_fenced.then_some(log) })
             }
             Err(kind) => Err(Error::new(kind, "it cannot be read")),
@@ -178,7 +179,8 @@ fn after_takeover() -> RegisterValue {
 /// Lets the first survivor force a primary without the other nodes. Returns the first value of the
 /// new generation, or the answer if there is none.
 fn force(survivors: &mut [Member], nonce: u8) -> Result<RegisterValue, Response> {
-    let addresses: Vec<_> = survivors.iter().map(|it| it.core.options.address.clone()).collect();
+    let addresses: Vec<_> =
+        survivors.iter().map(|member| member.core.options.address.clone()).collect();
     let lost = ["a", "b", "c"].map(str::to_owned).into_iter();
     let lost = lost.filter(|address| !addresses.contains(address)).collect();
     let request = ForceRequest { lost, unix_seconds: nonce.into(), nonce: nonce.into() };
@@ -196,8 +198,10 @@ fn force(survivors: &mut [Member], nonce: u8) -> Result<RegisterValue, Response>
                 Action::Files(FileJob::CreateVote(vote)) => return Ok(vote.accepted().clone()),
                 Action::Files(FileJob::StandDown(standing)) => survivors[turn].stand_down(standing),
                 Action::Ask(question) => {
-                    let asked = addresses.iter().position(|it| question.to.addresses.contains(it));
-                    let response = asked.and_then(|it| answer(&mut survivors[it], &question));
+                    let asked = addresses
+                        .iter()
+                        .position(|address| question.to.addresses.contains(address));
+                    let response = asked.and_then(|index| answer(&mut survivors[index], &question));
                     let answered = Input::Answered { question: question.id, response };
                     survivors[turn].inputs.push_back(answered);
                 }
@@ -298,7 +302,7 @@ fn a_new_epoch_cancels_a_fetch_and_the_next_one_begins_without_a_pause() {
 fn a_failed_fetch_shows_its_source_and_its_error_until_one_succeeds() {
     let shows_error = |member: &Member| {
         let waiting = member.core.status().waiting.as_ref();
-        waiting.is_some_and(|it| it.reason.contains("from a has failed: no snapshot"))
+        waiting.is_some_and(|waiting| waiting.reason.contains("from a has failed: no snapshot"))
     };
     let mut third = Member::open("c", value_with(3));
     let fetch = third.demand_rebuild(&value_with(3)).unwrap();

@@ -1,9 +1,9 @@
-//! The time limits of a node that have to grow with the distance to its peers.
+//! The timeouts of a node that have to grow with the distance to its peers.
 //!
-//! They cannot follow a measured round trip, because a node that they keep out measures none. So
-//! they follow `takeover`, which an administrator raises for distant nodes anyway. The longest
-//! exchange is a request on a new connection, with four round trips: TCP, TLS, the greeting and the
-//! request itself.
+//! They cannot follow a measured round trip, because a node whose requests all time out measures
+//! none. So they follow `takeover`, which an administrator raises for distant nodes anyway. The
+//! longest exchange is a request on a new connection, with four round trips: TCP, TLS, the greeting
+//! and the request itself.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub(crate) struct Timeouts {
     pub(super) describe: Duration,
     /// For a connection to a voter to open.
     pub(crate) voter_connection: Duration,
-    /// The silence after which a stream counts as lost, and the lag up to which a mirror is in sync.
+    /// The silence after which a stream counts as lost, and the lag up to which a mirror is in
+    /// sync.
     pub(super) stream_silence: Duration,
     /// For the successor in a switchover to record its epoch and to begin it.
     pub(super) succession: Duration,

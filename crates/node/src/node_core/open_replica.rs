@@ -1,7 +1,7 @@
-//! The time for which a replica is open: the client of the voters, and the watch over the replica.
+//! The state that a node has only while its replica is open, above all the client of the voters.
 //!
-//! A replica announces only its rare events, because announcing its progress would cost every
-//! write. So the node looks at it with each step, often after a change, and rarely when it is idle.
+//! A replica announces only its rare events, because announcing its progress would slow every
+//! write. So the node polls it: in every step, often after a change, and rarely when it is idle.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,7 @@ const ORPHAN_LOOK_PAUSE: Duration = Duration::from_millis(50);
 const IDLE_LOOK_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct OpenReplica {
     pub(super) quorum: QuorumClient,
     /// What the last round of the formation has found. The voters are not asked before the first.
     pub(super) membership: Option<Membership>,
@@ -69,7 +69,8 @@ pub(super) struct Session {
     is_store_busy: bool,
 }
 
-impl Session {
+impl OpenReplica {
+    /// Records the outcome of a request to a voter, if that voter is on the primary's node.
     fn on_voter_asked(
         &mut self,
         now: Micros,
@@ -103,7 +104,8 @@ fn alive_interval(takeover: Duration) -> Duration {
 }
 
 impl NodeCore {
-    pub(super) fn begin_session(&mut self) {
+    /// Creates the client of the voters for a replica that has just opened, and begins to join.
+    pub(super) fn attach_replica(&mut self) {
         let takeover = self.options.takeover;
         let options = QuorumOptions {
             watch_interval: alive_interval(takeover),
@@ -112,7 +114,7 @@ impl NodeCore {
             ..QuorumOptions::default()
         };
 
-        // Two sessions of one process must not draw the same epochs or ids of requests.
+        // After the replica is reopened, the client must not repeat its epochs or request ids.
         let seed = [self.options.draws.process, self.now.0.into()].map(u128::to_le_bytes);
         let quorum = QuorumClient::new(
             self.group().unwrap_or_default(),
@@ -124,7 +126,7 @@ impl NodeCore {
             self.now,
         );
 
-        self.session = Some(Session {
+        self.open_replica = Some(OpenReplica {
             quorum,
             membership: None,
             round: Round::default(),
@@ -147,8 +149,8 @@ impl NodeCore {
     }
 
     /// Ends everything that needs the replica. The caller enters a phase without one.
-    pub(super) fn end_session(&mut self) {
-        if self.session.take().is_none() {
+    pub(super) fn detach_replica(&mut self) {
+        if self.open_replica.take().is_none() {
             return;
         }
 
@@ -161,33 +163,38 @@ impl NodeCore {
     }
 
     pub(super) fn begin_voting(&mut self, list: VoterList, membership: Membership) {
-        let Some(session) = &mut self.session else { return };
-        session.membership = Some(membership);
+        let Some(open) = &mut self.open_replica else { return };
+        open.membership = Some(membership);
 
         self.step_quorum(voters::Input::Voters(list));
         self.step_quorum(voters::Input::Read);
     }
 
+    /// Passes an input to the client of the voters, and carries out its actions.
     pub(super) fn step_quorum(&mut self, input: voters::Input) {
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
-        if session.membership.is_none() {
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
+        // Until `formation` has let this node begin, it may be a copy, and must not ask the voters.
+        if open.membership.is_none() {
             return;
         }
+
         match &input {
             voters::Input::Reply(reply) => {
-                session.absentee_looks.remove(&reply.voter);
-                session.health.on_commit_told(reply.commit);
-                session.on_voter_asked(self.now, replica, reply.voter, true);
+                open.absentee_looks.remove(&reply.voter);
+                open.health.on_commit_reported(reply.commit);
+                open.on_voter_asked(self.now, replica, reply.voter, true);
             }
             voters::Input::Unreachable(voter) => {
-                session.on_voter_asked(self.now, replica, *voter, false);
+                open.on_voter_asked(self.now, replica, *voter, false);
             }
             _ => {}
         }
 
         let mut actions = Vec::new();
-        session.quorum.set_position(replica.position);
-        session.quorum.step(self.now, input, &mut actions);
+        open.quorum.set_position(replica.position);
+        open.quorum.step(self.now, input, &mut actions);
         for action in actions {
             self.perform_for_quorum(action);
         }
@@ -201,31 +208,36 @@ impl NodeCore {
             self.on_new_epoch();
         }
 
-        if let Some(session) = &mut self.session {
-            session.next_read = self.now;
+        if let Some(open) = &mut self.open_replica {
+            open.next_read = self.now;
         }
         self.expect_changes();
     }
 
     /// Makes the node look at its replica often for a while, because changes come in series.
     pub(super) const fn expect_changes(&mut self) {
-        if let Some(session) = &mut self.session {
-            session.changed_at = self.now;
+        if let Some(open) = &mut self.open_replica {
+            open.changed_at = self.now;
         }
     }
 
+    /// Reports the silence of the primary to the client of the voters, which decides on a takeover.
     pub(super) fn report_primary_silence(&mut self) {
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
-        let open_for = self.now.since(session.opened_at);
-        let silence = session.silence.since_heard(replica.primary_heard_ago, open_for);
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
+        let open_for = self.now.since(open.opened_at);
+        let silence = open.silence.since_heard(replica.primary_heard_ago, open_for);
         let me = self.options.instance;
         let has_other = replica.config.as_ref().is_some_and(|config| config.primary != me);
 
         let silent_for = has_other.then_some(silence);
-        let before = std::mem::replace(&mut session.silent_for, silent_for);
+        let before = std::mem::replace(&mut open.silent_for, silent_for);
+
+        // A takeover has just become due, or is no longer due. Either way more changes follow.
         let limit = Some(self.options.takeover);
         if (before >= limit) != (silent_for >= limit) {
-            session.changed_at = self.now;
+            open.changed_at = self.now;
         }
         self.step_quorum(voters::Input::PrimarySilence(silent_for));
     }
@@ -242,23 +254,27 @@ impl NodeCore {
         self.forget_needless_fetch();
         self.watch_store();
 
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
         if replica.is_serving || replica.primary_heard_ago.is_some() {
-            session.rollback = None;
+            open.rollback = None;
         }
-        session.health.observe(self.now, replica, &self.options);
+        open.health.observe(self.now, replica, &self.options);
     }
 
     /// Returns when to look at the replica again: soon after a change, and when the silence of its
     /// primary would call for a takeover.
     pub(super) fn next_look(&self) -> Option<Micros> {
-        let session = self.session.as_ref()?;
-        let unchanged_for = self.now.since(session.changed_at);
-        let config = self.replica().and_then(|replica| replica.config.as_ref());
-        let is_candidate = config.is_some_and(|config| config.is_member(self.options.instance));
+        let open = self.open_replica.as_ref()?;
+        let unchanged_for = self.now.since(open.changed_at);
 
         let mut pause = (unchanged_for / 4).min(IDLE_LOOK_PAUSE);
-        if let Some(silent_for) = session.silent_for.filter(|_| is_candidate) {
+
+        // Only a member can take over, so no other node has to notice the silence in time.
+        if let Some(silent_for) = open.silent_for
+            && self.is_in_recorded_set()
+        {
             pause = match self.options.takeover.checked_sub(silent_for) {
                 Some(until_takeover) => pause.min(until_takeover),
                 None => (unchanged_for / 32).min(ORPHAN_LOOK_PAUSE),
@@ -269,7 +285,7 @@ impl NodeCore {
 
     /// Returns what the replica shows, while it is open.
     pub(super) fn replica(&self) -> Option<&ReplicaView> {
-        self.session.as_ref().and(self.seen.as_ref())
+        self.open_replica.as_ref().and(self.seen.as_ref())
     }
 
     /// Returns whether this node is the primary, even if it cannot commit yet. It has to change the
@@ -278,10 +294,16 @@ impl NodeCore {
         self.replica().is_some_and(|replica| replica.role == Role::Primary)
     }
 
+    /// Returns whether the open replica is a member of the recorded set, as far as it knows.
+    pub(super) fn is_in_recorded_set(&self) -> bool {
+        let config = self.replica().and_then(|replica| replica.config.as_ref());
+        config.is_some_and(|config| config.is_member(self.options.instance))
+    }
+
     /// Returns the configuration that this node may change, because it has recorded its epoch.
     #[must_use]
     pub fn owned_config(&self) -> Option<&ShardConfig> {
-        self.session.as_ref()?.quorum.recorded()
+        self.open_replica.as_ref()?.quorum.recorded()
     }
 
     fn perform_for_quorum(&mut self, action: voters::Action) {
@@ -295,10 +317,10 @@ impl NodeCore {
             // These answer an operator's activation, which a group does not have.
             voters::Action::Activated { .. } | voters::Action::Denied { .. } => {}
             voters::Action::Event(event) => {
-                if let (voters::Event::RolledBack { text }, Some(session)) =
-                    (&event, &mut self.session)
+                if let (voters::Event::RolledBack { text }, Some(open)) =
+                    (&event, &mut self.open_replica)
                 {
-                    session.rollback = Some(text.clone());
+                    open.rollback = Some(text.clone());
                 }
                 self.actions.push(Action::LogVoters(event));
             }
@@ -306,18 +328,18 @@ impl NodeCore {
     }
 
     fn ask_voter(&mut self, request: VoterRequest) {
-        let Some(session) = &self.session else { return };
+        let Some(open) = &self.open_replica else { return };
         if self.vote.as_ref().is_some_and(|vote| vote.id() == request.voter) {
             return self.actions.push(Action::AskOwnVoter(request));
         }
 
-        let mut addresses = session.quorum.addresses(request.voter).to_vec();
+        let mut addresses = open.quorum.addresses(request.voter).to_vec();
         addresses.extend(self.moves.destination(request.voter, &addresses));
         self.actions.push(Action::AskVoter { addresses, request });
     }
 
     fn on_recorded(&mut self, config: ShardConfig) {
-        let Some(Session { quorum, .. }) = &self.session else { return };
+        let Some(OpenReplica { quorum, .. }) = &self.open_replica else { return };
         let voters = quorum.recorded_voters().unwrap_or(quorum.voters()).clone();
         let value = Some(RegisterValue { config: config.clone(), voters });
         self.actions.push(Action::Replica(ReplicaOrder::Recorded(config)));
@@ -331,8 +353,10 @@ impl NodeCore {
 
     /// Tells the replica what only its host can see.
     fn report_host(&mut self) {
-        let (Some(session), Some(replica)) = (&mut self.session, &self.seen) else { return };
-        let reconnect_time = session.quorum.round_trip().saturating_mul(RECONNECT_ROUND_TRIPS);
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(replica) = &self.seen else { return };
+
+        let reconnect_time = open.quorum.round_trip().saturating_mul(RECONNECT_ROUND_TRIPS);
         let fault = if replica.probe_delay > self.options.disk_probe_timeout {
             Some(HostFault::DiskUnwritable)
         } else if replica.asked_ago > UNASKED_LIMIT.saturating_add(reconnect_time) {
@@ -341,12 +365,12 @@ impl NodeCore {
             None
         };
 
-        if session.host_fault != fault {
-            session.host_fault = fault;
+        if open.host_fault != fault {
+            open.host_fault = fault;
             self.actions.push(Action::Replica(ReplicaOrder::HostFault(fault)));
         }
-        if session.is_store_busy != replica.is_store_busy {
-            session.is_store_busy = replica.is_store_busy;
+        if open.is_store_busy != replica.is_store_busy {
+            open.is_store_busy = replica.is_store_busy;
             self.actions.push(Action::Replica(ReplicaOrder::StoreBusy(replica.is_store_busy)));
         }
     }
@@ -354,17 +378,16 @@ impl NodeCore {
     /// Asks the voters if the node's own vote holds a newer configuration. That is probably
     /// recorded by now, and the replica would otherwise ask only once a second.
     fn read_if_vote_is_ahead(&mut self) {
-        let (Some(session), Some(vote), Some(recorded)) =
-            (&mut self.session, &self.vote, &self.recorded)
-        else {
-            return;
-        };
+        let Some(open) = &mut self.open_replica else { return };
+        let Some(vote) = &self.vote else { return };
+        let Some(recorded) = &self.recorded else { return };
 
         let is_ahead = recorded.config.version < vote.accepted().config.version;
-        if is_ahead && session.quorum.recorded().is_none() && session.next_read <= self.now {
-            // The pause doubles, because a value that is never recorded must not keep the node busy.
-            let pause = SHORTEST_LOOK_PAUSE.max(self.now.since(session.changed_at));
-            session.next_read = self.now.plus(pause);
+        if is_ahead && open.quorum.recorded().is_none() && open.next_read <= self.now {
+            // The pause doubles, because a value that is never recorded must not keep the node
+            // busy.
+            let pause = SHORTEST_LOOK_PAUSE.max(self.now.since(open.changed_at));
+            open.next_read = self.now.plus(pause);
             self.step_quorum(voters::Input::Read);
         }
     }
