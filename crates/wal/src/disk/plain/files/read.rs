@@ -91,6 +91,7 @@ fn read_pages(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
 mod tests {
     use super::*;
     use std::io::Write;
+    use std::path::Path;
 
     #[test]
     fn reads_stop_at_the_end_of_the_file() {
@@ -105,26 +106,44 @@ mod tests {
     }
 
     #[test]
-    fn direct_reads_return_the_written_bytes() {
+    fn page_reads_return_the_written_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pages");
         let bytes: Vec<u8> = (0..5 * PAGE + 100).map(|n| u8::try_from(n % 251).unwrap()).collect();
         std::fs::write(&path, &bytes).unwrap();
 
-        let flags = platform().direct_io().unwrap_or(OFlags::empty()).bits().cast_signed();
-        let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(&path) else {
-            return;
-        };
-        if let Err(error) = platform().check_reads_reach_device(&file) {
-            assert_eq!(error.kind(), ErrorKind::Unsupported);
-            return;
-        }
+        // Reading through the page cache tests the offsets and lengths on any file system.
+        assert_page_reads(&File::open(&path).unwrap(), &bytes);
 
-        // Dirty pages are written back first, so the bytes are those of the file.
-        assert_eq!(read_pages(&file, 0, 2 * 4096).unwrap(), bytes[..2 * PAGE]);
-        assert_eq!(read_pages(&file, 4096, 1 << 20).unwrap(), bytes[PAGE..]);
-        assert_eq!(read_pages(&file, 1 << 20, 4096).unwrap(), "");
-        assert_eq!(read_pages(&file, 7, 4096).unwrap_err().kind(), ErrorKind::InvalidInput);
-        assert_eq!(read_pages(&file, 0, 100).unwrap_err().kind(), ErrorKind::InvalidInput);
+        // Direct reads also need an aligned buffer. They write dirty pages back first, so they
+        // return the same bytes.
+        match open_direct(&path) {
+            Ok(file) => assert_page_reads(&file, &bytes),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}"),
+        }
+    }
+
+    /// Fails with [`ErrorKind::Unsupported`] if the file system has no usable direct I/O.
+    fn open_direct(path: &Path) -> io::Result<File> {
+        let flags = platform().direct_io().unwrap_or(OFlags::empty()).bits().cast_signed();
+        let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
+            // Linux refuses `O_DIRECT` with `EINVAL`.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+                return Err(ErrorKind::Unsupported.into());
+            }
+            opened => opened?,
+        };
+
+        platform().check_reads_reach_device(&file)?;
+        Ok(file)
+    }
+
+    #[track_caller]
+    fn assert_page_reads(file: &File, bytes: &[u8]) {
+        assert_eq!(read_pages(file, 0, 2 * 4096).unwrap(), bytes[..2 * PAGE]);
+        assert_eq!(read_pages(file, 4096, 1 << 20).unwrap(), bytes[PAGE..]);
+        assert_eq!(read_pages(file, 1 << 20, 4096).unwrap(), "");
+        assert_eq!(read_pages(file, 7, 4096).unwrap_err().kind(), ErrorKind::InvalidInput);
+        assert_eq!(read_pages(file, 0, 100).unwrap_err().kind(), ErrorKind::InvalidInput);
     }
 }
