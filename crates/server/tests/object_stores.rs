@@ -18,7 +18,10 @@ const LIST: &str = "outrigger backup list --from s3://bucket/prod";
 fn a_program_without_cloud_clients_says_how_to_get_them() {
     let assert_advises = |hosts: &Hosts, command: &str| {
         let error = hosts.ask(command).error(2);
-        assert!(error.contains("cargo build --release --features cloud"), "{command}: {error}");
+        assert!(
+            error.contains("cargo build --release -p outrigger-server -F cloud"),
+            "{command}: {error}"
+        );
     };
 
     for key in ["archive", "follow"] {

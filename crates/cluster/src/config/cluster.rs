@@ -512,7 +512,7 @@ fn layout_keys() -> Vec<Key> {
 pub fn describe_archive_error(error: &ArchiveError) -> String {
     match error {
         ArchiveError::NeedsCloud { .. } => {
-            format!("{error}; build it with `cargo build --release --features cloud`")
+            format!("{error}; build it with `cargo build --release -p outrigger-server -F cloud`")
         }
         _ => error.to_string(),
     }
