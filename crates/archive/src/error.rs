@@ -36,7 +36,7 @@ pub enum ArchiveError {
     /// A later generation of this cluster writes to the archive.
     #[error(
         "a later generation of this cluster writes to the archive, so this host was named as lost; \
-         stop its processes, and bring it back with `outrigger recover`"
+         stop its processes, and recover its replicas from the new generation"
     )]
     Superseded,
     /// The archive has the ids of this shard, and another history.

@@ -321,7 +321,7 @@ impl Inventory {
         match manifests.find(|name| self.lost.contains(name)) {
             Some(name) => Err(ArchiveError::NotRestorable(format!(
                 "the archive's object {name} is lost or corrupt, and its copy may lack the last \
-                 upload. It reaches {}; give a time, or add --nearest",
+                 upload. It reaches {}; give a time, or ask for the nearest restorable state",
                 plan.time
             ))),
             None => Ok(plan),

@@ -56,7 +56,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
     {
         return Err(Error::path(
             dir,
-            format!("already holds an unfinished `--init` of instance {marker_id}"),
+            format!("already holds an unfinished initialisation of instance {marker_id}"),
             "remove the directory, or choose another one",
         ));
     }
@@ -76,7 +76,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
             return Err(Error::path(
                 dir,
                 "is not empty",
-                "start it without --init, or choose another directory",
+                "open it without initialising it, or choose another directory",
             ));
         }
     }

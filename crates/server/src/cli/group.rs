@@ -83,7 +83,12 @@ impl Group {
         let caller = Caller::load(self.tls.as_deref())?;
         let limit = self.timeouts.stall();
         let runtime = build_runtime()?;
-        let state = runtime.block_on(GroupState::read(&self.peers, caller.tls()))?;
+        let state =
+            runtime.block_on(GroupState::read(&self.peers, caller.tls())).map_err(|error| {
+                error.with_advice(
+                    "give the nodes' own addresses with --peers, and --tls if they use it",
+                )
+            })?;
         let plan = |steps: String| self.dry_run.stop_for(NO_CLUSTER, &steps, self.json);
 
         let done = match self.verb {

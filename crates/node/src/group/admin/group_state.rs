@@ -66,7 +66,7 @@ impl GroupState {
                 peers.join(","),
                 "no node answers",
                 causes.collect::<Vec<_>>().join("; "),
-                "give the nodes' own addresses with --peers, and --tls if they use it",
+                "use the nodes' own addresses, and a certificate if they use TLS",
             ));
         };
 
@@ -149,8 +149,8 @@ impl GroupState {
         let Ok(answer) = tokio::time::timeout(limit, asked).await else {
             let text = format!("the forced recovery has not finished within {limit:?}");
             return Err(Error::new(ErrorKind::Timeout, text).with_advice(
-                "it goes on once every survivor has closed its replica; see `outrigger group \
-                 state`, and if a node's `apply` hangs, restart that node and repeat this",
+                "it continues once every survivor has closed its replica; check the status of \
+                 each node, restart any whose `apply` hangs, and try again",
             ));
         };
         force_outcome(answer.unwrap_or_else(NodeResponse::InDoubt))
