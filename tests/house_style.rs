@@ -53,7 +53,7 @@ const MAY_RENAME: [&str; 5] = [
 ];
 
 /// The pages on which every claim names its tests.
-const CLAIMS: [&str; 2] = ["SECURITY.md", "docs/design/guarantees.md"];
+const CLAIMS: [&str; 2] = ["SECURITY.md", "docs/design/evidence.md"];
 
 struct File {
     /// Relative to the root of the tree.
@@ -338,4 +338,28 @@ fn every_claim_names_a_test_that_exists() {
         }
     }
     assert_none(&violations);
+}
+
+/// Returns the section "Guarantees" of a page, with its subsections.
+fn guarantees_section(page: &str) -> &str {
+    let (_, rest) = page.split_once("\n## Guarantees\n").unwrap();
+    rest.split("\n## ").next().unwrap()
+}
+
+#[test]
+fn every_guarantee_has_a_row_of_evidence() {
+    let promised: Vec<_> = guarantees_section(include_str!("../docs/design/guarantees.md"))
+        .lines()
+        .filter_map(|line| line.strip_prefix("- "))
+        .map(|item| item.split("**").nth(1).expect("a guarantee starts with a bold title"))
+        .collect();
+
+    let tested: Vec<_> = guarantees_section(include_str!("../docs/design/evidence.md"))
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.ends_with("| tests |"))
+        .map(|row| row.split('|').nth(1).unwrap().trim())
+        .collect();
+
+    assert!(!promised.is_empty(), "the guarantees are no longer a list");
+    assert_eq!(promised, tested);
 }
