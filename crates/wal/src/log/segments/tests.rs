@@ -18,7 +18,7 @@ struct Harness {
 }
 
 impl Harness {
-    fn new(ready: std::ops::Range<u64>, max_spares: usize) -> Self {
+    fn new(ready: Range<u64>, max_spares: usize) -> Self {
         let options = LogOptions { spare_segments: max_spares, ..LogOptions::default() };
         let segments = Segments::new(LogId(7), SIZE, ready, [], &options);
         Self {
