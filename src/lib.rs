@@ -1,5 +1,34 @@
 #![doc = include_str!("README.md")]
+//!
+//! ## Where to go next
+//!
+//! **Start with [the guide](guide).** It presents the four levels at which you can use Outrigger:
+//! [a log](guide#a-log), [a mirrored log](guide#a-mirrored-log), [a group](guide#a-group) and
+//! [a cluster](guide#a-cluster).
+//!
+//! | to | read | main types |
+//! |---|---|---|
+//! | write, retry, read and watch | [`guide::serving`] | [`Node`], [`WriteError`], [`ReadLevel`] |
+//! | test, store and upgrade a state | [`guide::state`] | [`StateMachine`], [`OnDisk`] |
+//! | replicate a database's redo | [`guide::engine`] | [`Engine`], [`store::StateStore`] |
+//! | deploy and operate a group | [`guide::groups`] | [`NodeConfig`], [`NodeStatus`] |
+//!
+//! ## Optional features
+//!
+//! No feature is enabled by default.
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `tls` | [mutual TLS](guide::groups#tls) between nodes, and for your own clients |
+//! | `archive` | [backups](guide::groups#backups) to a directory, and point-in-time restore |
+//! | `cloud` | `archive`, with S3, Google Cloud Storage and Azure |
+//! | `clap` | `NodeConfig::from_args`, a ready-made command line for a node |
+//! | `conformance` | [a test suite](guide::engine#test-it) for an engine's store |
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
+#[cfg(doc)]
+pub mod guide;
 
 pub use outrigger_net::TcpOptions;
 pub use outrigger_node::large_map;
@@ -16,7 +45,7 @@ pub use outrigger_replica::{
 };
 pub use outrigger_wal::{ClusterId, Compress};
 
-/// The store of an [`Engine`]: its contract, its snapshots, and how it fails.
+/// The trait that an [`Engine`]'s store implements, with its snapshots and errors.
 pub mod store {
     pub use outrigger_node::NodeEntries;
     #[cfg(feature = "conformance")]
@@ -27,7 +56,7 @@ pub mod store {
     };
 }
 
-/// A log by itself: append, group commit, read, recover, verify.
+/// A durable log for one process, without replication. Start with [`Wal`](wal::Wal).
 pub mod wal {
     pub use outrigger_wal::disk::{
         Backend, Dir, DiskError, FileId, MethodConstraints, SyncMode, UnknownBackend, WriteMethod,
@@ -41,35 +70,18 @@ pub mod wal {
     };
 }
 
-/// The clients of [`Node::accept_tls`]. Needs the feature `tls`.
+/// The client identities that [`Node::accept_tls`] returns. Needs the feature `tls`.
 #[cfg(feature = "tls")]
 pub mod tls {
     pub use outrigger_node::Subject;
 }
 
-/// The archive of a group, and the restore of a new group from it. Needs the feature `archive`.
+/// [Backups](guide::groups#backups) and point-in-time restore. Needs the feature `archive`.
 #[cfg(feature = "archive")]
 pub mod archive {
-    pub use outrigger_archive::{ArchiveStatus, Failure, Location, Target, Time};
+    pub use outrigger_archive::{ArchiveError, ArchiveStatus, Failure, Location, Target, Time};
     pub use outrigger_node::Restore;
 }
-
-/// Compiles and runs the code of the guide. `outrigger-sim` does so for its first page.
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding/serving.md")]
-struct Serving;
-
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding/state.md")]
-struct State;
-
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding/engine.md")]
-struct OwnRedo;
-
-#[cfg(all(doctest, feature = "archive"))]
-#[doc = include_str!("../docs/embedding/groups.md")]
-struct Groups;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -1,14 +1,19 @@
 //! Continuous archiving of replicas to a directory or an object store, and point-in-time restore.
 //!
 //! Open an [`Archive`], and start an [`Archiver`] beside every replica of a shard. To restore, read
-//! the [`Inventory`], let it plan the way to a [`Target`], and pass the plan of each shard to
-//! [`restore::into_directory`]. [`verify`] reads every object, and tells what can be restored.
+//! the [`Inventory`], ask it for a [`Plan`] that reaches your [`Target`], and pass each shard's
+//! plan to [`restore::into_directory`]. [`verify`] reads every object, and reports what can be
+//! restored.
 //!
-//! An archive consists of immutable objects and of manifests that name them. No lock protects it:
-//! the [`Rule`]s make old primaries, late requests and repeated ones harmless. All functions block,
-//! so an async program calls them in `spawn_blocking`.
+//! An archive consists of immutable objects, and of manifests that list them. It needs no lock,
+//! because its [`Rule`]s make deposed primaries and delayed or repeated requests harmless. All
+//! functions block, so an async program should call them in `spawn_blocking`.
+//!
+//! The default feature `directory` supports `file://` URLs. The feature `cloud` adds `s3://`,
+//! `gs://` and `az://`.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod archive;
 mod archiver;

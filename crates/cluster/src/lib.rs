@@ -1,14 +1,17 @@
-//! A cluster of many shards with the redundancy and failover of WarehousePG.
+// The example also uses the `outrigger` crate, so `outrigger-sim` compiles it as a doctest.
+#![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 //!
-//! A [`Coordinator`] keeps the configuration of every shard in its [`Catalog`], learns of failed
-//! instances from a [`Detector`], and decides on their failover. An [`Agent`] on each host starts
-//! and watches the instances that [`placement`] has put there. These are step functions without
-//! I/O, clock or randomness, and run under the simulator. [`run_coordinator`], [`run_agent`] and
-//! [`run_instance`] are the processes around them.
+//! ## What is in this crate
 //!
-//! To serve the shards with your own engine or state machine, see [`ClusterInstance`]; its clients
-//! find the primaries with a [`Locator`]. A server that also routes its clients and moves rows
-//! between shards supplies an [`Application`] and a [`ClientRouter`].
+//! Most programs need only [`ClusterInstance`] and [`Locator`]. A server that also routes requests
+//! and moves rows between shards, as `outrigger-kv` does, supplies an [`Application`] and a
+//! [`ClientRouter`].
+//!
+//! The rest is the control plane. A [`Coordinator`] stores every shard's configuration in its
+//! [`Catalog`], and starts a failover when the [`Detector`] reports a dead primary. An [`Agent`]
+//! starts and watches the instances that [`placement`] has assigned to its host. These types use
+//! no I/O, clock or randomness, so that the simulator can run them. [`run_coordinator`],
+//! [`run_agent`] and [`run_instance`] are the processes around them.
 //!
 //! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]

@@ -1,8 +1,10 @@
-//! The key-value server: a store on disk, the protocol of its clients, the service in each
-//! instance, the router in front of all shards, and a client that follows failovers.
+//! The sharded key-value store that runs in an Outrigger cluster.
 //!
-//! An application needs only [`Client`]. Other languages reach it over HTTP, through
-//! `outrigger kv serve`.
+//! An application needs only [`Client`], which reads and writes rows and follows failovers. Other
+//! languages can use the HTTP gateway, `outrigger kv serve`.
+//!
+//! The rest of the crate is the server: [`LsmStore`] holds a shard's rows, [`open_application`]
+//! serves them in each instance, and [`start_router`] routes requests to the right shard.
 #![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 

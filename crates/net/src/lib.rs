@@ -1,6 +1,6 @@
 //! The protocol between Outrigger's processes: frames, TLS, requests and the replication stream.
 //!
-//! Accept connections with a [`Listener`] and keep one open with [`dial`]. Both report what arrives
+//! Accept connections with a [`Listener`] and make them with [`dial`]. Both report what arrives
 //! as [`PeerEvent`]s, and give you an [`Outbox`] through which any thread can send. For requests
 //! with typed responses, register handlers in [`Services`] and call them with an [`RpcClient`].
 //!
@@ -19,7 +19,7 @@
 //! let mut client = Connection::new(near, timeout, timeout);
 //! let mut server = Connection::new(far, timeout, timeout);
 //!
-//! // Until it is opened, a connection accepts only a greeting. A real server checks that first.
+//! // A new connection accepts only a greeting. A real server checks the greeting before `open`.
 //! server.reader.open(FrameLimits::REQUESTS);
 //!
 //! let head = encode_frame(&Envelope::default(), &Message::Keepalive)?;
@@ -31,8 +31,8 @@
 //! # }
 //! ```
 //!
-//! No bytes from a peer cause a panic, or an allocation by a length that was not checked and
-//! capped. A connection that delivers an invalid frame is closed.
+//! Input from a peer never causes a panic, and every length is checked against a limit before
+//! memory is allocated for it. A connection that delivers an invalid frame is closed.
 //!
 //! [`Sender`] and [`Receiver`] are the two ends of a replication stream, without clocks or I/O.
 //! They pass blocks exactly as they are on disk. To stream a log to a mirror, start with the crate

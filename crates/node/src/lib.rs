@@ -1,10 +1,23 @@
-//! Runs a replica inside a server process.
+//! Runs an Outrigger replica inside a server process.
 //!
-//! A [`Node`] replicates a [`StateMachine`] and fails over by itself. The processes of a
-//! cluster run their replicas in the same [`ReplicaHost`]. Embedders use this crate through
-//! `outrigger`, unless they bring their own failover: they then run each replica in a
-//! [`ReplicaHost`], and give it a base backup with [`rebuild()`].
+//! A [`Node`] replicates a [`StateMachine`] or an [`Engine`], and fails over automatically. Use
+//! these types through the `outrigger` crate, which re-exports them and has the guide.
+//!
+//! Depend on this crate directly if you bring your own failover. Run each replica in a
+//! [`ReplicaHost`], and call [`rebuild()`] when it needs a base backup. The guide lists the steps
+//! under "A mirrored log".
+//!
+//! # Optional features
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `tls` | loading, creating and renewing certificates |
+//! | `archive` | continuous archiving, and restoring a group from an archive |
+//! | `clap` | `NodeConfig::from_args`, a command line for a node |
+//! | `conformance` | `check_engine`, a test suite for an engine's store |
+//! | `admin` | `GroupState`, which administers a group from another process |
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backup_service;
 mod data_dir;

@@ -1,18 +1,18 @@
 //! One replica of a replicated log: a primary that streams its log, or a mirror that follows it.
 //!
-//! You append records to the [`Replica`] that is the primary. A record is committed once a majority
-//! of the recorded set holds it durably, which in a pair means both. You provide a [`StateStore`], to
-//! which each replica applies the committed records, and a [`ConfigStore`], which records who is
-//! primary and who is in that set.
+//! You append records to the primary [`Replica`]. A record is committed once it is durable on a
+//! majority of the *recorded set*, the replicas that count for commits. With two replicas, that
+//! means both. Each replica applies committed records to your [`StateStore`]. Your [`ConfigStore`]
+//! records which replica is the primary, and which replicas are in the set.
 //!
 //! # In a server
-//! Start with **`ReplicaHost` and `rebuild`, which are in the crate `outrigger-node`**. A
-//! `ReplicaHost` opens a replica, serves base backups, and repairs its log. When a mirror reports
-//! [`Status::needs_base_backup`], `rebuild` fetches one. [`Replica::open`] alone only streams, so a
-//! mirror cannot catch up once its primary has recycled log that the mirror lacks.
+//! Start with **`ReplicaHost` and `rebuild` from the `outrigger-node` crate**. A `ReplicaHost`
+//! opens a replica, serves base backups, and repairs the log. When a mirror reports
+//! [`Status::needs_base_backup`], call `rebuild` to fetch one. [`Replica::open`] alone only streams
+//! the log, so a mirror could never catch up once the primary has recycled records that it needs.
 //!
-//! `examples/mirror` in the repository is such a server: a primary and a mirror in two processes,
-//! with a store of their own and a durable [`ConfigStore`].
+//! The guide in the `outrigger` crate lists the steps under "A mirrored log". That package also
+//! contains `examples/mirror`, which runs a primary and a mirror in separate processes.
 //!
 //! # In one process
 //! For tests, [`LocalCluster`] opens replicas and keeps their configuration in memory. This example
@@ -45,14 +45,19 @@
 //! ```
 //!
 //! If a primary is deposed while a write waits, the outcome is [`CommitOutcome::InDoubt`], because
-//! its successor may or may not have the record. [`Replica::commit_status`] tells later which.
+//! its successor may or may not have the record. Call [`Replica::commit_status`] later to find out.
 //!
 //! A replica does not start a failover by itself. If you want a group that does, use `Node` from
 //! the crate `outrigger`, which is built on this one.
 //!
 //! [`ReplicaCore`] makes the same decisions without threads, clocks or I/O. You need it only to
 //! write your own driver, such as a simulator.
+//!
+//! # Optional features
+//! `testing` adds `PairStore`, and the `conformance` suite for your own store. `compare` adds the
+//! online comparison of two replicas.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod commit_status;
 #[cfg(feature = "compare")]
@@ -131,3 +136,7 @@ pub use transfer::{
     ReplicaSource, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse, TransferServer,
     TransferSource, UnreadableBlock, read_blocks,
 };
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -1,17 +1,14 @@
-//! Deterministic simulation of disks, clocks, a network and whole clusters. One seed is one run.
+#![doc = include_str!("../README.md")]
 //!
-//! Only tests use this crate, and its features decide how much of it they build:
+//! ## How the simulators are built
 //!
-//! - Without a feature, there are [`SimDisk`], [`NodeClock`] and [`Rng`].
-//! - `state-machine` adds `Simulation`, which tests an embedder's state machine under faults.
-//! - `simulators` adds the project's own simulators, and the program that runs them.
-//!
-//! There is one `World` of replicas, and three control planes decide their configuration: a
-//! scripted coordinator (`ShardSim`), the votes of the nodes themselves, or the production
-//! coordinator with its agents. A `Runner` runs any of them over many seeds. The archive has a
-//! simulator of its own (`run_archive`), and `explore` puts the failover protocol under a model
-//! checker.
+//! [`SimDisk`], [`NodeClock`] and [`Rng`] stand in for a host's disk, clock and randomness. The
+//! simulated replicas live in a `World`, under one of three control planes: a scripted coordinator
+//! (`ShardSim`), the nodes' own votes, or the production coordinator with its agents. A `Runner`
+//! runs any of these over many seeds. `run_archive` simulates the archive, and `explore` runs the
+//! failover protocol under a model checker.
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
     not(feature = "simulators"),
     allow(
@@ -69,11 +66,7 @@ pub use {
     world::{Faults, Outcome, Plan, Terrain, World},
 };
 
-/// Compiles and runs the code of the guide, which needs the simulator and the cluster too.
+/// Compiles the cluster's example, which needs both `outrigger` and `outrigger-cluster`.
 #[cfg(all(doctest, feature = "simulators"))]
-#[doc = include_str!("../../../docs/embedding/guide.md")]
-struct Embedding;
-
-#[cfg(all(doctest, feature = "simulators"))]
-#[doc = include_str!("../../../docs/embedding/cluster.md")]
-struct EmbeddingInACluster;
+#[doc = include_str!("../../cluster/README.md")]
+struct ClusterReadme;

@@ -17,8 +17,7 @@ const ANY_GENERATION: u64 = u64::MAX;
 /// names no cluster.
 ///
 /// ```
-/// use outrigger_wal::ClusterId;
-///
+/// # use outrigger_wal::ClusterId;
 /// let first = ClusterId::first(0xC1);
 /// let second = first.next_generation(0x7000_0000, 0xAB);
 /// assert!(second.is_later_than(first));

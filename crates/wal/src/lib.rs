@@ -1,8 +1,8 @@
 //! A write-ahead log in segment files.
 //!
 //! Open a [`Wal`], append records from any number of threads, and read them back with a
-//! [`Reader`]. Records that arrive while a sync is running share the next one, so throughput
-//! grows with the number of writers, and a lone writer waits for a single sync.
+//! [`Reader`]. Records that arrive during an fsync share the next one (group commit), so throughput
+//! grows with the number of writers, while a lone writer waits for a single fsync.
 //!
 //! ```
 //! use outrigger_wal::{Wal, WalOptions};
@@ -25,15 +25,18 @@
 //! record that you have processed, and pass it to [`Wal::reader`]. The log grows until you call
 //! [`Wal::recycle_below`] with the oldest position that you still need.
 //!
-//! After a crash, [`Wal::open`] removes a write that was cut short. If bytes that were already
+//! After a crash, [`Wal::open`] truncates a torn write at the end. If bytes that were already
 //! durable fail their checksum, it returns an error instead, because truncating there would
 //! silently drop acknowledged records. [`Wal::read_only`] can still verify such a log, and salvage
 //! what is left of it.
 //!
 //! [`Log`] is the same logic without threads or I/O. You need it only to write your own driver.
+//!
+//! The optional feature `serde` makes LSNs, epochs and ids serializable.
 
 // Only modules that share memory with the kernel may contain unsafe code.
 #![deny(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod append;
 mod buffer_pool;

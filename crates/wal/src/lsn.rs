@@ -15,7 +15,7 @@ pub(crate) const PAGE: usize = 4096;
 /// Log sequence number: a byte position in the log of one shard.
 ///
 /// ```
-/// use outrigger_wal::Lsn;
+/// # use outrigger_wal::Lsn;
 /// assert_eq!(Lsn(4097).page_up(), Some(Lsn(8192)));
 /// assert_eq!(Lsn(255).to_string(), "0/FF");
 /// ```

@@ -29,7 +29,8 @@ crate::settings! {
     /// The settings of a replica. Configuration files have them under the names of these fields.
     ///
     /// ```
-    /// let mut settings = outrigger_node::settings::ReplicaSettings::default();
+    /// # use outrigger_node::settings::ReplicaSettings;
+    /// let mut settings = ReplicaSettings::default();
     /// settings.replica_grace = std::time::Duration::from_millis(500);
     /// ```
     pub struct ReplicaSettings {

@@ -59,7 +59,7 @@ pub use store::MachineStore;
 /// only after it was read back unchanged.
 ///
 /// ```
-/// use outrigger_node::StateMachine;
+/// # use outrigger_node::StateMachine;
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Clone, Default, Serialize, Deserialize)]

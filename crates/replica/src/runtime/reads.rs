@@ -20,9 +20,8 @@ use crate::core::Input;
 /// Identifies a write, so that later reads on any replica can require its effect.
 ///
 /// ```
-/// use outrigger_replica::ReadToken;
-/// use outrigger_wal::{Epoch, Lsn};
-///
+/// # use outrigger_replica::ReadToken;
+/// # use outrigger_wal::{Epoch, Lsn};
 /// let token = ReadToken { epoch: Epoch { number: 3, nonce: 0xAB }, end: Lsn(4200) };
 /// assert_eq!(token.to_string(), "3.ab.4200");
 /// assert_eq!("3.ab.4200".parse(), Ok(token));

@@ -15,7 +15,7 @@ type Work = dyn FnOnce(&mut Fingerprinter<'_>) -> Result<(), StoreError> + Send;
 /// ```
 /// use std::collections::BTreeMap;
 ///
-/// use outrigger_replica::FingerprintJob;
+/// # use outrigger_replica::FingerprintJob;
 ///
 /// fn job(rows: BTreeMap<&'static str, &'static str>) -> FingerprintJob {
 ///     FingerprintJob::new(move |fingerprint| {

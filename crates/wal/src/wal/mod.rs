@@ -53,8 +53,7 @@ pub use reader::Reader;
 /// recovers the log.
 ///
 /// ```
-/// use outrigger_wal::{Wal, WalOptions};
-///
+/// # use outrigger_wal::{Wal, WalOptions};
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();
 /// let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };

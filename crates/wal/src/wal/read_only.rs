@@ -17,7 +17,8 @@ use crate::verify::{VerifyOptions, VerifyReport, scan_blocks, verify};
 ///
 /// ```no_run
 /// # fn main() -> Result<(), outrigger_wal::Error> {
-/// let mut log = outrigger_wal::Wal::read_only("/var/lib/accounts/wal")?;
+/// # use outrigger_wal::Wal;
+/// let mut log = Wal::read_only("/var/lib/accounts/wal")?;
 /// let start = log.start_lsn()?;
 /// for record in log.records(start)? {
 ///     let bytes = record?.body;

@@ -25,8 +25,7 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 /// `min_in_sync`, `segment_bytes`, `import` and `restore`.
 ///
 /// ```
-/// use outrigger_node::NodeConfig;
-///
+/// # use outrigger_node::NodeConfig;
 /// let peers = ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"];
 /// let config = NodeConfig::new("/var/lib/accounts", peers[0], peers);
 /// ```

@@ -533,7 +533,7 @@ async fn nodes_that_were_named_as_lost_change_nothing_until_they_are_added_again
 
 #[test]
 fn the_configuration_in_the_guide_is_valid() {
-    let guide = include_str!("../../../../../docs/embedding/guide.md");
+    let guide = include_str!("../../../../../docs/embedding/groups.md");
     let block = guide.split("```toml").nth(1).and_then(|rest| rest.split("```").next());
     toml::from_str::<NodeConfig>(block.unwrap()).unwrap();
 }
