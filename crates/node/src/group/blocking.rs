@@ -92,6 +92,8 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
     }
 
     /// As [`Node::create_restore_point`].
+    ///
+    /// Needs the feature `archive`.
     #[cfg(feature = "archive")]
     pub fn create_restore_point(self, name: impl Into<String>) -> Result<(), Error> {
         self.0.block_on(self.0.create_restore_point(name))

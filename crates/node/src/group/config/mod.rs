@@ -148,16 +148,24 @@ pub struct NodeConfig {
     pub tcp: TcpOptions,
     /// The URL of the group's archive, the same on each node. Object stores need the feature
     /// `cloud`. Default: none.
+    ///
+    /// Needs the feature `archive`.
     #[cfg(feature = "archive")]
     pub archive: Option<String>,
     /// The file with the key that encrypts the archive. Default: none.
+    ///
+    /// Needs the feature `archive`.
     #[cfg(feature = "archive")]
     pub archive_key_file: Option<PathBuf>,
     /// The interval at which the log is uploaded to the archive. Default `"5s"`.
+    ///
+    /// Needs the feature `archive`.
     #[serde(default = "crate::settings::archive::archive_interval", with = "humantime_serde")]
     #[cfg(feature = "archive")]
     pub archive_interval: Duration,
     /// How far back a point-in-time restore can go. Default `"14d"`.
+    ///
+    /// Needs the feature `archive`.
     #[serde(
         default = "crate::settings::archive::archive_keep",
         deserialize_with = "crate::settings::archive::archive_retention"
@@ -165,11 +173,15 @@ pub struct NodeConfig {
     #[cfg(feature = "archive")]
     pub archive_keep: Duration,
     /// The number of snapshots that the archive keeps regardless of their age. Default 2.
+    ///
+    /// Needs the feature `archive`.
     #[serde(default = "crate::settings::archive::archive_keep_snapshots")]
     #[cfg(feature = "archive")]
     pub archive_keep_snapshots: usize,
     /// The first state of a new group, the same on each node. It is read when the group is
     /// bootstrapped, and ignored from then on. Default: the empty state.
+    ///
+    /// Needs the feature `archive`.
     #[cfg(feature = "archive")]
     pub restore: Option<super::Restore>,
 }

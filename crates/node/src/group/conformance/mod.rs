@@ -43,6 +43,8 @@ const PATIENCE: Duration = Duration::from_secs(120);
 ///   error of its append. If the store runs ahead, it must not wait for the commit.
 /// - `observe` returns the content of a store as your readers would see it.
 ///
+/// Needs the feature `conformance`.
+///
 /// # Errors
 /// The first check that the engine fails, or the error of a node or of `execute`.
 pub fn check_engine<S: StateStore + 'static, T: PartialEq + Debug + Send>(

@@ -161,6 +161,8 @@ pub(crate) fn trouble(local: &LocalNode) -> Option<String> {
 impl<S: ReplicatedState> Node<S> {
     /// Returns the lag, the newest restorable moment and the last error of the group's archive.
     /// `None` without an archive, and on a node without the data.
+    ///
+    /// Needs the feature `archive`.
     #[must_use]
     pub fn archive_status(&self) -> Option<ArchiveStatus> {
         let local = &self.shared.local;
@@ -170,6 +172,8 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// Creates a named restore point at the current state, and returns once it can be restored.
+    ///
+    /// Needs the feature `archive`.
     ///
     /// # Errors
     /// This node is not the primary or has no archive, the name is taken, or the archive does not
