@@ -4,8 +4,8 @@
 //! cluster manifest. Retention keeps pinned positions, so every listed point can be restored.
 //!
 //! The cluster manifest counts deletions, to resolve races with creations. A creation fails if the
-//! count changes while it runs, and a deletion removes only pins that were made under an earlier
-//! count.
+//! count changes while it runs, and a deletion removes only pins that record a lower count, meaning
+//! that their creation began before the deletion.
 
 use std::time::{Duration, Instant};
 

@@ -3,11 +3,11 @@
 //!
 //! A mirror with a corrupt store stops following its primary and has to be rebuilt. A marker file
 //! preserves the finding across restarts. A primary only reports the corruption, so that its node
-//! or coordinator can switch over, after which it is handled like any other mirror. A mirror with a
-//! corrupt store can still become primary if no other replica can.
+//! or coordinator can switch over. The former primary is then handled like any other mirror. A
+//! mirror with a corrupt store can still become primary if no other replica can.
 //!
 //! The scrubbing thread also retries failed `verify` and `snapshot` calls. Their errors stay in the
-//! replica's status until the same call succeeds, and nothing else is certain to repeat them.
+//! replica's status until the same call succeeds, and no other code is certain to repeat the call.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! before its outcome was known.
 //!
 //! The records of an epoch survive exactly up to the LSN at which the next epoch began, so the
-//! epoch table and the commit LSN are enough to decide. A store with client sessions can also look
-//! up the outcome of a named write.
+//! start LSNs of the epochs (the epoch table) and the commit LSN are enough to decide. A store with
+//! client sessions can also look up the outcome of a named write.
 
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{Epoch, Lsn};

@@ -1,10 +1,10 @@
 //! An RPC client, pinned to the first cluster that answers.
 //!
-//! Addresses get reused, so a server offers only discovery to a caller that does not state which
-//! cluster it wants. The client learns the cluster id from the first server that answers, and sends
-//! it in every later handshake. If a process of another cluster takes over an address, that process
-//! refuses the client. The learned id matches every generation of the cluster, so the client keeps
-//! working after a forced recovery.
+//! Addresses get reused, so a caller that does not state which cluster it wants may use only a few
+//! services, such as asking who the server is. The client learns the cluster id from the first
+//! server that answers, and sends it in every later handshake. If a process of another cluster
+//! takes over an address, that process refuses the client. The learned id matches every generation
+//! of the cluster, so the client keeps working after a forced recovery.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};

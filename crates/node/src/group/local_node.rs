@@ -1,8 +1,9 @@
 //! The part of a node that outlives its replica: its identity, its vote, and the state that its
 //! core has published.
 //!
-//! A node has no replica before it joins a group, or during a rebuild. The group may still need the
-//! node's vote at those times, and an administrator its report, so neither depends on the replica.
+//! A node has no replica before it joins a group, or during a rebuild. At those times the group may
+//! still need the node to vote, and an administrator may ask for its status. So neither voting nor
+//! reporting depends on the replica.
 
 use std::sync::{Arc, Weak};
 

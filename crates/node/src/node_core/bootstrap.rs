@@ -1,14 +1,16 @@
-//! How a node without a vote enters a group: by a bootstrap, or by joining a running group.
+//! How an empty node enters a group: by a bootstrap, or by joining a running group.
 //!
 //! An empty node cannot know whether it is new or has lost its disk, so it never bootstraps a group
 //! unless somebody asks for that, as with `cockroach init`. The request may reach any node, or
 //! several at once, but only the first peer acts on it. That makes the bootstrap unique without an
-//! election: the first peer draws the group's id and creates its vote, and each other peer accepts
-//! the bootstrap by creating the vote that the first value lists for it. Creating a vote is durable
-//! and happens once, and no primary starts before all of them exist.
+//! election: the first peer draws the group's id and creates its *vote*, the durable state of its
+//! voter. The initial value of the Paxos register lists a voter id for each other peer, which
+//! accepts the bootstrap by creating a vote with that id. Each vote is created only once, and no
+//! primary starts before all votes exist.
 //!
-//! A node joins a running group only if that group's primary expects a node at its address. Being
-//! among its peers is not enough, because the address of a peer may have passed to another group.
+//! A node joins a running group only if that group's primary expects a node at its address. Finding
+//! the group at an address in the node's `peers` is not enough, because the address of a peer may
+//! have passed to another group.
 //!
 //! These decisions do no I/O. `entry` gathers their input and carries them out.
 

@@ -1,8 +1,9 @@
-//! The votes that have moved to an address which the group has not recorded yet.
+//! Tracks the voters that have moved to an address which the group has not recorded yet.
 //!
-//! Only a primary records an address, and its election may need the very vote that has moved. So a
-//! node also asks a vote where it has last seen it. Two processes with one vote could each complete
-//! a majority, so an administrator must have declared that the node has left its recorded address.
+//! Only a primary can record a new address, but choosing a primary may require the voter that has
+//! moved. So a node also contacts each voter at the address where that voter was last seen. This
+//! applies only if an administrator has declared the move with `previous_address`. Otherwise the
+//! voter could be a copy, and the copy and the original could each complete a different majority.
 
 use std::collections::BTreeMap;
 

@@ -7,9 +7,9 @@
 //! touched.
 //!
 //! A closed replica cannot answer in an election, and the next primary may need that answer. So a
-//! fetch lasts only as long as the epoch of its source. When the node's vote accepts a later epoch,
-//! the fetch is cancelled, the old replica opens if it can, and the next fetch resumes without a
-//! pause.
+//! fetch lasts only as long as the epoch of its source. When the node's voter accepts a later
+//! epoch, the fetch is cancelled, the old replica opens if it can, and the next fetch resumes
+//! without a pause.
 //!
 //! A replica with commits that the primary lacks is not rebuilt, because it may be their last copy.
 

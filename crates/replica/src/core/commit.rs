@@ -1,8 +1,8 @@
 //! Commit LSN, applying of committed records, and log retention.
 //!
-//! S1: the commit LSN is what a majority of the recorded set holds durably, the primary included,
-//! as acknowledged in this epoch. Every replica applies only committed records, and so does the
-//! primary.
+//! Safety rule S1 (`docs/design/failover.md`): the commit LSN is the LSN up to which the log is
+//! durable on a majority of the recorded set, including the primary. Only acknowledgements from the
+//! current epoch count. Every replica, including the primary, applies only committed records.
 
 use std::time::Duration;
 

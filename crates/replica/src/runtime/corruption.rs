@@ -1,6 +1,6 @@
 //! Tracks the corrupt log ranges that have not been repaired yet.
 //!
-//! The replica refuses appends while any range is corrupt on every replica.
+//! The replica refuses appends while there is a corrupt range of which no replica has a good copy.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

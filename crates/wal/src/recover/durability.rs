@@ -8,9 +8,9 @@
 //!   not count beyond the start of the next.
 //! - The durable LSN in a block counts only on the replica that sealed the block, and only until
 //!   that replica accepts a later epoch.
-//! - A commit LSN counts only if this replica was in sync. For this purpose the primary writes into
-//!   its blocks the commit LSN that all in-sync replicas hold, which may be lower than the one that
-//!   a majority holds.
+//! - A commit LSN counts only if this replica had joined the recorded set. A member may lag behind
+//!   the majority, so the primary caps the commit LSN that it writes into a block at the LSN that
+//!   is durable on all members.
 
 use super::tail::{TailScan, WatermarksByEpoch};
 use crate::format::EpochEntry;

@@ -1,9 +1,9 @@
 //! Salvage: reads the intact blocks of a corrupt log, and reports the gaps between them.
 //!
 //! Salvage writes nothing and takes no lock, so the log may be in use. It finds every valid block
-//! that lies at its own LSN, provided that some file still contains the log's id. Blocks are
-//! grouped into a run only if the running hash proves that they belong together. Where a gap makes
-//! that proof impossible, the report marks the continuity as unproven.
+//! whose position in the log matches the LSN in its header, provided that some file still contains
+//! the log's id. Blocks are grouped into a run only if the running hash proves that they belong
+//! together. Where a gap makes that proof impossible, the report marks the continuity as unproven.
 //!
 //! [`verify`](mod@crate::verify) checks whether a log is valid, and [`recover`](mod@crate::recover)
 //! decides what may be truncated.

@@ -1,8 +1,9 @@
 //! Threads that sleep until an LSN is reached.
 //!
-//! Each page of the log has a futex word to sleep on, which it shares only with pages far away.
-//! Blocks begin at page boundaries, so threads that wait for different blocks sleep on different
-//! words. One call wakes all threads whose LSN is reached, and only rarely any other.
+//! A thread sleeps on the futex word of the log page that it is waiting for. Only pages that are
+//! far apart share a word. Blocks begin at page boundaries, so threads that wait for different
+//! blocks sleep on different words. One call wakes all threads whose LSN is reached, and only
+//! rarely any other.
 //!
 //! No wake-up is lost, and there is no allocation and no lock.
 

@@ -1,8 +1,8 @@
 //! Forwards requests from a node to its primary.
 //!
-//! The connection is addressed to the group and the primary's instance, so a node that has taken
-//! over the primary's address refuses it. All requests share one connection and one attempt to open
-//! it, because a failover under load would otherwise open a connection for each pending write.
+//! The handshake names the group and the primary's instance id, so any other node at the primary's
+//! address refuses the connection. All requests share one connection and one attempt to open it,
+//! because a failover under load would otherwise open a connection for each pending write.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Tests that a node reports neither health nor doubt without cause.
+//! Tests that an unhealthy node does not report itself as healthy, and that a write whose outcome
+//! can be determined does not end in doubt.
 
 use std::time::Duration;
 

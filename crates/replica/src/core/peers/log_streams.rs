@@ -1,7 +1,7 @@
 //! Blocks that a primary sends to its mirrors.
 //!
-//! Each mirror receives the blocks in log order, without gaps, and within its window. Mirrors that
-//! need the same blocks share one read, and a slow mirror does not delay the others.
+//! Each mirror receives the blocks in log order, without gaps, and within its flow-control window.
+//! Mirrors that need the same blocks share one read, and a slow mirror does not delay the others.
 
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Block;

@@ -1,4 +1,5 @@
-//! Detects when a log fills segments so fast that their renames should share a directory fsync.
+//! Detects when a log fills segments very fast. Reusing a segment file requires a rename, and in a
+//! fast log several renames should share one directory fsync.
 
 use std::time::Duration;
 
