@@ -69,6 +69,8 @@ async fn run() -> Result<(), Error> {
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?).await?;
     let node = Node::<Accounts>::open(config).await?;
 
+    // A new listener for each turn of the loop would miss a signal that arrives with a client.
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
             accepted = port.accept() => {
@@ -76,7 +78,7 @@ async fn run() -> Result<(), Error> {
                 tokio::spawn(serve(node.clone(), client));
             }
             reason = node.failed() => return Err(reason.into()),
-            _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
+            _ = &mut interrupt => return Ok(node.shutdown().await?),
         }
     }
 }

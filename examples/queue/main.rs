@@ -126,6 +126,8 @@ async fn run() -> Result<(), Error> {
     let node = Node::<Queue>::open(config).await?;
     tokio::spawn(expire_leases(node.clone()));
 
+    // A new listener for each turn of the loop would miss a signal that arrives with a client.
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
             accepted = port.accept() => {
@@ -133,7 +135,7 @@ async fn run() -> Result<(), Error> {
                 tokio::spawn(serve(node.clone(), client));
             }
             reason = node.failed() => return Err(reason.into()),
-            _ = tokio::signal::ctrl_c() => return Ok(node.shutdown().await?),
+            _ = &mut interrupt => return Ok(node.shutdown().await?),
         }
     }
 }
