@@ -21,7 +21,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const SOME_TRANSFERS: usize = 20;
 
 /// Sends a command to one node. Returns `None` if no reply came: the command is in doubt.
-fn ask(address: &str, command: &str) -> Option<String> {
+pub(crate) fn ask(address: &str, command: &str) -> Option<String> {
     ask_within(address, command, REPLY_TIMEOUT)
 }
 
@@ -38,7 +38,7 @@ fn ask_within(address: &str, command: &str, limit: Duration) -> Option<String> {
 }
 
 /// Repeats a command that changes nothing until a node replies.
-fn ask_until_answered(address: &str, command: &str) -> String {
+pub(crate) fn ask_until_answered(address: &str, command: &str) -> String {
     eventually("the node answers", || ask(address, command))
 }
 

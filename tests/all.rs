@@ -10,5 +10,6 @@ mod linearizability;
 mod metrics;
 mod mirror;
 mod queue;
+mod rolling_upgrade;
 mod sqlite;
 mod support;

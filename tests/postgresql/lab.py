@@ -189,23 +189,24 @@ class Server(Party):
 
 
 class Node(Party):
-    def __init__(self, name):
+    def __init__(self, name, program="outrigger-pg"):
         super().__init__(name)
+        self.program = program
         self.address = f"{self.host}:{NODE_PORT}"
         run(f"outrigger cert tls --host {name}")
 
     def start(self):
-        return self.spawn(f"outrigger-pg serve --config {self.name}.toml")
+        return self.spawn(f"{self.program} serve --config {self.name}.toml")
 
     def segments(self, resets=0):
         return sorted(Path(f"{self.name}/store/wal-{resets}").glob("?" * 24))
 
 
 class Group:
-    def __init__(self, servers, size=3, init="", prefix="node", **settings):
+    def __init__(self, servers, size=3, init="", prefix="node", program="outrigger-pg", **settings):
         """A setting of None stands for the default of the program."""
         run("outrigger cert tls --operator ann --reader bob")
-        self.nodes = [Node(f"{prefix}{number}") for number in range(size)]
+        self.nodes = [Node(f"{prefix}{number}", program) for number in range(size)]
         # A busy machine must cause no failover in the group.
         self.settings = dict(
             postgresql=f"host={','.join(it.host for it in servers)} user=outrigger",

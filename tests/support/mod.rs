@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use outrigger_node::GroupState;
-use outrigger_testkit::{Process, eventually};
+use outrigger_testkit::{Process, TIMEOUT, ensure, eventually};
 use rustix::process::{Pid, Signal};
 
 pub(crate) const NODES: usize = 3;
@@ -79,6 +79,13 @@ impl Group {
         }
     }
 
+    /// Sends SIGINT, and waits until the process has exited.
+    pub(crate) fn shut_down(&mut self, index: usize) {
+        let node = self.nodes[index].as_mut().expect("the node was started");
+        node.signal(Signal::INT);
+        eventually("the node has shut down", || !node.is_running());
+    }
+
     /// Starts a node again, after killing it if it still runs.
     pub(crate) fn restart(&mut self, index: usize) {
         self.kill(index);
@@ -92,6 +99,18 @@ impl Group {
 
     pub(crate) fn resume(&self, index: usize) {
         self.process(index).signal(Signal::CONT);
+    }
+
+    /// Makes this node the primary, and waits until all nodes are in sync with it.
+    pub(crate) fn switch_over(&self, index: usize) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        eventually("the chosen node is the primary", || -> Result<(), outrigger_testkit::Error> {
+            if self.settled_primary() != index {
+                let state = runtime.block_on(GroupState::read(&self.peers, None))?;
+                runtime.block_on(state.switch_over(&self.peers[index], TIMEOUT))?;
+            }
+            ensure(self.settled_primary() == index, "another node is the primary")
+        });
     }
 
     /// Waits until all nodes run and are in sync, so that any one may be lost, and returns the

@@ -1,6 +1,6 @@
 //! Real processes of two releases in one cluster.
 //!
-//! `OUTRIGGER_PREVIOUS` names the program of an earlier commit; `.ci/soak` builds one. Without it,
+//! `OUTRIGGER_PREVIOUS` is the directory of an earlier build; `.ci/soak` compiles one. Without it,
 //! both programs have the same code. The earlier one is stamped as release 0.0.0 in either case.
 
 use outrigger_testkit::eventually;
@@ -25,7 +25,8 @@ fn upgraded(cluster: &Hosts) -> usize {
 fn two_releases_work_together_and_a_downgrade_is_refused() {
     let standby = "standby = { host = 'sdw2', data_dir = '/data/sdw2/standby' }";
     let mut cluster = Hosts::new(3, 3, &format!("{standby}\nfts_probe_timeout = \"10s\""));
-    let previous = std::env::var("OUTRIGGER_PREVIOUS").unwrap_or_else(|_| BINARY.to_owned());
+    let previous = std::env::var("OUTRIGGER_PREVIOUS")
+        .map_or_else(|_| BINARY.to_owned(), |directory| format!("{directory}/outrigger"));
     let stamp = r"s/(outrigger release )[0-9]\.[0-9]\.[0-9]/\10.0.0/g";
     cluster.shell(&format!("LC_ALL=C sed -E '{stamp}' {previous} > old && chmod +x old")).ok();
     for host in 1..=3 {
