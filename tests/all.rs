@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
 mod accounts;
+mod errors;
 mod format_allocations;
 mod format_fixtures;
 mod fuzz_corpora;

@@ -243,6 +243,32 @@ fn libraries_create_files_only_for_their_owner() {
     assert_none(&violations);
 }
 
+/// Our errors have their cause in their message. If `source` returned it too, anyhow and similar
+/// reporters would print it twice.
+#[test]
+fn no_error_repeats_its_cause_as_a_source() {
+    let mut violations = Vec::new();
+    for file in shipped_sources() {
+        let mut is_in_error = false;
+        let mut previous = "";
+
+        for (number, line) in file.code() {
+            is_in_error = line.contains("thiserror::Error") || (is_in_error && line != "}");
+
+            // These are the three ways in which thiserror derives `source`.
+            let derives_source = line.contains("#[source]")
+                || line.contains(" source: ")
+                || (line.contains("#[from]") && previous != "#[error(transparent)]");
+            if (is_in_error && derives_source) || line.contains("fn source(&self) -> Option<&(dyn")
+            {
+                violations.push(format!("{}:{number}: {}", file.path, line.trim()));
+            }
+            previous = line.trim();
+        }
+    }
+    assert_none(&violations);
+}
+
 /// Returns the paths that a page has in backquotes or links, relative to the root of the tree.
 fn named_paths(page: &File) -> Vec<String> {
     let tops = ["crates/", "docs/", "tests/", "fuzz/", "benches/", "examples/", ".ci/", "src/"];

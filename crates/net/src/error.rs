@@ -16,13 +16,12 @@ use crate::codec::CodecError;
 #[non_exhaustive]
 pub enum Error {
     /// The socket failed.
-    #[error("{doing} failed: {source}; the connection is closed")]
+    #[error("{doing} failed: {cause}")]
     Io {
         /// The operation that failed.
         doing: &'static str,
         /// Error of the operating system.
-        #[source]
-        source: io::Error,
+        cause: io::Error,
     },
     /// The bytes do not begin like a frame, so the peer probably speaks another protocol.
     #[error(
@@ -97,15 +96,14 @@ pub enum Error {
     },
     /// A block in the frame fails its checks, and must not be written.
     #[error(
-        "the block received for {at} is invalid: {source}; it was not written, and the \
+        "the block received for {at} is invalid: {cause}; it was not written, and the \
          connection is closed"
     )]
     Block {
         /// LSN at which the block belongs.
         at: Lsn,
         /// The block's error.
-        #[source]
-        source: BlockError,
+        cause: BlockError,
     },
     /// The lengths in a block's header differ from those in the frame.
     #[error("the block received for {at} has other lengths than its frame states")]
@@ -184,8 +182,8 @@ impl From<CodecError> for Error {
 }
 
 impl From<io::Error> for Error {
-    fn from(source: io::Error) -> Self {
-        Self::Io { doing: "the connection", source }
+    fn from(cause: io::Error) -> Self {
+        Self::Io { doing: "the connection", cause }
     }
 }
 

@@ -280,7 +280,7 @@ fn blocks_that_contradict_their_frame_are_refused() {
 
     let elsewhere = split(8192, &lens, &body, LOG).unwrap_err();
     assert!(
-        matches!(elsewhere, Error::Block { source: BlockError::Stale { .. }, .. }),
+        matches!(elsewhere, Error::Block { cause: BlockError::Stale { .. }, .. }),
         "{elsewhere}"
     );
     assert!(matches!(split(4096, &lens, &body, LogId(9)), Err(Error::Block { .. })));

@@ -16,17 +16,18 @@ use outrigger_wal::disk::{DiskError, LockError};
 /// The message says what failed and why, and what to do if there is something. Programs decide by
 /// [`Error::kind`].
 ///
-/// If another error has caused this one, [`source`](std::error::Error::source) returns it, for
-/// example as an [`io::Error`], a [`StoreError`] or an [error of the log](LogError). The message
-/// includes its text, because a status shows nothing but the message. Two errors are equal if their
-/// kinds and messages are.
+/// The message includes every cause, so printing the error with `{}` leaves nothing out, and
+/// [`source`](std::error::Error::source) returns `None`. To inspect the underlying error, use
+/// [`Error::downcast_ref`].
+///
+/// Two errors are equal if their kinds and messages are.
 #[derive(Clone, Debug)]
 pub struct Error {
     kind: ErrorKind,
     message: String,
     /// Empty if there is no next step.
     advice: String,
-    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
+    inner: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 impl Display for Error {
@@ -36,11 +37,7 @@ impl Display for Error {
     }
 }
 
-impl std::error::Error for Error {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(self.source.as_deref()?)
-    }
-}
+impl std::error::Error for Error {}
 
 impl PartialEq for Error {
     fn eq(&self, other: &Self) -> bool {
@@ -109,13 +106,33 @@ impl Error {
         self.kind
     }
 
+    /// Returns the underlying error if it has the type `E`, such as [`io::Error`], [`StoreError`]
+    /// or [the log's error](LogError).
+    #[must_use]
+    pub fn downcast_ref<E: std::error::Error + 'static>(&self) -> Option<&E> {
+        self.inner.as_deref()?.downcast_ref()
+    }
+
     /// Returns whether the files of a replica have lost data, so that only another one can help.
     pub(crate) const fn is_corruption(&self) -> bool {
         matches!(self.kind, ErrorKind::CorruptState | ErrorKind::CorruptLog)
     }
 }
 
-type Source = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Joins the messages of an error and its sources, because errors of other libraries may keep
+/// their cause out of their own message. Some state it in both places, so repetitions are skipped.
+fn full_message(error: &dyn std::error::Error) -> String {
+    let mut message = error.to_string();
+    for source in std::iter::successors(error.source(), |source| source.source()) {
+        let cause = source.to_string();
+        if !message.contains(&cause) {
+            message = format!("{message}: {cause}");
+        }
+    }
+    message
+}
 
 /// The constructors, which the programs of this repository share with the library.
 #[doc(hidden)]
@@ -124,18 +141,19 @@ impl Error {
     pub const NO_LINE: usize = 0;
 
     pub fn new(kind: ErrorKind, message: impl Display) -> Self {
-        Self { kind, message: message.to_string(), advice: String::new(), source: None }
+        Self { kind, message: message.to_string(), advice: String::new(), inner: None }
     }
 
-    /// An error whose message is that of its source.
-    pub fn caused_by(kind: ErrorKind, source: impl Into<Source>) -> Self {
-        let source = source.into();
-        Self::new(kind, &source).with_source(source)
+    /// An error whose message is that of `cause`.
+    pub fn caused_by(kind: ErrorKind, cause: impl Into<BoxError>) -> Self {
+        let cause = cause.into();
+        Self::new(kind, full_message(&*cause)).with_inner(cause)
     }
 
+    /// Keeps an error for [`Self::downcast_ref`]. The message must describe it already.
     #[must_use]
-    pub fn with_source(self, source: impl Into<Source>) -> Self {
-        Self { source: Some(Arc::from(source.into())), ..self }
+    pub fn with_inner(self, inner: impl Into<BoxError>) -> Self {
+        Self { inner: Some(Arc::from(inner.into())), ..self }
     }
 
     #[must_use]
@@ -176,10 +194,9 @@ impl Error {
         Self::at(path, Self::system(what, cause, advice))
     }
 
-    pub fn system(what: &str, cause: impl Into<Source>, advice: &str) -> Self {
-        let cause = cause.into();
-        let error = Self::new(ErrorKind::System, format_args!("{what}: {cause}"));
-        error.with_advice(advice).with_source(cause)
+    pub fn system(what: &str, cause: impl Into<BoxError>, advice: &str) -> Self {
+        let error = Self::caused_by(ErrorKind::System, cause).with_advice(advice);
+        Self { message: format!("{what}: {}", error.message), ..error }
     }
 
     pub fn peer(address: impl Display, what: &str, cause: impl Display, advice: &str) -> Self {
@@ -256,13 +273,13 @@ impl From<ReplicaError> for Error {
             _ => ErrorKind::InvalidData,
         };
 
-        // Embedders can name the inner types, but not `ReplicaError`.
+        // Callers look for the specific error, so it is taken out of its wrapper.
         let described = Self::new(kind, &error);
         match error {
-            ReplicaError::Store(source) => described.with_source(source),
-            ReplicaError::Log(source) => described.with_source(source),
-            ReplicaError::Disk(source) => described.with_source(source),
-            source => described.with_source(source),
+            ReplicaError::Store(inner) => described.with_inner(inner),
+            ReplicaError::Log(inner) => described.with_inner(inner),
+            ReplicaError::Disk(inner) => described.with_inner(inner),
+            inner => described.with_inner(inner),
         }
     }
 }
@@ -314,16 +331,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_source_keeps_its_type_when_a_path_is_added() {
+    fn the_inner_error_keeps_its_type_when_a_path_is_added() {
         let full =
             Error::file("cannot be written", Path::new("a"), io::ErrorKind::StorageFull.into());
-        let source = full.source().unwrap().downcast_ref::<io::Error>().unwrap();
-        assert_eq!(source.kind(), io::ErrorKind::StorageFull);
+        let inner = full.downcast_ref::<io::Error>().unwrap();
+        assert_eq!(inner.kind(), io::ErrorKind::StorageFull);
 
         let store = StoreError::Other { cause: "no table".to_owned() };
         let failed = Error::at("a", ReplicaError::Store(store));
-        assert!(failed.source().unwrap().is::<StoreError>());
+        assert!(failed.downcast_ref::<StoreError>().is_some());
 
-        assert!(Error::refused("it is no member").source().is_none());
+        assert!(Error::refused("it is no member").downcast_ref::<io::Error>().is_none());
+    }
+
+    #[test]
+    fn the_message_states_each_cause_of_a_foreign_error_once() {
+        #[derive(Debug, thiserror::Error)]
+        enum Foreign {
+            #[error("the query failed")]
+            Hides(#[source] io::Error),
+            #[error("the query failed: {0}")]
+            Repeats(#[source] io::Error),
+        }
+
+        for wrap in [Foreign::Hides, Foreign::Repeats] {
+            let error = Error::system("cannot start", wrap(io::Error::other("no disk")), "retry");
+            assert_eq!(error.to_string(), "cannot start: the query failed: no disk; retry");
+            assert!(error.source().is_none());
+        }
     }
 }

@@ -100,7 +100,7 @@ pub fn admit_replica(
             Err(Error::at(dir, Error::caused_by(ErrorKind::HasOtherCommits, error))
                 .with_advice(advice))
         }
-        Ok(Err(error)) => Err(Error::path(dir, &error, "").with_source(error)),
+        Ok(Err(error)) => Err(Error::path(dir, &error, "").with_inner(error)),
         Err(error) => Err(replica_error(dir, error)),
     }
 }

@@ -5,7 +5,6 @@
 //! the modules.
 #![forbid(unsafe_code)]
 
-mod causes;
 mod certificates;
 mod cli;
 mod config;

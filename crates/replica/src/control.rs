@@ -141,7 +141,7 @@ struct NewestSlot {
 #[non_exhaustive]
 pub enum ControlError {
     /// The disk failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] DiskError),
     /// A slot is corrupt.
     #[error("the slot is corrupt: {0}")]

@@ -12,7 +12,7 @@ use crate::lsn::{Epoch, LogId, Lsn, RunningHash, ShardId};
 #[non_exhaustive]
 pub enum Error {
     /// A disk operation failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] DiskError),
     /// An earlier write or sync failed, so the log accepts no more writes. Reopen it. Records that
     /// callers were waiting for may or may not be durable.

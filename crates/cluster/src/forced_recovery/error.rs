@@ -58,7 +58,13 @@ pub enum ClusterRecoveryError {
     #[error("host {host}: {reason}")]
     Interrupted { host: String, reason: String },
     #[error("the new catalog cannot be encoded: {0}")]
-    Encoding(#[from] CodecError),
+    Encoding(CodecError),
+}
+
+impl From<CodecError> for ClusterRecoveryError {
+    fn from(error: CodecError) -> Self {
+        Self::Encoding(error)
+    }
 }
 
 fn list(silent: &[(String, String)]) -> String {

@@ -171,7 +171,7 @@ pub fn split_blocks(
             Block::open(stored, at, log)
         };
 
-        let block = block.map_err(|source| Error::Block { at, source })?;
+        let block = block.map_err(|cause| Error::Block { at, cause })?;
         let header = block.header();
         if (header.true_len, header.stored_len) != (*true_len, *stored_len) {
             return Err(Error::BlockLengths { at });

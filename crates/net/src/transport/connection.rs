@@ -129,11 +129,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 Ok(_) => self.last_received.touch(),
                 // Under TLS, the peer was killed and could not send a close message. A plain socket
                 // would report an orderly end.
-                Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
                     return self.decoder.decode_eof(&mut self.buffer);
                 }
-                Err(source) => {
-                    return Err(Error::Io { doing: "reading", source });
+                Err(cause) => {
+                    return Err(Error::Io { doing: "reading", cause });
                 }
             }
         }
@@ -155,10 +155,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                     }
                 }
                 // Under TLS, the peer was killed, as above.
-                Err(source) if source.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
                     return Err(Error::UnexpectedEnd);
                 }
-                Err(source) => return Err(Error::Io { doing: "reading", source }),
+                Err(cause) => return Err(Error::Io { doing: "reading", cause }),
             }
         }
 
@@ -237,7 +237,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         match written.map_err(|_| timed_out("waiting for the peer to accept data", self.stall))? {
             Ok(0) => Err(write_failed(io::ErrorKind::WriteZero.into())),
             Ok(sent) => Ok(sent),
-            Err(source) => Err(write_failed(source)),
+            Err(cause) => Err(write_failed(cause)),
         }
     }
 
@@ -270,8 +270,8 @@ pub(super) fn advance_pieces(pieces: &mut VecDeque<Bytes>, mut sent: usize) {
     }
 }
 
-fn write_failed(source: io::Error) -> Error {
-    Error::Io { doing: "writing", source }
+fn write_failed(cause: io::Error) -> Error {
+    Error::Io { doing: "writing", cause }
 }
 
 pub(super) fn timed_out(what: &'static str, limit: Duration) -> Error {

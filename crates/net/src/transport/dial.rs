@@ -168,7 +168,7 @@ impl DialTask {
         timeout(deadline, happy_eyeballs::connect(address, &self.settings.tcp))
             .await
             .map_err(|_| timed_out("connecting", deadline))?
-            .map_err(|source| Error::Io { doing: "connecting", source })
+            .map_err(|cause| Error::Io { doing: "connecting", cause })
     }
 }
 

@@ -86,9 +86,9 @@ impl ConnectionObserver for TrackedConnection {
                                                                    dropping a new connection")
                 );
 
-                let source =
+                let cause =
                     io::Error::other("the connection limit for this kind of peer is reached");
-                Error::Io { doing: "admitting a peer", source }
+                Error::Io { doing: "admitting a peer", cause }
             }
         })
     }
@@ -144,7 +144,7 @@ impl Listener {
         settings: TransportConfig,
         on_event: OnEvent,
     ) -> Result<Self, Error> {
-        let failed = |source| Error::Io { doing: "listening", source };
+        let failed = |cause| Error::Io { doing: "listening", cause };
         let mut sockets = Vec::new();
         for address in addresses {
             sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));

@@ -32,10 +32,8 @@ impl<S: ReplicatedState> Node<S> {
             return Err(Error::new(ErrorKind::Config, "this node has no certificate"));
         };
 
-        let (stream, peer) = tls
-            .accept_protocol(io, protocol.as_bytes())
-            .await
-            .map_err(|error| Error::refused(&error).with_source(error))?;
+        let (stream, peer) =
+            tls.accept_protocol(io, protocol.as_bytes()).await.map_err(failed_handshake)?;
 
         let subject = match peer {
             PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
@@ -45,5 +43,15 @@ impl<S: ReplicatedState> Node<S> {
             other => return Err(Error::refused(format_args!("{other} is of an unknown kind"))),
         };
         Ok((stream, subject))
+    }
+}
+
+/// Keeps a socket's error as the inner one, so that a server can tell a client that has left from
+/// one that was rejected.
+fn failed_handshake(error: outrigger_net::Error) -> Error {
+    let refusal = Error::refused(&error);
+    match error {
+        outrigger_net::Error::Io { cause, .. } => refusal.with_inner(cause),
+        error => refusal.with_inner(error),
     }
 }

@@ -19,7 +19,6 @@ use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::group::{Group, View, patiently};
-use crate::causes::with_causes;
 use crate::config::Config;
 use crate::log::{Fence, Mode, Order, Refusal};
 use crate::service::{self, Kind, Report, Request};
@@ -86,7 +85,7 @@ pub fn main() -> ExitCode {
     };
 
     // If standard error is closed, the exit code still tells the failure.
-    writeln!(stderr(), "outrigger-pg: {}", with_causes(&error)).ok();
+    writeln!(stderr(), "outrigger-pg: {error:#}").ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)
     } else if error.is::<Refusal>() {

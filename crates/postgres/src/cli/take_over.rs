@@ -20,7 +20,6 @@ use tokio::time::{Instant, sleep};
 use super::group::{Group, PATIENCE, View, patiently};
 use super::standby::{Progress, SavedSettings, Standby};
 use super::{Interrupted, say, unless_interrupted};
-use crate::causes::with_causes;
 use crate::log::{Fence, Log, Order, Refusal, Rehearsal, State};
 use crate::protocol::Endpoint;
 use crate::service::{RETRY_PAUSE, Request};
@@ -169,7 +168,7 @@ impl Attempt<'_> {
                 return Err(error);
             }
             Err(error) if error.downcast_ref() == Some(&Refusal::HeldBack) => return Err(error),
-            Err(ref error) => Rehearsal::Failed { reason: with_causes(error) },
+            Err(ref error) => Rehearsal::Failed { reason: format!("{error:#}") },
         };
 
         let request = Request::Rehearsed { started_at, outcome };
@@ -375,14 +374,14 @@ impl Attempt<'_> {
         if let OwnFence::LiftedBy(order) = self.fence {
             match self.group.submit(order).await {
                 Ok(_) => self.fence = OwnFence::NotSet,
-                Err(error) => say(format!("cannot lift the fence: {}", with_causes(&error))),
+                Err(error) => say(format!("cannot lift the fence: {error:#}")),
             }
         }
 
         if let Err(error) = self.undo_on_standby().await {
             say(format!(
-                "cannot restore the standby, so check its postgresql.auto.conf and its slots: {}",
-                with_causes(&error)
+                "cannot restore the standby, so check its postgresql.auto.conf and its slots: \
+                 {error:#}"
             ));
         }
     }

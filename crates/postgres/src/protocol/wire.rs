@@ -7,8 +7,6 @@ use anyhow::{Result, ensure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::causes::with_causes;
-
 /// A message begins with its tag and its length. The length counts itself, but not the tag.
 const HEADER_BYTES: usize = 1 + LENGTH_BYTES;
 const LENGTH_BYTES: usize = 4;
@@ -178,7 +176,7 @@ impl Wire {
 
     pub(crate) async fn send_error(&mut self, error: &anyhow::Error) -> Result<()> {
         let code = SqlError::code_of(error).unwrap_or(code::WRONG_STATE);
-        let fields = format!("SERROR\0VERROR\0C{code}\0M{}\0\0", with_causes(error));
+        let fields = format!("SERROR\0VERROR\0C{code}\0M{error:#}\0\0");
         self.put(tag::ERROR_RESPONSE, &[fields.as_bytes()]);
         self.flush().await
     }

@@ -35,7 +35,6 @@ pub(crate) use self::{
     requests::{Answer, Next, answer},
     sender::{TlsRequest, negotiate},
 };
-use crate::causes::with_causes;
 use crate::config::{Config, client_address};
 use crate::log::{Command, Duty, Mode, Sightings, State};
 use crate::protocol::Endpoint;
@@ -146,7 +145,7 @@ impl Service {
 
     /// Remembers a failure for the report, and logs it unless it repeats the previous one.
     fn note_failure(&self, subject: impl Display, error: &anyhow::Error) {
-        let reason = with_causes(error);
+        let reason = format!("{error:#}");
         let previous = self.failures.lock().insert(subject.to_string(), reason.clone());
         if previous.as_ref() != Some(&reason) {
             tracing::warn!("{subject}: {reason}");

@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Chain, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use outrigger::ReadLevel;
 use outrigger::tls::Subject;
 use outrigger::wal::Lsn;
@@ -89,7 +89,7 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
 /// A command closes its other connections as soon as one node has answered, so a client that merely
 /// leaves deserves no warning.
 fn log_failed_handshake(peer: &str, error: &outrigger::Error) {
-    if Chain::new(error).any(<dyn std::error::Error>::is::<std::io::Error>) {
+    if error.downcast_ref::<std::io::Error>().is_some() {
         tracing::debug!("{peer}: {error}");
     } else {
         tracing::warn!("{peer}: {error}");

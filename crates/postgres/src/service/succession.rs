@@ -60,7 +60,7 @@ pub(super) async fn stand_by(service: &Service, duty: Duty) {
         if let Err(error) = relieve(service, duty).await
             && !error.is::<Refusal>()
         {
-            tracing::warn!(?duty, "cannot switch over to this node: {error}");
+            tracing::warn!(?duty, "cannot switch over to this node: {error:#}");
         }
     }
 }

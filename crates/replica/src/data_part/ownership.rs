@@ -79,7 +79,7 @@ pub enum VolumeError {
     #[error("{0} contains the log or the data directory; give the store a directory of its own")]
     Overlapping(PathBuf),
     /// A disk failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Disk(#[from] DiskError),
 }
 

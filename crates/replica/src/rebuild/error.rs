@@ -12,20 +12,20 @@ use crate::store::StoreError;
 #[non_exhaustive]
 pub enum RebuildError {
     /// The disk failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Io(#[from] DiskError),
     /// A store failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Store(#[from] StoreError),
     /// The fetched log is invalid.
     #[error("the fetched log is invalid: {0}")]
-    Log(#[from] outrigger_wal::Error),
+    Log(outrigger_wal::Error),
     /// The control file failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Control(#[from] ControlError),
     /// A response of the source cannot be decoded.
     #[error("invalid response from the source: {0}")]
-    Protocol(#[from] CodecError),
+    Protocol(CodecError),
     /// The source refuses permanently.
     #[error("the source refuses the base backup: {0}")]
     Refused(String),
@@ -77,4 +77,16 @@ pub enum RebuildError {
          with that release"
     )]
     NewerStateFile(u16),
+}
+
+impl From<outrigger_wal::Error> for RebuildError {
+    fn from(error: outrigger_wal::Error) -> Self {
+        Self::Log(error)
+    }
+}
+
+impl From<CodecError> for RebuildError {
+    fn from(error: CodecError) -> Self {
+        Self::Protocol(error)
+    }
 }

@@ -22,7 +22,7 @@ const TRANSFER_BYTES: u64 = 1 << 20;
 #[non_exhaustive]
 pub enum RepairError {
     /// The disk of this replica failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Disk(#[from] DiskError),
     /// Nothing after the range proves what it contained.
     #[error(

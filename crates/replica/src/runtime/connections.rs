@@ -146,7 +146,7 @@ impl Connections {
                     match Listener::bind_all(&addresses, listener_settings, on_event).await {
                         Ok(listener) => listener,
                         Err(error) => {
-                            startup_sender.send(Err(error.to_string())).ok();
+                            startup_sender.send(Err(bind_failure(&error))).ok();
                             return;
                         }
                     };
@@ -547,5 +547,13 @@ pub enum ClientService {
 impl From<Option<Services>> for ClientService {
     fn from(services: Option<Services>) -> Self {
         services.map_or(Self::Disabled, |services| Self::Requests(Arc::new(services)))
+    }
+}
+
+/// Returns why a listener cannot be bound, for a message that names the operation itself.
+pub(super) fn bind_failure(error: &outrigger_net::Error) -> String {
+    match error {
+        outrigger_net::Error::Io { cause, .. } => cause.to_string(),
+        error => error.to_string(),
     }
 }

@@ -44,13 +44,13 @@ pub enum ReplicaError {
         cause: ControlError,
     },
     /// The volume of the log or of the store cannot be used.
-    #[error("{0}")]
+    #[error(transparent)]
     Volume(#[from] VolumeError),
     /// The log failed.
     #[error("{0}")]
     Log(outrigger_wal::Error),
     /// The store failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Store(#[from] StoreError),
     /// The store is ahead of the log. One of them belongs to another instance or was restored from
     /// an old state.
@@ -73,7 +73,7 @@ pub enum ReplicaError {
         cause: String,
     },
     /// The disk failed.
-    #[error("{0}")]
+    #[error(transparent)]
     Disk(#[from] DiskError),
     /// A read did not reach the requested state in time.
     #[error("the requested state was not applied here within {} ms; wait longer, or read from \

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::ReplicaError;
+use super::connections::bind_failure;
 use crate::control::Identity;
 
 const CANNOT_START: &str = "its thread cannot start; check the limit of open files";
@@ -51,7 +52,7 @@ impl RequestPort {
             let listener = Listener::bind(&address, settings, on_event).await;
             let result = match &listener {
                 Ok(_) => Ok(()),
-                Err(error) => Err(error.to_string()),
+                Err(error) => Err(bind_failure(error)),
             };
             bound.send(result).ok();
             // Dropping the sender stops the port too.

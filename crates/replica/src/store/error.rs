@@ -132,8 +132,11 @@ pub enum StoreError {
 
 impl StoreError {
     /// Wraps the error of a storage that the engine does not know.
+    ///
+    /// Only the message is kept. It is formatted with `{:#}`, so that an error of `anyhow` or `eyre`
+    /// includes its causes.
     pub fn other(error: impl std::fmt::Display) -> Self {
-        Self::Other { cause: error.to_string() }
+        Self::Other { cause: format!("{error:#}") }
     }
 
     /// Wraps the error of a file, as [`Self::DiskFull`] if there was no space and as

@@ -22,7 +22,7 @@ pub(crate) enum ChainBreak {
     Short { found: u64, segment_bytes: u64 },
     #[error("{0}")]
     Block(BlockError),
-    #[error("{0}")]
+    #[error(transparent)]
     Discontinuity(#[from] ContinuityError),
 }
 

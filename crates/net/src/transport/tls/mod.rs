@@ -257,7 +257,7 @@ fn failed(error: io::Error) -> Error {
         None if error.kind() == io::ErrorKind::InvalidData => {
             Error::TlsHandshake { text: error.to_string() }
         }
-        None => Error::Io { doing: "the TLS handshake", source: error },
+        None => Error::Io { doing: "the TLS handshake", cause: error },
     }
 }
 

@@ -128,7 +128,7 @@ fn open_standing(dir: &Path) -> Result<(DualSlotFile, Option<bytes::Bytes>), Err
 fn read_standing(dir: &Path) -> Result<Option<Standing>, Error> {
     let (_, body) = open_standing(dir)?;
     body.map(|body| {
-        Standing::decode(&body).map_err(|error| Error::path(dir, error, "").with_source(error))
+        Standing::decode(&body).map_err(|error| Error::path(dir, error, "").with_inner(error))
     })
     .transpose()
 }
@@ -138,7 +138,7 @@ fn read_standing(dir: &Path) -> Result<Option<Standing>, Error> {
 /// # Durability
 /// The standing is durable when this returns.
 pub(crate) fn save_standing(dir: &Path, standing: &Standing) -> Result<(), Error> {
-    let body = standing.encode().map_err(|error| Error::path(dir, error, "").with_source(error))?;
+    let body = standing.encode().map_err(|error| Error::path(dir, error, "").with_inner(error))?;
     let (mut file, _) = open_standing(dir)?;
     file.save(&body).map_err(|error| Error::at(dir, error))
 }

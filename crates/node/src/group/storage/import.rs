@@ -36,7 +36,7 @@ pub(crate) fn stage<S: ReplicatedState>(
 
     remove_all(&staging(dir)).map_err(disk_error)?;
     S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
-        Error::path(from, format_args!("cannot be imported: {error}"), "").with_source(error)
+        Error::path(from, format_args!("cannot be imported: {error}"), "").with_inner(error)
     })
 }
 
