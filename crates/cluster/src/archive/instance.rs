@@ -20,7 +20,7 @@ use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
 use crate::agent::LastUpload;
 use crate::small_file::{load, save};
 
-const FILE_NAME: &str = "archive.json";
+const FILE_NAME: &str = "archive-settings";
 
 /// The contents of [`FILE_NAME`].
 #[derive(Default, Serialize, Deserialize)]

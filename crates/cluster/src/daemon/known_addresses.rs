@@ -20,7 +20,7 @@ use crate::catalog::CatalogBackup;
 use crate::small_file::{load, save};
 
 const FILE_NAME: &str = "addresses.json";
-const RETIRED_FILE_NAME: &str = "retired.json";
+const RETIRED_FILE_NAME: &str = "retired-addresses";
 /// Set by an agent for the processes it starts: the path of the file.
 const VARIABLE: &str = "OUTRIGGER_KNOWN_ADDRESSES";
 /// Calls of [`KnownAddresses::update`] after which all names are looked up again.

@@ -30,7 +30,7 @@ use crate::client::machine_rpc::{
 use crate::daemon::known_addresses;
 use crate::small_file::{load, save};
 
-pub(super) const FILE_NAME: &str = "machine.json";
+pub(super) const FILE_NAME: &str = "machine";
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
 const ELSEWHERE: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),

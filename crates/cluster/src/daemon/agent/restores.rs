@@ -42,7 +42,7 @@ impl Restores {
     }
 
     pub(super) fn answer(&mut self, job: Option<HostJob>) -> Result<HostProgress, Error> {
-        let path = self.dir.join("job.json");
+        let path = self.dir.join("job");
         if let Some(job) = job {
             for (_, dir) in &job.instances {
                 self.data_dirs.check_permitted(dir)?;
@@ -82,7 +82,7 @@ impl Restores {
 
     /// Removes what an unfinished restore has staged, and forgets the job.
     pub(super) fn discard(&self) -> Result<(), Error> {
-        let path = self.dir.join("job.json");
+        let path = self.dir.join("job");
         for (_, dir) in load::<HostJob>(&path)?.iter().flat_map(|job| &job.instances) {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
@@ -96,7 +96,7 @@ impl Restores {
         number: usize,
         task: &Task,
     ) -> Result<Arc<Mutex<Process>>, Error> {
-        let path = self.dir.join(format!("{number}.json"));
+        let path = self.dir.join(format!("task-{number}"));
         save(&path, task)?;
         let mut command = instance_command(&self.program, &job.program)?;
         command

@@ -235,7 +235,7 @@ fn raise_file_limit() {
 
 /// Returns the file that names the cluster from which the catalog in `dir` was copied.
 pub(crate) fn copied_from_path(dir: &std::path::Path) -> std::path::PathBuf {
-    dir.join(STORE_DIR).join("copied-from.json")
+    dir.join(STORE_DIR).join("copied-from")
 }
 
 /// Returns the files of the catalog's checkpoint in a data directory.
