@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcError, Service};
+use outrigger_net::rpc::{PendingResponse, RpcConnection, Service};
 use outrigger_net::{Backoff, Tls};
 use outrigger_replica::{ReadToken, SyncLevel};
 use outrigger_wal::format::record_frame_bytes;
@@ -42,6 +42,7 @@ use super::connector::{Connector, Route};
 use super::protocol::{
     Answer, BucketOwners, Change, CommitPosition, ReadConsistency, Request, Token, next_key,
 };
+use crate::server_error::ServerError;
 use crate::store::{ClientId, Write};
 
 /// Maximum distance between the oldest undecided write and the newest. The store remembers this
@@ -787,7 +788,7 @@ impl Shared {
 
             match finding.await {
                 Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(RpcError(cause))) => last_error = cause,
+                Ok(Err(error)) => last_error = error.to_string(),
                 Err(_) => return Err(self.timed_out(&last_error)),
             }
 
@@ -799,7 +800,7 @@ impl Shared {
         }
     }
 
-    async fn connect(&self) -> Result<Arc<RpcConnection>, RpcError> {
+    async fn connect(&self) -> Result<Arc<RpcConnection>, ServerError> {
         let connection = self.link.connector.connect().await?;
         *self.link.connection.lock() = Some(Arc::clone(&connection));
         Ok(connection)

@@ -15,6 +15,8 @@ use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::server_error::ServerError;
+
 /// Time limit for one address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -23,13 +25,12 @@ async fn open(
     tls: Option<Tls>,
     target: RpcTarget,
     alternatives: Vec<String>,
-) -> Result<Arc<RpcConnection>, RpcError> {
+) -> Result<Arc<RpcConnection>, ServerError> {
     let opening = timeout(ADDRESS_TIMEOUT, RpcConnection::connect(&target, tls.as_ref())).await;
-    let opened = opening
-        .unwrap_or_else(|_| Err(RpcError(format!("no answer in time ({ADDRESS_TIMEOUT:?})"))));
-    let mut connection = opened.map_err(|RpcError(cause)| {
-        let addresses = target.addresses.join(", ");
-        RpcError(format!("the primary of shard {} at {addresses}: {cause}", target.shard))
+    let opened = opening.unwrap_or(Err(RpcError::Timeout { limit: ADDRESS_TIMEOUT }));
+    let mut connection = opened.map_err(|cause| {
+        let role = format!("the primary of shard {}", target.shard);
+        ServerError::at(&role, &target.addresses.join(", "), cause)
     })?;
     connection.set_alternatives(alternatives);
     Ok(Arc::new(connection))
@@ -77,7 +78,7 @@ impl ConnectionPool {
         shard: ShardId,
         route: &PrimaryRoute,
         purpose: Purpose,
-    ) -> Result<Arc<RpcConnection>, RpcError> {
+    ) -> Result<Arc<RpcConnection>, ServerError> {
         let slot = Arc::clone(self.slots.lock().entry((shard, purpose)).or_default());
         if let Some(connection) = slot.current(route.primary) {
             return Ok(connection);
@@ -102,7 +103,7 @@ impl ConnectionPool {
             attempts.push(open(self.tls.clone(), target, alternatives));
         }
 
-        let connection = first_success(attempts, RpcError("no address given".to_owned())).await?;
+        let connection = first_success(attempts, ServerError::NoAddress).await?;
         *slot.connection.lock() = Some((route.primary, Arc::clone(&connection)));
         Ok(connection)
     }

@@ -10,12 +10,13 @@ use std::time::Duration;
 use outrigger_cluster::admin::ShardLocation;
 use outrigger_cluster::{CATALOG, locate_shard};
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::{Role, Tls, first_success};
+use outrigger_net::{RefusalReason, Role, Tls, first_success};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::protocol::{Answer, BucketOwners, Change, Request};
+use crate::server_error::ServerError;
 
 /// Time limit for one address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -151,7 +152,7 @@ impl Connector {
     }
 
     /// Connects to a server that can answer.
-    pub(super) async fn connect(&self) -> Result<Arc<RpcConnection>, RpcError> {
+    pub(super) async fn connect(&self) -> Result<Arc<RpcConnection>, ServerError> {
         match &self.route {
             Route::ByKey => {
                 self.connect_to_first(&self.coordinators, CATALOG, "the coordinator").await
@@ -202,7 +203,7 @@ impl Connector {
         addresses: &[String],
         shard: ShardId,
         role: &str,
-    ) -> Result<Arc<RpcConnection>, RpcError> {
+    ) -> Result<Arc<RpcConnection>, ServerError> {
         let first = self.next.load(Ordering::SeqCst);
         let mut attempts = Vec::new();
         for step in 0..addresses.len() {
@@ -210,14 +211,14 @@ impl Connector {
             let Some(address) = addresses.get(index) else { break };
             let target = Self::target(address, shard);
             attempts.push(async move {
-                let opened = self.open(&target).await;
-                let described = |RpcError(cause)| RpcError(format!("{role} at {address}: {cause}"));
-                opened.map(|connection| (index, connection)).map_err(described)
+                match self.open(&target).await {
+                    Ok(connection) => Ok((index, connection)),
+                    Err(cause) => Err(ServerError::at(role, address, cause)),
+                }
             });
         }
 
-        let (index, connection) =
-            first_success(attempts, RpcError("no address given".to_owned())).await?;
+        let (index, connection) = first_success(attempts, ServerError::NoAddress).await?;
         self.next.store(index, Ordering::SeqCst);
         Ok(connection)
     }
@@ -228,7 +229,7 @@ impl Connector {
             Route::ByKey => Request::BucketMap,
             Route::Direct { .. } | Route::AnyReplica { .. } => Request::Status { shard: None },
         };
-        let body = request.encode().map_err(|error| RpcError(error.to_string()))?;
+        let body = request.encode()?;
         let exchange = async {
             let mut connection = self.cluster.connect(target).await?;
             let answer = connection.request(Service::Rows, body)?.wait().await?;
@@ -243,8 +244,8 @@ impl Connector {
         };
 
         let exchanged = timeout(ADDRESS_TIMEOUT, exchange).await;
-        let (connection, answer) = exchanged
-            .map_err(|_| RpcError(format!("no answer in time ({ADDRESS_TIMEOUT:?})")))??;
+        let (connection, answer) =
+            exchanged.map_err(|_| RpcError::Timeout { limit: ADDRESS_TIMEOUT })??;
         match Answer::decode(answer) {
             Ok(Answer::BucketMap { version, .. }) => {
                 self.observe_map_version(version);
@@ -253,25 +254,25 @@ impl Connector {
             Ok(Answer::Status(status)) if status.is_serving || self.accepts_any_replica() => {
                 Ok(Arc::new(connection))
             }
-            Ok(Answer::Status(_)) => Err(RpcError("it is not serving".to_owned())),
-            Ok(_) => Err(RpcError("unexpected answer".to_owned())),
-            Err(error) => Err(RpcError(error.to_string())),
+            Ok(Answer::Status(_)) => Err(RpcError::Refused {
+                reason: RefusalReason::NotReady,
+                text: "it is not serving".to_owned(),
+            }),
+            Ok(_) => Err(RpcError::UnexpectedAnswer),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Connects to the primary that the coordinator names, or else to another replica that serves.
     /// Without a coordinator, its last answer is used.
-    async fn connect_to_primary(&self, shard: ShardId) -> Result<Arc<RpcConnection>, RpcError> {
-        let mut last_error = RpcError("no coordinator address given".to_owned());
+    async fn connect_to_primary(&self, shard: ShardId) -> Result<Arc<RpcConnection>, ServerError> {
+        let mut last_error = ServerError::NoAddress;
         let mut attempts = Vec::new();
         for coordinator in &self.coordinators {
             attempts.push(async move {
-                let described = |RpcError(cause)| {
-                    RpcError(format!("the coordinator at {coordinator}: {cause}"))
-                };
                 locate_shard(&self.cluster, coordinator, shard, ADDRESS_TIMEOUT)
                     .await
-                    .map_err(described)
+                    .map_err(|cause| ServerError::at("the coordinator", coordinator, cause))
             });
         }
 
@@ -296,9 +297,7 @@ impl Connector {
 
                 match self.open(&target).await {
                     Ok(connection) => return Ok(connection),
-                    Err(RpcError(cause)) => {
-                        last_error = RpcError(format!("the replica at {address}: {cause}"))
-                    }
+                    Err(cause) => last_error = ServerError::at("the replica", &address, cause),
                 }
             }
         }

@@ -26,6 +26,7 @@ mod protocol;
 mod range_reads;
 mod router;
 mod routes;
+mod server_error;
 mod service;
 mod store;
 

@@ -69,8 +69,102 @@ pub enum PeerIdentity {
 
 /// The reason why a certificate names no valid party, or why a greeting contradicts it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct IdentityError(pub(crate) String);
+#[non_exhaustive]
+pub enum IdentityError {
+    /// The peer presented no certificate.
+    #[error("it shows no certificate")]
+    NoCertificate,
+    /// The certificate cannot be parsed.
+    #[error("{cause}")]
+    Malformed {
+        /// The parser's message.
+        cause: String,
+    },
+    /// The certificate has no URI in Outrigger's scheme.
+    #[error("the certificate contains no name of an outrigger party")]
+    NoName,
+    /// The certificate has more than one such URI.
+    #[error("the certificate contains more than one name")]
+    SeveralNames,
+    /// The URI does not consist of the scheme, a kind and a valid name.
+    #[error("{uri:?} is not a name of this cluster's parties")]
+    InvalidUri {
+        /// The URI in the certificate.
+        uri: String,
+    },
+    /// The URI has an unknown kind of party.
+    #[error("{uri} has an unknown kind")]
+    UnknownKind {
+        /// The URI in the certificate.
+        uri: String,
+    },
+    /// An instance's URI has an invalid id.
+    #[error("{uri} contains no valid instance id")]
+    InvalidInstance {
+        /// The URI in the certificate.
+        uri: String,
+    },
+    /// The intermediate certificate does not belong to a host.
+    #[error("{uri} is not signed by a host")]
+    IssuerNotAHost {
+        /// The URI in the certificate.
+        uri: String,
+    },
+    /// The authority signed a certificate that only a host may sign.
+    #[error("{uri} must be signed by its host")]
+    SignedByAuthority {
+        /// The URI in the certificate.
+        uri: String,
+    },
+    /// A host signed the certificate of another host's agent.
+    #[error("{uri} is signed by another host: {host}")]
+    SignedByOtherHost {
+        /// The URI in the certificate.
+        uri: String,
+        /// The host that signed the certificate.
+        host: String,
+    },
+    /// A host signed a certificate that only the authority may sign.
+    #[error("{uri} is signed by host {host}, which may not sign it")]
+    SignedByHost {
+        /// The URI in the certificate.
+        uri: String,
+        /// The host that signed the certificate.
+        host: String,
+    },
+    /// The two certificates are confined to different groups.
+    #[error("it is {peer}, and this is {own}; their certificates are for different groups")]
+    OtherGroup {
+        /// The party in the peer's certificate.
+        peer: Box<PeerIdentity>,
+        /// The party in this side's certificate.
+        own: Box<PeerIdentity>,
+    },
+    /// A caller's greeting contradicts its certificate.
+    #[error("{peer} claims to be {role:?} {instance}")]
+    FalseHello {
+        /// The party in the peer's certificate.
+        peer: Box<PeerIdentity>,
+        /// The role in the greeting.
+        role: Role,
+        /// The instance in the greeting.
+        instance: InstanceId,
+    },
+    /// A server's greeting contradicts its certificate.
+    #[error("{peer} answers as instance {instance}")]
+    FalseWelcome {
+        /// The party in the peer's certificate.
+        peer: Box<PeerIdentity>,
+        /// The instance in the greeting.
+        instance: InstanceId,
+    },
+    /// The first message is not a greeting.
+    #[error("{peer} sent no greeting")]
+    NoGreeting {
+        /// The party in the peer's certificate.
+        peer: Box<PeerIdentity>,
+    },
+}
 
 impl PeerIdentity {
     /// Returns the party that a certificate with this URI names. `issuer` is the URI of the host's
@@ -80,33 +174,30 @@ impl PeerIdentity {
     /// The URI is invalid, or `issuer` may not sign it.
     pub fn from_uri(name: &str, issuer: Option<&str>) -> Result<Self, IdentityError> {
         let (kind, value) = split_uri(name)?;
+        let uri = name.to_owned();
         let issuing_host = match issuer.map(split_uri).transpose()? {
             Some(("host", host)) => Some(host),
-            Some(_) => return Err(IdentityError(format!("{name} is not signed by a host"))),
+            Some(_) => return Err(IdentityError::IssuerNotAHost { uri }),
             None => None,
         };
 
         match (kind, issuing_host) {
             ("host", Some(host)) if host == value => Ok(Self::Host(value.to_owned())),
             ("host", Some(host)) => {
-                Err(IdentityError(format!("{name} is signed by another host: {host}")))
+                Err(IdentityError::SignedByOtherHost { uri, host: host.to_owned() })
             }
             ("instance", Some(host)) => {
-                let id = value
-                    .parse()
-                    .map_err(|_| IdentityError(format!("{name} contains no valid instance id")))?;
+                let id = value.parse().map_err(|_| IdentityError::InvalidInstance { uri })?;
                 Ok(Self::Instance { id, host: host.to_owned() })
             }
             ("operator", None) => Ok(Self::Operator(value.to_owned())),
             ("client", None) => Ok(Self::Client(value.to_owned())),
             ("reader", None) => Ok(Self::Reader(value.to_owned())),
-            ("host" | "instance", None) => {
-                Err(IdentityError(format!("{name} must be signed by its host")))
+            ("host" | "instance", None) => Err(IdentityError::SignedByAuthority { uri }),
+            ("operator" | "client" | "reader", Some(host)) => {
+                Err(IdentityError::SignedByHost { uri, host: host.to_owned() })
             }
-            ("operator" | "client" | "reader", Some(host)) => Err(IdentityError(format!(
-                "{name} is signed by host {host}, which may not sign it"
-            ))),
-            _ => Err(IdentityError(format!("{name} has an unknown kind"))),
+            _ => Err(IdentityError::UnknownKind { uri }),
         }
     }
 
@@ -141,9 +232,7 @@ impl PeerIdentity {
             return Ok(());
         }
 
-        Err(IdentityError(format!(
-            "it is {peer}, and this is {self}; their certificates are for different groups"
-        )))
+        Err(IdentityError::OtherGroup { peer: Box::new(peer.clone()), own: Box::new(self.clone()) })
     }
 
     /// Checks a greeting against the certificate: an instance must state its own id, and no other
@@ -174,14 +263,15 @@ impl PeerIdentity {
             return Ok(());
         }
 
-        match message {
+        let peer = Box::new(self.clone());
+        match *message {
             Message::Hello { role, from, .. } => {
-                Err(IdentityError(format!("{self} claims to be {role:?} {from}")))
+                Err(IdentityError::FalseHello { peer, role, instance: from })
             }
             Message::Welcome { from, .. } => {
-                Err(IdentityError(format!("{self} answers as instance {from}")))
+                Err(IdentityError::FalseWelcome { peer, instance: from })
             }
-            _ => Err(IdentityError(format!("{self} sent no greeting"))),
+            _ => Err(IdentityError::NoGreeting { peer }),
         }
     }
 }
@@ -210,7 +300,7 @@ fn split_uri(uri: &str) -> Result<(&str, &str), IdentityError> {
     let rest = uri.strip_prefix(SCHEME).and_then(|rest| rest.strip_prefix(':'));
     match rest.and_then(|rest| rest.split_once(':')) {
         Some((kind, value)) if is_valid_name(value) => Ok((kind, value)),
-        _ => Err(IdentityError(format!("{uri:?} is not a name of this cluster's parties"))),
+        _ => Err(IdentityError::InvalidUri { uri: uri.to_owned() }),
     }
 }
 

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget, Service, path_failover};
+use outrigger_net::rpc::{
+    PendingResponse, RpcConnection, RpcError, RpcTarget, Service, path_failover,
+};
 use outrigger_net::{Dialer, Message, PathOptions, PeerEvent, Role, TransportConfig, dial};
 use outrigger_wal::InstanceId;
 use tokio::io::AsyncWriteExt;
@@ -69,7 +71,7 @@ async fn a_silent_server_is_given_up_for_an_address_that_welcomes_the_client() {
     let (_client, _server, response) = ask_silent_server(vec![address]).await;
 
     let (_stream, outcome) = tokio::join!(welcome_client(&other), response.wait());
-    assert_eq!(outcome.unwrap_err().0, "the server is silent, and another address answers");
+    assert!(matches!(outcome, Err(RpcError::PathFailed)), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -88,7 +90,7 @@ async fn an_address_that_hangs_does_not_keep_a_standby_from_being_asked_again() 
     });
 
     let outcome = response.wait().await;
-    assert_eq!(outcome.unwrap_err().0, "the server is silent, and another address answers");
+    assert!(matches!(outcome, Err(RpcError::PathFailed)), "{outcome:?}");
 }
 
 /// Dials two addresses, and returns the listener of the one that the dialer has not chosen. No

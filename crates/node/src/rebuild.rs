@@ -346,7 +346,7 @@ impl<'a> SourceClient<'a> {
         };
 
         let connecting = self.network.handle().spawn(async move { client.connect(&target).await });
-        connecting.await.map_err(|error| RpcError(error.to_string()))?
+        connecting.await.map_err(|error| RpcError::Connect(Arc::new(error.into())))?
     }
 
     /// Sends a request, and the `upcoming` ones in advance.
@@ -357,9 +357,9 @@ impl<'a> SourceClient<'a> {
     ) -> Option<bytes::Bytes> {
         match self.try_ask(request, upcoming).await {
             Ok(answer) => Some(answer),
-            Err(RpcError(reason)) => {
+            Err(reason) => {
                 tracing::warn!(%reason, "the source does not answer; retrying");
-                self.unavailable.get_or_insert_with(|| (Instant::now(), reason));
+                self.unavailable.get_or_insert_with(|| (Instant::now(), reason.to_string()));
                 None
             }
         }
@@ -459,7 +459,7 @@ async fn source_deposed(connection: &RpcConnection) -> RpcError {
         match connection.call(&TransferRequest::Summary).await {
             Ok(TransferResponse::Summary(summary)) if summary.is_primary => {}
             // A source that is closing refuses the request, and counts as deposed too.
-            Ok(_) => return RpcError("the source is no longer the primary".to_owned()),
+            Ok(_) => return RpcError::Cancelled { reason: "the source is no longer the primary" },
             Err(error) => return error,
         }
     }

@@ -367,7 +367,7 @@ async fn fetch_from(
         return Err(RepairError::Refused(reason.clone()));
     }
 
-    let mut mark_unreachable = |RpcError(cause): RpcError| {
+    let mut mark_unreachable = |cause: RpcError| {
         let reason = format!("another replica cannot be reached: {cause}");
         *unreachable = Some(reason.clone());
         RepairError::Refused(reason)
@@ -377,8 +377,7 @@ async fn fetch_from(
     while let Some(range) = job.missing() {
         let request = TransferRequest::ReadBlocks { session: None, range };
         let answer = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-        let answer = answer
-            .unwrap_or_else(|_| Err(RpcError(format!("no answer in time ({RESPONSE_TIMEOUT:?})"))));
+        let answer = answer.unwrap_or(Err(RpcError::Timeout { limit: RESPONSE_TIMEOUT }));
         job.handle_response(disk, answer.map_err(&mut mark_unreachable)?)?;
     }
     Ok(())

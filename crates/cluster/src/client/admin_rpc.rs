@@ -46,6 +46,14 @@ enum Failure {
 }
 
 impl Failure {
+    const fn of_call(error: &RpcError) -> Self {
+        match error {
+            RpcError::Refused { reason: RefusalReason::Denied, .. } => Self::Denied,
+            RpcError::Refused { reason: RefusalReason::NoSuchService, .. } => Self::Agent,
+            _ => Self::Refused,
+        }
+    }
+
     const fn advice(self) -> &'static str {
         match self {
             Self::Unanswered => {
@@ -62,10 +70,6 @@ impl Failure {
     }
 }
 
-fn late(max_wait: Duration) -> RpcError {
-    RpcError(format!("no answer within {} ms", max_wait.as_millis()))
-}
-
 async fn connect(
     cluster: &RpcClient,
     address: String,
@@ -78,7 +82,9 @@ async fn connect(
         instance: InstanceId::default(),
         role: Role::Operator,
     };
-    timeout(max_wait, cluster.connect(&target)).await.map_err(|_| late(max_wait))?
+    timeout(max_wait, cluster.connect(&target))
+        .await
+        .map_err(|_| RpcError::Timeout { limit: max_wait })?
 }
 
 /// Returns `user@host` for this process. It does not rely on the environment, which may be empty.
@@ -108,14 +114,9 @@ async fn exchange(
     };
 
     let answer = timeout(max_wait, call).await;
-    match (answer.map_err(|_| (Failure::Unanswered, late(max_wait)))?, connection.refusal()) {
-        (Ok(answer), _) => Ok(answer),
-        (Err(error), Some(RefusalReason::Denied)) => Err((Failure::Denied, error)),
-        (Err(_), Some(RefusalReason::NoSuchService)) => {
-            Err((Failure::Agent, RpcError("it is an agent".to_owned())))
-        }
-        (Err(error), _) => Err((Failure::Refused, error)),
-    }
+    answer
+        .map_err(|_| (Failure::Unanswered, RpcError::Timeout { limit: max_wait }))?
+        .map_err(|error| (Failure::of_call(&error), error))
 }
 
 /// Sends a request to the first coordinator that serves; `address` is a comma-separated list.
@@ -155,7 +156,10 @@ pub async fn ask_coordinator(
                 first_refusal.get_or_insert(answer);
             }
             Ok(answer) => return Ok(answer),
-            Err((failure, RpcError(cause))) => failures.push((failure, place, candidate, cause)),
+            Err((Failure::Agent, _)) => {
+                failures.push((Failure::Agent, place, candidate, "it is an agent".to_owned()));
+            }
+            Err((failure, error)) => failures.push((failure, place, candidate, error.to_string())),
         }
     }
 
@@ -180,8 +184,10 @@ pub async fn locate_shard(
 ) -> Result<ShardLocation, RpcError> {
     match ask_coordinator_once(cluster, address, &Request::LookUp { shard }, max_wait).await? {
         Answer::Location(place) => Ok(place),
-        Answer::Denied(Denial { text, .. }) => Err(RpcError(text)),
-        _ => Err(RpcError("unexpected answer from the coordinator".to_owned())),
+        Answer::Denied(Denial { text, .. }) => {
+            Err(RpcError::Refused { reason: RefusalReason::Denied, text })
+        }
+        _ => Err(RpcError::UnexpectedAnswer),
     }
 }
 

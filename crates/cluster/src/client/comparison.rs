@@ -3,6 +3,7 @@
 //! It ends with an error when it makes no progress within the time limit.
 //! [`outrigger_replica::compare`] decides what is asked.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
@@ -36,7 +37,7 @@ pub async fn compare_replicas(
             }
             ComparisonAction::Wait(_) => {
                 let cause = format!("it made no progress within {} ms", time_limit.as_millis());
-                return Err(comparison_error(right, RpcError(cause)));
+                return Err(comparison_error(right, cause));
             }
             ComparisonAction::Send(requests) => {
                 let (from_left, from_right) = tokio::join!(
@@ -65,11 +66,11 @@ async fn ask(
     let Some(request) = request else { return Ok(None) };
     match timeout(time_limit, connection.call(request)).await {
         Ok(response) => response.map(Some),
-        Err(_) => Err(RpcError(format!("no answer within {} ms", time_limit.as_millis()))),
+        Err(_) => Err(RpcError::Timeout { limit: time_limit }),
     }
 }
 
-fn comparison_error(target: &RpcTarget, RpcError(cause): RpcError) -> Error {
+fn comparison_error(target: &RpcTarget, cause: impl Display) -> Error {
     Error::peer(
         target.addresses.join(", "),
         "this replica cannot be compared",

@@ -16,6 +16,7 @@ use super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, 
 use crate::buckets::{BucketMove, Buckets, MapVersion, MoveStep};
 use crate::connection_pool::{ConnectionPool, Purpose};
 use crate::routes::{RouteReceiver, Routes};
+use crate::server_error::ServerError;
 
 /// Time limit of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,7 +116,8 @@ impl Mover {
         match action {
             Some(MigrationAction::Send(shard, request)) => {
                 let reply = self.call(routes, shard, &request).await;
-                let reply = reply.unwrap_or_else(|RpcError(text)| MigrationReply::Failed { text });
+                let reply = reply
+                    .unwrap_or_else(|error| MigrationReply::Failed { text: error.to_string() });
                 self.steps.on_reply(self.now(), reply);
                 true
             }
@@ -197,23 +199,23 @@ impl Mover {
         routes: &Routes,
         shard: ShardId,
         request: &MigrationRequest,
-    ) -> Result<MigrationReply, RpcError> {
+    ) -> Result<MigrationReply, ServerError> {
         let Some(route) = routes.shards.get(&shard) else {
-            return Err(RpcError(format!("content {shard} has no primary")));
+            return Err(ServerError::NoPrimary(shard));
         };
 
         let body = request.encode();
         let exchange = async {
             let connection =
                 self.pool.connection(routes.cluster, shard, route, Purpose::Migration).await?;
-            connection.request(Service::MoveRows, body)?.wait().await
+            let answer = async { connection.request(Service::MoveRows, body)?.wait().await };
+            answer.await.map_err(|error| ServerError::of_primary(shard, error))
         };
 
         let answer = timeout(REQUEST_TIMEOUT, exchange).await.unwrap_or_else(|_| {
-            Err(RpcError(format!("content {shard} did not answer in time ({REQUEST_TIMEOUT:?})")))
+            Err(ServerError::of_primary(shard, RpcError::Timeout { limit: REQUEST_TIMEOUT }))
         })?;
-        MigrationReply::decode(&answer)
-            .map_err(|error| RpcError(format!("the primary of content {shard}: {error}")))
+        MigrationReply::decode(&answer).map_err(|error| ServerError::of_primary(shard, error))
     }
 
     fn now(&self) -> Micros {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::Backoff;
-use outrigger_net::rpc::{RpcConnection, RpcError, Service};
+use outrigger_net::rpc::{RpcConnection, Service};
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -91,22 +91,18 @@ impl Router {
         // A new routing table takes precedence over a primary that does not answer.
         let mut changes = wait.routes.clone();
         let opening = self.pool.connection(routes.cluster, shard, route, purpose);
-        let opened = tokio::select! {
+        wait.reason = tokio::select! {
             biased;
-            opened = opening => opened,
-            _ = changes.changed() => Err(RpcError("the routing table has changed".to_owned())),
+            opened = opening => match opened {
+                Ok(connection) => return Some(connection),
+                Err(error) => error.to_string(),
+            },
+            _ = changes.changed() => "the routing table has changed".to_owned(),
             () = tokio::time::sleep_until(wait.deadline) => {
-                Err(RpcError("the primary does not answer".to_owned()))
+                "the primary does not answer".to_owned()
             }
         };
-
-        match opened {
-            Ok(connection) => Some(connection),
-            Err(RpcError(reason)) => {
-                wait.reason = reason;
-                None
-            }
-        }
+        None
     }
 
     /// Asks the owner of a row or shard until it answers. Waits while a bucket is being moved.
@@ -156,7 +152,7 @@ impl Router {
                 Ok(answer) => return Some(answer),
                 Err(error) => return Some(Answer::Failed { text: error.to_string() }),
             },
-            Ok(Err(RpcError(reason))) => reason,
+            Ok(Err(error)) => error.to_string(),
             Err(_) => "the primary did not answer in time".to_owned(),
         };
         None

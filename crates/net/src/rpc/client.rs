@@ -66,7 +66,7 @@ impl RpcClient {
         };
         match tokio::time::timeout(max_wait, exchange).await {
             Ok(result) => result,
-            Err(_) => Err(RpcError(format!("no answer within {} ms", max_wait.as_millis()))),
+            Err(_) => Err(RpcError::Timeout { limit: max_wait }),
         }
     }
 
@@ -106,7 +106,7 @@ impl RpcClient {
 
         // Another connection may have learned the id in the meantime.
         if found != ClusterId::default() && !self.id().accepts(found) {
-            return Err(RpcError(format!("cluster {found} answered instead of {}", self.id())));
+            return Err(RpcError::WrongCluster { expected: self.id(), found });
         }
         Ok(connection)
     }

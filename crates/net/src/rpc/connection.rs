@@ -5,6 +5,7 @@
 //! response is outstanding, the connection closes as soon as an alternative address answers.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,10 +17,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::{Call, Encoding, Service};
-use crate::codec::CodecError;
+use super::{Call, Encoding, RpcError, Service};
 use crate::frame::{FrameLimits, encode_frame};
-use crate::message::{Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId};
+use crate::message::{Capabilities, Envelope, History, Message, Role, SessionId};
 use crate::path_monitor::PathOptions;
 use crate::peer_identity::PeerIdentity;
 use crate::shard_config::ConfigVersion;
@@ -40,17 +40,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
-
-/// Why a connection or a request failed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct RpcError(pub String);
-
-impl From<CodecError> for RpcError {
-    fn from(error: CodecError) -> Self {
-        Self(error.to_string())
-    }
-}
 
 /// Server to connect to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -94,8 +83,7 @@ struct Shared {
 struct PendingRequests {
     responses: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_op: u64,
-    close_reason: Option<String>,
-    refusal: Option<RefusalReason>,
+    close_reason: Option<RpcError>,
 }
 
 /// Response that has not arrived yet.
@@ -126,11 +114,11 @@ impl RpcConnection {
         let Welcomed { mut connection, envelope, instance, address } =
             timeout(HANDSHAKE_TIMEOUT, handshake(target, tls, idle_timeout))
                 .await
-                .map_err(|_| RpcError("no handshake within 3 s".to_owned()))??;
+                .map_err(|_| RpcError::HandshakeTimeout { limit: HANDSHAKE_TIMEOUT })??;
         connection.reader.open(FrameLimits::REQUESTS);
 
         let (outgoing, queue) = mpsc::unbounded_channel();
-        let keepalive = encode_frame(&envelope, &Message::Keepalive).map_err(rpc_error)?;
+        let keepalive = encode_frame(&envelope, &Message::Keepalive)?;
         let shared = Arc::new(Shared {
             envelope,
             pending: Mutex::default(),
@@ -201,11 +189,6 @@ impl RpcConnection {
         Ok(C::Response::decode(&response)?)
     }
 
-    /// Returns why the server has refused a request and closed the connection, if it has.
-    pub fn refusal(&self) -> Option<RefusalReason> {
-        self.shared.pending.lock().refusal
-    }
-
     /// Sends an encoded request after all earlier ones, and returns without waiting for the
     /// response.
     ///
@@ -214,13 +197,12 @@ impl RpcConnection {
     pub fn request(&self, service: Service, body: Bytes) -> Result<PendingResponse, RpcError> {
         let mut pending = self.shared.pending.lock();
         if let Some(reason) = &pending.close_reason {
-            return Err(RpcError(reason.clone()));
+            return Err(reason.clone());
         }
 
         pending.last_op += 1;
         let op = pending.last_op;
-        let head = encode_frame(&self.shared.envelope, &Message::Request { op, service, body })
-            .map_err(rpc_error)?;
+        let head = encode_frame(&self.shared.envelope, &Message::Request { op, service, body })?;
         let (sender, receiver) = oneshot::channel();
 
         if pending.responses.is_empty() {
@@ -235,9 +217,9 @@ impl RpcConnection {
         Ok(PendingResponse { shared: Arc::clone(&self.shared), receiver })
     }
 
-    /// Closes the connection. All pending requests fail with this reason.
-    pub fn close(&self, reason: &str) {
-        self.shared.close(reason);
+    /// Closes the connection. All pending requests fail with [`RpcError::Cancelled`].
+    pub fn close(&self, reason: &'static str) {
+        self.shared.close(RpcError::Cancelled { reason });
         self.reader_task.abort();
         self.writer_task.abort();
         if let Some(path_task) = &self.path_task {
@@ -270,15 +252,15 @@ impl PendingResponse {
     pub async fn wait(self) -> Result<Bytes, RpcError> {
         self.receiver.await.map_err(|_| {
             let reason = self.shared.pending.lock().close_reason.clone();
-            RpcError(reason.unwrap_or_else(|| "the connection closed".to_owned()))
+            reason.unwrap_or(RpcError::Closed)
         })
     }
 }
 
 impl Shared {
-    fn close(&self, reason: &str) {
+    fn close(&self, reason: RpcError) {
         let mut pending = self.pending.lock();
-        pending.close_reason.get_or_insert_with(|| reason.to_owned());
+        pending.close_reason.get_or_insert(reason);
         // Dropping the senders wakes everybody who waits for a response.
         pending.responses.clear();
     }
@@ -299,12 +281,12 @@ async fn handshake(
     idle_timeout: Duration,
 ) -> Result<Welcomed, RpcError> {
     let (stream, address) =
-        connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await.map_err(rpc_error)?;
-    stream.set_nodelay(true).map_err(rpc_error)?;
+        connect_to_any(&target.addresses, HANDSHAKE_TIMEOUT).await.map_err(RpcError::connect)?;
+    stream.set_nodelay(true).map_err(RpcError::connect)?;
 
     let (stream, identity): (Box<dyn Stream>, _) = match tls {
         Some(tls) => {
-            let (stream, identity) = tls.connect(stream).await.map_err(rpc_error)?;
+            let (stream, identity) = tls.connect(stream).await?;
             (Box::new(stream), Some(identity))
         }
         None => (Box::new(stream), None),
@@ -312,11 +294,11 @@ async fn handshake(
 
     let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
     let (sent, hello) = hello(target)?;
-    let head = encode_frame(&sent, &hello).map_err(rpc_error)?;
-    connection.writer.send(head, Vec::new()).await.map_err(rpc_error)?;
+    let head = encode_frame(&sent, &hello)?;
+    connection.writer.send(head, Vec::new()).await?;
 
-    let Some(answer) = connection.reader.next().await.map_err(rpc_error)? else {
-        return Err(rpc_error("the server closed the connection during the handshake"));
+    let Some(answer) = connection.reader.next().await? else {
+        return Err(RpcError::Closed);
     };
     if let Some(identity) = &identity {
         check_identity(target, identity, &answer.message)?;
@@ -328,18 +310,15 @@ async fn handshake(
             let envelope = Envelope { session: sent.session, ..answer.envelope };
             Ok(Welcomed { connection, envelope, instance: from, address })
         }
-        Message::Refuse { text, .. } => Err(RpcError(format!("refused: {text}"))),
-        _ => Err(rpc_error("unexpected message during the handshake")),
+        Message::Refuse { reason, text } => Err(RpcError::Refused { reason, text }),
+        _ => Err(RpcError::UnexpectedAnswer),
     }
-}
-
-fn rpc_error(cause: impl std::fmt::Display) -> RpcError {
-    RpcError(cause.to_string())
 }
 
 /// Builds a client's first message, and the envelope of all its messages.
 pub fn hello(target: &RpcTarget) -> Result<(Envelope, Message), RpcError> {
-    let session = getrandom::u64().map_err(rpc_error)?;
+    let session =
+        getrandom::u64().map_err(|error| RpcError::connect(io::Error::other(error.to_string())))?;
     let envelope = Envelope {
         cluster: target.cluster,
         shard: target.shard,
@@ -367,13 +346,10 @@ fn check_names(
     instance: InstanceId,
 ) -> Result<(), RpcError> {
     if !target.cluster.accepts(cluster) {
-        return Err(RpcError(format!("cluster {cluster} answered instead of {}", target.cluster)));
+        return Err(RpcError::WrongCluster { expected: target.cluster, found: cluster });
     }
     if target.instance != InstanceId::default() && instance != target.instance {
-        return Err(RpcError(format!(
-            "instance {instance} answered instead of {}",
-            target.instance
-        )));
+        return Err(RpcError::WrongInstance { expected: target.instance, found: instance });
     }
     Ok(())
 }
@@ -384,15 +360,15 @@ fn check_identity(
     identity: &PeerIdentity,
     answer: &Message,
 ) -> Result<(), RpcError> {
-    identity.check_greeting(answer).map_err(|error| RpcError(error.to_string()))?;
-    match identity {
-        PeerIdentity::Instance { id, .. }
-            if *id != target.instance && target.instance != InstanceId::default() =>
-        {
-            Err(RpcError(format!("{identity} answered instead of {}", target.instance)))
-        }
-        _ => Ok(()),
+    identity.check_greeting(answer)?;
+
+    if let PeerIdentity::Instance { id, .. } = identity
+        && *id != target.instance
+        && target.instance != InstanceId::default()
+    {
+        return Err(RpcError::WrongInstance { expected: target.instance, found: *id });
     }
+    Ok(())
 }
 
 /// Closes the connection when its network path is dead.
@@ -410,7 +386,7 @@ async fn monitor_path(shared: Arc<Shared>, alternatives: RpcTarget, tls: Option<
             || is_welcome_at_any(&alternatives, tls.as_ref()),
         );
         if path_fails.await {
-            return shared.close("the server is silent, and another address answers");
+            return shared.close(RpcError::PathFailed);
         }
     }
 }
@@ -465,17 +441,14 @@ async fn read_responses(shared: Arc<Shared>, mut reader: Reader<ReadHalf<Box<dyn
                         waiter.send(body).ok();
                     }
                 }
-                Message::Refuse { reason, text } => {
-                    shared.pending.lock().refusal = Some(reason);
-                    break format!("refused: {text}");
-                }
+                Message::Refuse { reason, text } => break RpcError::Refused { reason, text },
                 _ => {}
             },
-            Ok(None) => break "the server closed the connection".to_owned(),
-            Err(error) => break error.to_string(),
+            Ok(None) => break RpcError::Closed,
+            Err(error) => break error.into(),
         }
     };
-    shared.close(&reason);
+    shared.close(reason);
 }
 
 async fn write_requests(
@@ -491,7 +464,7 @@ async fn write_requests(
             Err(_) => keepalive.clone(),
         };
         if let Err(error) = writer.send(head, Vec::new()).await {
-            return shared.close(&error.to_string());
+            return shared.close(error.into());
         }
     }
 }

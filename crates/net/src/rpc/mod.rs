@@ -8,15 +8,15 @@
 mod client;
 mod connection;
 mod encoding;
+mod error;
 mod server;
 
 use bytes::Bytes;
 
 pub use self::client::RpcClient;
-pub use self::connection::{
-    PendingResponse, RpcConnection, RpcError, RpcTarget, hello, path_failover,
-};
+pub use self::connection::{PendingResponse, RpcConnection, RpcTarget, hello, path_failover};
 pub use self::encoding::{Codec, Encoding, VERSION, addresses, decode, encode};
+pub use self::error::RpcError;
 pub use self::server::{
     ClientHandle, ConnectionHandle, ConnectionHandler, Reply, RequestHandler, Services,
 };

@@ -60,7 +60,7 @@ impl Version {
         }
 
         for (host, name, answer) in asked {
-            let release = answer.await.unwrap_or_else(|_| Err(RpcError("no answer".to_owned())));
+            let release = answer.await.unwrap_or(Err(RpcError::Cancelled { reason: "no answer" }));
             rows.push(row(host, &name, release));
         }
         Ok(())

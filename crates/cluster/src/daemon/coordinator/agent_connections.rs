@@ -127,7 +127,7 @@ impl ConnectionTask {
                         connected: true,
                     });
 
-                    let RpcError(reason) = tokio::select! {
+                    let reason = tokio::select! {
                         error = self.serve(&connection, &mut requests) => error,
                         Err(error) = self.inform(&connection, &mut lines) => error,
                     };
@@ -138,7 +138,7 @@ impl ConnectionTask {
                         connected: false,
                     });
                 }
-                Err(RpcError(reason)) => {
+                Err(reason) => {
                     tracing::debug!(host = %self.host, why = %reason, "an agent cannot be reached");
                 }
             }
@@ -180,9 +180,7 @@ impl ConnectionTask {
     ) -> RpcError {
         let call = async |request| {
             let response = timeout(RESPONSE_TIMEOUT, connection.call(&request)).await;
-            response.unwrap_or_else(|_| {
-                Err(RpcError(format!("it does not answer within {RESPONSE_TIMEOUT:?}")))
-            })
+            response.unwrap_or(Err(RpcError::Timeout { limit: RESPONSE_TIMEOUT }))
         };
         let report =
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
@@ -202,7 +200,7 @@ impl ConnectionTask {
             while let Some(request) = requests.recv().await {
                 report(call(request).await?);
             }
-            Err(RpcError("the coordinator has no more requests".to_owned()))
+            Err(RpcError::Cancelled { reason: "the coordinator has no more requests" })
         };
 
         let Err(error): Result<Infallible, _> = tokio::select! {

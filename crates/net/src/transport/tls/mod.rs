@@ -194,7 +194,7 @@ fn finish_handshake<S>(
     let chain = session.peer_certificates().unwrap_or_default();
     let identity = match chain.split_first() {
         Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
-        None => Err(IdentityError("it shows no certificate".to_owned())),
+        None => Err(IdentityError::NoCertificate),
     };
     let rejected = |error: IdentityError| Error::TlsHandshake { text: error.to_string() };
     let identity = identity.map_err(rejected)?;

@@ -150,17 +150,13 @@ pub(super) fn identity_of(
 /// # Errors
 /// The certificate contains no URI, or more than one.
 pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
-    let parsed =
-        EndEntityCert::try_from(certificate).map_err(|error| IdentityError(error.to_string()))?;
+    let parsed = EndEntityCert::try_from(certificate)
+        .map_err(|error| IdentityError::Malformed { cause: error.to_string() })?;
     let mut names = parsed.valid_uri_names();
     match (names.next(), names.next()) {
         (Some(name), None) => Ok(name.to_owned()),
-        (None, _) => {
-            Err(IdentityError("the certificate contains no name of an outrigger party".to_owned()))
-        }
-        (Some(_), Some(_)) => {
-            Err(IdentityError("the certificate contains more than one name".to_owned()))
-        }
+        (None, _) => Err(IdentityError::NoName),
+        (Some(_), Some(_)) => Err(IdentityError::SeveralNames),
     }
 }
 

@@ -46,7 +46,7 @@ impl NodeReport {
 pub struct GroupState {
     /// The report of each node by address, or the reason why there is none. This includes a node of
     /// another group if the caller listed it, or if it answers at the address of a member.
-    pub nodes: BTreeMap<String, Result<NodeReport, String>>,
+    pub nodes: BTreeMap<String, Result<NodeReport, RpcError>>,
     /// The report with the newest epoch. It comes from the primary, if the primary answers.
     pub newest: NodeReport,
     tls: Option<Tls>,
@@ -61,7 +61,7 @@ impl GroupState {
     pub async fn read(peers: &[String], tls: Option<&Tls>) -> Result<Self, Error> {
         let mut nodes = reports(tls, peers.to_vec()).await;
         let Some(known) = representative(&nodes) else {
-            let causes = nodes.into_values().filter_map(Result::err);
+            let causes = nodes.into_values().filter_map(Result::err).map(|error| error.to_string());
             return Err(Error::peer(
                 peers.join(","),
                 "no node answers",
@@ -153,7 +153,7 @@ impl GroupState {
                  each node, restart any whose `apply` hangs, and try again",
             ));
         };
-        force_outcome(answer.unwrap_or_else(NodeResponse::InDoubt))
+        force_outcome(answer.unwrap_or_else(|error| NodeResponse::InDoubt(error.to_string())))
     }
 
     /// Bootstraps a group, as [`Node::init`](crate::Node::init) does. `limit` is how long the
@@ -187,7 +187,7 @@ impl GroupState {
         node: &RpcTarget,
         request: &NodeRequest,
         limit: Duration,
-    ) -> Result<NodeResponse, String> {
+    ) -> Result<NodeResponse, RpcError> {
         let mut deadline = None;
         loop {
             let answer = match RpcConnection::connect(node, self.tls.as_ref()).await {
@@ -200,7 +200,7 @@ impl GroupState {
 
             let now = Instant::now();
             if answer.is_ok() || now >= *deadline.get_or_insert(now + limit) {
-                return answer.map_err(|RpcError(cause)| cause);
+                return answer;
             }
             sleep(RECONNECT_PAUSE).await;
         }

@@ -209,7 +209,7 @@ fn trouble(node: &NodeStatus) -> Option<String> {
     node.stale.filter(|_| node.waiting.is_none()).map(|staleness| staleness.to_string())
 }
 
-pub(crate) type Reports = BTreeMap<String, Result<NodeReport, String>>;
+pub(crate) type Reports = BTreeMap<String, Result<NodeReport, RpcError>>;
 
 /// Asks all of these nodes for their reports concurrently.
 pub(crate) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Reports {
@@ -218,7 +218,7 @@ pub(crate) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Report
         let tls = tls.cloned();
         asked.spawn(async move {
             let report = ask_for_report(tls.as_ref(), &address).await;
-            (address, report.map_err(|RpcError(cause)| cause))
+            (address, report)
         });
     }
     asked.join_all().await.into_iter().collect()
@@ -227,11 +227,11 @@ pub(crate) async fn reports(tls: Option<&Tls>, addresses: Vec<String>) -> Report
 async fn ask_for_report(tls: Option<&Tls>, address: &str) -> Result<NodeReport, RpcError> {
     let connection = RpcConnection::connect(&anybody_at(address), tls).await?;
     let Ok(answer) = timeout(REPORT_TIMEOUT, connection.call(&NodeRequest::Report)).await else {
-        return Err(RpcError(format!("no answer within {REPORT_TIMEOUT:?}")));
+        return Err(RpcError::Timeout { limit: REPORT_TIMEOUT });
     };
 
     match answer? {
         NodeResponse::Report(report) => Ok(*report),
-        _ => Err(RpcError("it sent an unexpected answer".to_owned())),
+        _ => Err(RpcError::UnexpectedAnswer),
     }
 }

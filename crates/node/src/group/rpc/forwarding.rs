@@ -85,14 +85,14 @@ impl Forwarder {
         };
         let connection = match connected {
             Ok(Ok(connection)) => connection,
-            Ok(Err(RpcError(reason))) => return NodeResponse::NotWritten(reason),
+            Ok(Err(error)) => return NodeResponse::NotWritten(error.to_string()),
             Err(_) => return NodeResponse::NotWritten("the primary does not answer".to_owned()),
         };
 
         // The connection is kept until the answer arrives, even if a newer one replaces it.
         let pending = match self.send(&connection, request) {
             Ok(pending) => pending,
-            Err(RpcError(reason)) => return NodeResponse::NotWritten(reason),
+            Err(error) => return NodeResponse::NotWritten(error.to_string()),
         };
 
         // From here on, a failure leaves the request in doubt. A frozen primary would hold the
@@ -114,7 +114,7 @@ impl Forwarder {
             Ok(Ok(body)) => NodeResponse::decode(&body).unwrap_or_else(|_| {
                 NodeResponse::InDoubt("the primary sent an unexpected answer".to_owned())
             }),
-            Ok(Err(RpcError(reason))) => NodeResponse::InDoubt(reason),
+            Ok(Err(error)) => NodeResponse::InDoubt(error.to_string()),
             Err(_) => NodeResponse::InDoubt("the primary did not answer in time".to_owned()),
         }
     }
@@ -130,13 +130,13 @@ impl Forwarder {
         for part in parts {
             last = Some(to.request(part.service(), part.encode()?)?);
         }
-        last.ok_or_else(|| RpcError("the command has no parts".to_owned()))
+        last.ok_or(RpcError::Cancelled { reason: "the command has no parts" })
     }
 
     async fn connect(&self, target: &RpcTarget) -> ConnectOutcome {
         let mut attempt = self.attempt(target);
         let outcome = attempt.wait_for(Option::is_some).await.ok().and_then(|done| done.clone());
-        outcome.unwrap_or_else(|| Err(RpcError("this node is closing".to_owned())))
+        outcome.unwrap_or(Err(RpcError::Cancelled { reason: "this node is closing" }))
     }
 
     /// Returns the current attempt to connect to `target`, or starts one if none is usable.

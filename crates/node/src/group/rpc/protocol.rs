@@ -186,18 +186,22 @@ pub(crate) async fn ask_within(
     node: &RpcTarget,
     request: &NodeRequest,
     limit: Duration,
-) -> Result<NodeResponse, String> {
+) -> Result<NodeResponse, RpcError> {
     let answer = timeout(limit, ask(tls, node, request)).await;
-    answer.map_err(|_| format!("no answer within {limit:?}"))?.map_err(|RpcError(cause)| cause)
+    answer.map_err(|_| RpcError::Timeout { limit })?
 }
 
 /// Returns what the answer to an administrative request means.
-pub(crate) fn outcome(node: &RpcTarget, answer: Result<NodeResponse, String>) -> Result<(), Error> {
+pub(crate) fn outcome(
+    node: &RpcTarget,
+    answer: Result<NodeResponse, RpcError>,
+) -> Result<(), Error> {
     let (what, cause) = match answer {
         Ok(NodeResponse::Changed) => return Ok(()),
         Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
         Ok(NodeResponse::NoMember) => return Err(Error::refused(NO_MEMBER)),
-        Ok(NodeResponse::InDoubt(cause)) | Err(cause) => ("the outcome is unknown", cause),
+        Ok(NodeResponse::InDoubt(cause)) => ("the outcome is unknown", cause),
+        Err(error) => ("the outcome is unknown", error.to_string()),
         Ok(_) => ("the outcome is unknown", "it sent an unexpected answer".to_owned()),
     };
     let advice = "check the state of the group, then repeat the request";

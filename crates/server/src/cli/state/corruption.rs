@@ -63,11 +63,11 @@ fn describe(place: &str, range: UnrepairedRange) -> Finding {
 async fn ask(client: &RpcClient, target: &RpcTarget) -> Result<Vec<UnrepairedRange>, RpcError> {
     let call = async { client.connect(target).await?.call(&TransferRequest::CorruptRanges).await };
     let Ok(response) = timeout(STATUS_TIMEOUT, call).await else {
-        return Err(RpcError(format!("no answer within {STATUS_TIMEOUT:?}")));
+        return Err(RpcError::Timeout { limit: STATUS_TIMEOUT });
     };
 
     match response? {
         TransferResponse::CorruptRanges(ranges) => Ok(ranges),
-        _ => Err(RpcError("the instance sent an unexpected answer".to_owned())),
+        _ => Err(RpcError::UnexpectedAnswer),
     }
 }
