@@ -64,11 +64,16 @@ impl BucketCount {
 #[serde(try_from = "u16")]
 pub struct Bucket(u16);
 
+/// No cluster can have a bucket with this number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the bucket number is out of range")]
+pub struct InvalidBucket;
+
 impl TryFrom<u16> for Bucket {
-    type Error = &'static str;
+    type Error = InvalidBucket;
 
     fn try_from(number: u16) -> Result<Self, Self::Error> {
-        Self::new(number).ok_or("the bucket number is out of range")
+        Self::new(number).ok_or(InvalidBucket)
     }
 }
 

@@ -30,6 +30,7 @@ mod server_error;
 mod service;
 mod store;
 
+pub use bucket_hash::InvalidBucket;
 pub use buckets::{
     Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion,
     MoveState, MoveStep,

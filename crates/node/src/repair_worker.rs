@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
 use outrigger_net::{ReplicaInfo, Role, Tls};
 use outrigger_replica::{
-    ControlFile, Identity, RepairError, RepairJob, Replica, RetainReason, TransferRequest,
-    UnrepairedRange, find_corrupt_ranges,
+    ControlError, ControlFile, Identity, RepairError, RepairJob, Replica, RetainReason,
+    TransferRequest, UnrepairedRange, find_corrupt_ranges,
 };
-use outrigger_wal::disk::{Disk, DiskExt, InlineDisk, PlainDisk, PlainOptions};
+use outrigger_wal::disk::{Disk, DiskError, DiskExt, InlineDisk, PlainDisk, PlainOptions};
 use outrigger_wal::{Lsn, Micros, Scrub, ScrubStep};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -394,6 +394,21 @@ pub(crate) struct OfflineRepair {
     pub moved_bytes: u64,
 }
 
+/// Why the log of a stopped instance was not repaired.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OfflineRepairError {
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(transparent)]
+    Control(#[from] ControlError),
+    #[error(transparent)]
+    Repair(#[from] RepairError),
+    #[error(transparent)]
+    Log(#[from] outrigger_wal::Error),
+    #[error("the log from LSN {} to {}: {reason}", range.start, range.end)]
+    Unrepaired { range: Range<Lsn>, reason: String },
+}
+
 /// Repairs the log of a stopped instance from the replicas at `sources`, or from those that its
 /// control file names. The caller must hold the lock of the data directory.
 ///
@@ -403,14 +418,13 @@ pub(crate) async fn repair_offline(
     dir: &Path,
     sources: &[String],
     tls: Option<&Tls>,
-) -> Result<OfflineRepair, String> {
+) -> Result<OfflineRepair, OfflineRepairError> {
     let mut options = PlainOptions::new(dir.join("wal"));
     options.instance_dir = Some(dir.to_owned());
     options.threads = 1;
 
-    let mut disk = PlainDisk::open(options).map_err(|error| error.to_string())?;
-    let (_, control) =
-        ControlFile::read(&mut disk.blocking()).map_err(|error| error.to_string())?;
+    let mut disk = PlainDisk::open(options)?;
+    let (_, control) = ControlFile::read(&mut disk.blocking())?;
     let identity = control.identity;
     let mut peers = peers(control.config.iter().flat_map(|config| &config.replicas), &identity);
 
@@ -425,15 +439,14 @@ pub(crate) async fn repair_offline(
         peers = vec![Peer { target, unreachable: None }];
     }
 
-    let ranges = find_corrupt_ranges(&mut disk, identity.segment_bytes)
-        .map_err(|error| error.to_string())?;
+    let ranges = find_corrupt_ranges(&mut disk, identity.segment_bytes)?;
     let mut done = OfflineRepair { repaired_ranges: 0, unrepaired_ranges: 0, moved_bytes: 0 };
-    let mut last_failure = String::new();
+    let mut last_failure = None;
 
     for range in ranges {
         match fetch_from_peers(tls, &mut disk, &identity, &range, &mut peers).await {
             Ok(job) => {
-                job.install(&mut disk).map_err(|error| error.to_string())?;
+                job.install(&mut disk)?;
                 tracing::info!(from = %range.start, to = %range.end, "repaired a corrupt range of \
                                                                       the log");
                 done.repaired_ranges += 1;
@@ -450,18 +463,18 @@ pub(crate) async fn repair_offline(
                     "a corrupt range of the log could not be repaired; start a replica that has \
                      it, or rebuild this one"
                 );
-                last_failure =
-                    format!("the log from LSN {} to {}: {reason}", range.start, range.end);
+                last_failure = Some(OfflineRepairError::Unrepaired { range, reason });
                 done.unrepaired_ranges += 1;
             }
         }
     }
 
-    if done.repaired_ranges == 0 && done.unrepaired_ranges > 0 {
-        Err(last_failure)
-    } else {
-        Ok(done)
+    if done.repaired_ranges == 0
+        && let Some(failure) = last_failure
+    {
+        return Err(failure);
     }
+    Ok(done)
 }
 
 /// Returns whether, as far as this directory knows, no other replica can take over from this

@@ -3,8 +3,8 @@
 //! [`crate::format::BlockError`] describes an invalid block, and [`DiskError`] a failed disk
 //! operation. The errors in this module describe what such a failure means for the log as a whole.
 
-use crate::disk::method_choice::{BACKEND_VARIABLE, UnknownBackend};
-use crate::disk::{DiskError, FileId};
+use crate::disk::method_choice::BACKEND_VARIABLE;
+use crate::disk::{DiskError, FileId, UnknownBackend};
 use crate::lsn::{Epoch, LogId, Lsn, RunningHash, ShardId};
 
 /// Error of an operation on the log.
@@ -217,8 +217,8 @@ impl From<Error> for std::io::Error {
 }
 
 impl From<UnknownBackend> for Error {
-    fn from(UnknownBackend(cause): UnknownBackend) -> Self {
-        Self::Config { setting: BACKEND_VARIABLE, cause }
+    fn from(error: UnknownBackend) -> Self {
+        Self::Config { setting: BACKEND_VARIABLE, cause: error.to_string() }
     }
 }
 

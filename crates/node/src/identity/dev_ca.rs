@@ -89,8 +89,8 @@ impl CertificateAuthority {
             |error: rustls::pki_types::pem::Error| ca_error(&key_path, error.to_string());
         let certificate = CertificateDer::from_pem_slice(&text).map_err(unreadable)?;
         let key = PrivateKeyDer::from_pem_slice(&text).map_err(unreadable)?;
-        let signer =
-            Signer::read(&certificate, &key).map_err(|cause| ca_error(&key_path, cause))?;
+        let signer = Signer::read(&certificate, &key)
+            .map_err(|error| ca_error(&key_path, error.to_string()))?;
         Ok(Self { dir: dir.to_owned(), signer })
     }
 

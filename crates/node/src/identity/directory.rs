@@ -148,7 +148,8 @@ impl IdentityFiles {
         };
 
         let failed = |error: rcgen::Error| unusable(&path, error.to_string());
-        let signer = Signer::read(&certificate, &key).map_err(|cause| unusable(&path, cause))?;
+        let signer =
+            Signer::read(&certificate, &key).map_err(|error| unusable(&path, error.to_string()))?;
         let leaf = signer.sign(&name, CertificateUse::Process, life).map_err(failed)?;
         let chain = vec![leaf.certificate.der().clone(), certificate];
         Ok(Credentials {

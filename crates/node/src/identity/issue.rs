@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::certificate_uri;
+use outrigger_net::{IdentityError, certificate_uri};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -45,6 +45,15 @@ impl IssuedCertificate {
     }
 }
 
+/// Why a certificate and its key cannot be used for signing.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SignerError {
+    #[error(transparent)]
+    Name(#[from] IdentityError),
+    #[error(transparent)]
+    Key(#[from] rcgen::Error),
+}
+
 /// The issuer of certificates.
 pub(super) struct Signer {
     pub(super) issuer: Issuer<'static, KeyPair>,
@@ -55,12 +64,11 @@ impl Signer {
     pub(super) fn read(
         certificate: &CertificateDer<'_>,
         key: &PrivateKeyDer<'_>,
-    ) -> Result<Self, String> {
-        let name = certificate_uri(certificate).map_err(|error| error.to_string())?;
-        let key = KeyPair::try_from(key).map_err(|error| error.to_string())?;
+    ) -> Result<Self, SignerError> {
+        let name = certificate_uri(certificate)?;
+        let key = KeyPair::try_from(key)?;
         // Issued certificates name the signer by its URI, as its own certificate does.
-        let (params, _) = params(&name, CertificateUse::Host, Duration::ZERO)
-            .map_err(|error| error.to_string())?;
+        let (params, _) = params(&name, CertificateUse::Host, Duration::ZERO)?;
         Ok(Self { issuer: Issuer::new(params, key) })
     }
 

@@ -209,7 +209,7 @@ impl SnapshotFile {
             original.read_back::<T>(body, bytes)
         })? {
             (checked, Ok(())) => Ok(checked),
-            (_, Err(reason)) => Err(StoreError::UnreadableSnapshot { reason }),
+            (_, Err(error)) => Err(StoreError::UnreadableSnapshot { reason: error.to_string() }),
         }
     }
 
@@ -273,7 +273,7 @@ fn read_state<T>(
     path: &Path,
     supported: u32,
     decode: impl FnOnce(&mut BufReader<Contents>, u64) -> Result<T, StateError>,
-) -> Result<(Checked, Result<T, String>), StoreError> {
+) -> Result<(Checked, Result<T, StateError>), StoreError> {
     // The checksum gets a pass of its own, because the embedder's types may panic on corrupt bytes,
     // or allocate memory for a corrupt length. That pass also sizes the decoder's buffer.
     let mut reader = Reader::open(path)?;
@@ -286,7 +286,7 @@ fn read_state<T>(
     let mut reader = Reader::open(path)?;
     let decoded = match decode(&mut reader.contents, max_string_bytes) {
         Ok(state) => Ok(state),
-        Err(StateError::Invalid(reason)) => Err(reason),
+        Err(invalid @ StateError::Invalid(_)) => Err(invalid),
         Err(StateError::Io(cause)) => return Err(read_error(path)(cause)),
     };
     Ok((reader.finish()?, decoded))

@@ -194,9 +194,9 @@ impl ReplicaCore {
                     self.slots.release_rebuild(instance);
                 }
 
-                if let Err(text) = peer.on_answer(instance, message, is_checked, now) {
+                if let Err(error) = peer.on_answer(instance, message, is_checked, now) {
                     self.counters.refusals = self.counters.refusals.saturating_add(1);
-                    out.push(Action::Event(Event::InvalidAck { text }));
+                    out.push(Action::Event(Event::InvalidAck { text: error.to_string() }));
                     out.push(Action::Hangup(link));
                     self.on_closed(link);
                 }

@@ -26,6 +26,15 @@ use super::read_index::ReadIndex;
 use crate::control::Truncation;
 use crate::rules::Rule;
 
+/// Why a candidate cannot append the blocks that it has fetched.
+#[derive(Debug, thiserror::Error)]
+enum TailError {
+    #[error(transparent)]
+    Frame(#[from] outrigger_net::Error),
+    #[error(transparent)]
+    Log(#[from] outrigger_wal::Error),
+}
+
 impl ReplicaCore {
     /// Becomes the candidate of an epoch that is recorded with `config`.
     pub(super) fn begin_election(
@@ -240,8 +249,8 @@ impl ReplicaCore {
             return;
         }
 
-        if let Err(reason) = self.append_tail_blocks(start, lens, body) {
-            self.drop_connection(link, &reason, out);
+        if let Err(error) = self.append_tail_blocks(start, lens, body) {
+            self.drop_connection(link, &error.to_string(), out);
         }
     }
 
@@ -250,11 +259,10 @@ impl ReplicaCore {
         start: Lsn,
         lens: &[(u32, u32)],
         body: &Bytes,
-    ) -> Result<(), String> {
-        let blocks = split_blocks(start, lens, body.clone(), self.log.id())
-            .map_err(|error| error.to_string())?;
+    ) -> Result<(), TailError> {
+        let blocks = split_blocks(start, lens, body.clone(), self.log.id())?;
         for block in blocks {
-            self.log.receive(self.now, block).map_err(|error| error.to_string())?;
+            self.log.receive(self.now, block)?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use outrigger_wal::{Epoch, Lsn, Micros};
 use super::ReplicaCore;
 use super::event::{Action, Event};
 use super::phase::Phase;
-use super::switchover::{MAX_PAUSE, SwitchoverRequest};
+use super::switchover::{MAX_PAUSE, StepDownRefusal, SwitchoverRequest};
 use crate::rules::Rule;
 
 /// Epoch that was ended by force and has no known successor yet.
@@ -44,7 +44,7 @@ impl ReplicaCore {
         &mut self,
         request: SwitchoverRequest,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepDownRefusal> {
         self.fence_coordinator(request)?;
         if let Phase::Mirror(mirror) = &mut self.phase
             && let Some(step_down) = mirror.forced_step_down.as_mut()
@@ -95,45 +95,43 @@ impl ReplicaCore {
 
     /// Only the recorded primary steps down, only from the recorded epoch, and only if it can
     /// persist that.
-    fn check_forced_step_down(&self, request: SwitchoverRequest) -> Result<(), String> {
+    fn check_forced_step_down(&self, request: SwitchoverRequest) -> Result<(), StepDownRefusal> {
         let Some(config) = self.config.as_ref().filter(|config| config.primary == self.instance())
         else {
-            return Err("this replica is not the primary".to_owned());
+            return Err(StepDownRefusal::NotPrimary);
         };
         if (request.epoch, request.version) != (config.epoch, config.version) {
-            return Err(format!(
-                "the request is for epoch {} and configuration version {}, but epoch {} and \
-                 version {} are current",
-                request.epoch, request.version.0, config.epoch, config.version.0
-            ));
+            return Err(StepDownRefusal::Outdated {
+                request,
+                epoch: config.epoch,
+                version: config.version,
+            });
         }
 
         // If its own epoch is lower, it never started the recorded one.
         let known = self.control.epoch;
         if known != request.epoch && known.number >= request.epoch.number {
-            return Err(format!("epoch {known} is already accepted here"));
+            return Err(StepDownRefusal::EpochSuperseded { known });
         }
         if !self.pending_configs.is_empty() {
-            return Err("this replica is accepting another configuration; retry".to_owned());
+            return Err(StepDownRefusal::Reconfiguring);
         }
         if self.is_closing || self.phase.is_down() {
-            return Err("this replica is down and cannot persist a step-down".to_owned());
+            return Err(StepDownRefusal::Down);
         }
         if self.is_truncating() || self.control.truncation.is_some() {
-            return Err("this replica is truncating its log; retry".to_owned());
+            return Err(StepDownRefusal::Truncating);
         }
 
         // Without an election, this replica cannot tell how much a larger set has committed.
         let has_begun = self.log.epoch() == request.epoch;
         if !has_begun && !config.commits_on_all_members() {
-            return Err("this replica has not begun its epoch; retry".to_owned());
+            return Err(StepDownRefusal::EpochNotBegun);
         }
 
         match self.phase {
             // The epoch that it proposed may be recorded already.
-            Phase::Waiting | Phase::ProposingEpoch(_) => {
-                Err("this replica is about to start a new epoch; retry".to_owned())
-            }
+            Phase::Waiting | Phase::ProposingEpoch(_) => Err(StepDownRefusal::ProposingEpoch),
             _ => Ok(()),
         }
     }

@@ -36,6 +36,17 @@ const TAIL_CHUNK_BYTES: u64 = 256 << 10;
 /// Reason to refuse a connection or message, as a typed value and as text.
 type Refusal = (RefusalReason, String);
 
+/// Why a mirror's log cannot continue where the primary starts its stream.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error("the primary continues at {from}, which does not match this log; it ends at {end}")]
+    Mismatch { from: Lsn, end: Lsn },
+    #[error(
+        "the primary requires a truncation to {from}, but records up to {committed} are committed"
+    )]
+    TruncatesCommits { from: Lsn, committed: Lsn },
+}
+
 impl ReplicaCore {
     /// Ends the stream from the primary, which has not closed the connection.
     pub(super) fn dismiss_primary(&mut self, out: &mut Vec<Action>) {
@@ -198,8 +209,8 @@ impl ReplicaCore {
         stream.on_received(now);
         match (stream.stage(), message) {
             (ReceiverStage::Negotiating, Message::Start { from, hash, in_sync }) => {
-                if let Err(text) = self.check_start(from, hash) {
-                    self.request_base_backup(text, RebuildRisk::LosesCommits, out);
+                if let Err(error) = self.check_start(from, hash) {
+                    self.request_base_backup(error.to_string(), RebuildRisk::LosesCommits, out);
                 } else if let Some(text) = self.store_corruption.clone() {
                     self.request_base_backup(text, RebuildRisk::None, out);
                 } else {
@@ -258,18 +269,13 @@ impl ReplicaCore {
     }
 
     /// Returns why this log cannot continue at `from`, where the primary's log has this hash.
-    fn check_start(&self, from: Lsn, hash: RunningHash) -> Result<(), String> {
+    fn check_start(&self, from: Lsn, hash: RunningHash) -> Result<(), StartError> {
         let end = self.log.end();
         let committed = self.commit.max(self.control.commit.lsn.min(end));
         if from > end || (from == end && hash != self.log.hash()) {
-            Err(format!(
-                "the primary continues at {from}, which does not match this log; it ends at {end}"
-            ))
+            Err(StartError::Mismatch { from, end })
         } else if from < committed {
-            Err(format!(
-                "the primary requires a truncation to {from}, but records up to {committed} are \
-                 committed"
-            ))
+            Err(StartError::TruncatesCommits { from, committed })
         } else {
             Ok(())
         }

@@ -319,7 +319,8 @@ impl ReplicaCore {
                 self.on_switchover_request(request, Requesters::CONFIG_STORE, out);
             }
             Input::StepDown(request) => {
-                if let Err(reason) = self.force_step_down(request, out) {
+                if let Err(refusal) = self.force_step_down(request, out) {
+                    let reason = refusal.to_string();
                     out.push(Action::SwitchoverFailed { to: request.to, reason });
                 }
             }

@@ -153,6 +153,47 @@ impl Switchover {
     }
 }
 
+/// Why a replica refuses a switchover or a forced step-down.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum StepDownRefusal {
+    #[error("the request comes from coordinator epoch {theirs}, but epoch {ours} is known here")]
+    DeposedCoordinator { theirs: u64, ours: u64 },
+    #[error(
+        "the request is for epoch {} and configuration version {}, but epoch {epoch} and \
+         version {} are current",
+        request.epoch, request.version.0, version.0
+    )]
+    Outdated { request: SwitchoverRequest, epoch: Epoch, version: ConfigVersion },
+    #[error("this replica is not the primary")]
+    NotPrimary,
+    #[error("this replica does not serve as primary")]
+    NotServing,
+    #[error("the primary does not stream to this replica")]
+    NotFollowing,
+    #[error("this replica is shutting down")]
+    Closing,
+    #[error("this replica is down and cannot persist a step-down")]
+    Down,
+    #[error("epoch {known} is already accepted here")]
+    EpochSuperseded { known: Epoch },
+    #[error("this replica is accepting another configuration; retry")]
+    Reconfiguring,
+    #[error("this replica is truncating its log; retry")]
+    Truncating,
+    #[error("this replica has not begun its epoch; retry")]
+    EpochNotBegun,
+    #[error("this replica is about to start a new epoch; retry")]
+    ProposingEpoch,
+    #[error("a switchover to instance {to} is already under way")]
+    UnderWay { to: InstanceId },
+    #[error("instance {to} is not an in-sync mirror")]
+    SuccessorNotInSync { to: InstanceId },
+    #[error("the primary does not stream to instance {to}")]
+    SuccessorNotStreaming { to: InstanceId },
+    #[error("instance {to} has lost log, and has not caught up yet")]
+    SuccessorLostLog { to: InstanceId },
+}
+
 impl ReplicaCore {
     /// Returns whether this replica has ended its epoch in a switchover, and still waits for its
     /// successor.
@@ -175,7 +216,7 @@ impl ReplicaCore {
             _ => self.begin_switchover(request, requesters, out),
         };
         if let Err(reason) = result {
-            out.push(requesters.failure(request.to, reason));
+            out.push(requesters.failure(request.to, reason.to_string()));
         }
     }
 
@@ -184,25 +225,26 @@ impl ReplicaCore {
         &mut self,
         request: SwitchoverRequest,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepDownRefusal> {
         self.fence_coordinator(request)?;
         check_current(request, self.control.epoch, self.config.as_deref())?;
         let stream = self.phase.stream().filter(|stream| stream.is_following(self.control.epoch));
-        let stream = stream.ok_or("the primary does not stream to this replica")?;
+        let stream = stream.ok_or(StepDownRefusal::NotFollowing)?;
         let timeout_millis = u64::try_from(request.max_pause.as_millis()).unwrap_or(u64::MAX);
         stream.send(Message::Switchover { to: request.to, timeout_millis }, &mut self.output(out));
         Ok(())
     }
 
     /// S0: refuses requests of a deposed coordinator.
-    pub(super) fn fence_coordinator(&mut self, request: SwitchoverRequest) -> Result<(), String> {
+    pub(super) fn fence_coordinator(
+        &mut self,
+        request: SwitchoverRequest,
+    ) -> Result<(), StepDownRefusal> {
         let theirs = request.coordinator_epoch;
         let ours = self.control.coordinator_epoch;
         if theirs < ours {
             self.counters.refusals = self.counters.refusals.saturating_add(1);
-            return Err(format!(
-                "the request comes from coordinator epoch {theirs}, but epoch {ours} is known here"
-            ));
+            return Err(StepDownRefusal::DeposedCoordinator { theirs, ours });
         }
 
         if theirs > ours {
@@ -217,7 +259,7 @@ impl ReplicaCore {
         request: SwitchoverRequest,
         requesters: Requesters,
         out: &mut Vec<Action>,
-    ) -> Result<(), String> {
+    ) -> Result<(), StepDownRefusal> {
         self.fence_coordinator(request)?;
         if let Phase::Primary(primary) = &mut self.phase
             && let Some(switchover) = primary.switchover.as_mut()
@@ -235,17 +277,17 @@ impl ReplicaCore {
 
         check_current(request, self.control.epoch, self.config.as_deref())?;
         if self.serving_epoch().is_none() {
-            return Err("this replica does not serve as primary".to_owned());
+            return Err(StepDownRefusal::NotServing);
         }
         if self.is_closing {
-            return Err("this replica is shutting down".to_owned());
+            return Err(StepDownRefusal::Closing);
         }
 
         check_successor(request.to, self.config.as_deref(), self.phase.peers())?;
         let max_pause = request.max_pause.min(MAX_PAUSE);
         if let Some(primary) = self.phase.primary_mut() {
             if let Some(active) = &primary.switchover {
-                return Err(format!("a switchover to instance {} is already under way", active.to));
+                return Err(StepDownRefusal::UnderWay { to: active.to });
             }
             let stage = SwitchoverStage::Frozen(self.now.plus(max_pause));
             primary.switchover = Some(Switchover { to: request.to, max_pause, requesters, stage });
@@ -266,7 +308,7 @@ impl ReplicaCore {
                 let end = self.log.end();
                 let is_committed = self.commit == end && self.log.appender().end() == end;
                 if let Err(reason) = check_successor(to, self.config.as_deref(), Some(peers)) {
-                    self.abort_switchover(reason, out);
+                    self.abort_switchover(reason.to_string(), out);
                 } else if self.now >= until {
                     // This comes first: after a suspension of this process, nobody may wait for the
                     // switchover any more.
@@ -353,14 +395,10 @@ fn check_current(
     request: SwitchoverRequest,
     epoch: Epoch,
     config: Option<&ShardConfig>,
-) -> Result<(), String> {
+) -> Result<(), StepDownRefusal> {
     let version = config.map_or(ConfigVersion::NONE, |config| config.version);
     if request.epoch != epoch || request.version != version {
-        return Err(format!(
-            "the request is for epoch {} and configuration version {}, but epoch {epoch} and \
-             version {} are current",
-            request.epoch, request.version.0, version.0
-        ));
+        return Err(StepDownRefusal::Outdated { request, epoch, version });
     }
     Ok(())
 }
@@ -370,7 +408,7 @@ fn check_successor(
     to: InstanceId,
     config: Option<&ShardConfig>,
     peers: Option<&Peers>,
-) -> Result<(), String> {
+) -> Result<(), StepDownRefusal> {
     let is_member_mirror = match (config, peers) {
         (Some(config), Some(peers)) => {
             peers.others(config).any(|replica| replica.instance == to && replica.is_member)
@@ -378,15 +416,15 @@ fn check_successor(
         _ => false,
     };
     if !is_member_mirror {
-        return Err(format!("instance {to} is not an in-sync mirror"));
+        return Err(StepDownRefusal::SuccessorNotInSync { to });
     }
 
     let peer = peers.and_then(|peers| peers.get(to));
     if !peer.is_some_and(Peer::is_streaming) {
-        return Err(format!("the primary does not stream to instance {to}"));
+        return Err(StepDownRefusal::SuccessorNotStreaming { to });
     }
     if !peer.is_some_and(Peer::is_intact) {
-        return Err(format!("instance {to} has lost log, and has not caught up yet"));
+        return Err(StepDownRefusal::SuccessorLostLog { to });
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! running log, and the client reassembles them from the responses.
 
 use bytes::{Bytes, BytesMut};
-use outrigger_wal::disk::{DiskOp, FileId};
+use outrigger_wal::disk::{DiskError, DiskOp, FileId};
 use outrigger_wal::format::{Block, BlockError, BlockHeader, HEADER_BYTES};
 use outrigger_wal::{LogId, Lsn, PAGE_BYTES};
 use xxhash_rust::xxh3::xxh3_64;
@@ -46,7 +46,7 @@ pub(super) fn read_digests(
                 digests.push(digest);
             }
             Err(cause) => {
-                unreadable = Some(UnreadableBlock { at, cause });
+                unreadable = Some(UnreadableBlock { at, cause: cause.to_string() });
                 break;
             }
         }
@@ -83,7 +83,7 @@ pub(super) fn read_blocks_within(
                 bytes.push(part);
             }
             Err(cause) => {
-                unreadable = Some(UnreadableBlock { at, cause });
+                unreadable = Some(UnreadableBlock { at, cause: cause.to_string() });
                 break;
             }
         }
@@ -92,22 +92,35 @@ pub(super) fn read_blocks_within(
     buffer.unless_recycled(TransferResponse::Blocks { bytes, unreadable })
 }
 
+/// Why a block cannot be read from its segment.
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(transparent)]
+    Block(#[from] BlockError),
+    #[error("the block or its file ends before byte {skip} and those after it")]
+    Short { skip: u32 },
+    #[error("the block found here belongs to LSN {lsn}")]
+    Misplaced { lsn: Lsn },
+}
+
 /// Returns the end of the block at `at`, and at most `room` of its stored bytes.
 fn read_part(
     buffer: &mut ReadBuffer<'_>,
     at: Lsn,
     skip: u32,
     room: usize,
-) -> Result<(Lsn, Bytes), String> {
+) -> Result<(Lsn, Bytes), ReadError> {
     let (header, _) = buffer.header(at, if skip == 0 { READ_BYTES } else { 0 })?;
     let len = u64::from(header.stored_len.saturating_sub(skip)).min(room as u64);
     let bytes = buffer.read(at.saturating_add(u64::from(skip)), len, READ_BYTES)?;
     if (bytes.len() as u64) < len || bytes.is_empty() {
-        return Err(format!("the block or its file ends before byte {skip} and those after it"));
+        return Err(ReadError::Short { skip });
     }
 
     if len == u64::from(header.stored_len) {
-        Block::open(bytes.clone(), at, buffer.summary.log).map_err(|error| error.to_string())?;
+        Block::open(bytes.clone(), at, buffer.summary.log)?;
     }
     Ok((header.end(), bytes))
 }
@@ -116,7 +129,7 @@ fn read_digest(
     buffer: &mut ReadBuffer<'_>,
     at: Lsn,
     depth: ReadDepth,
-) -> Result<BlockDigest, String> {
+) -> Result<BlockDigest, ReadError> {
     let ahead = if depth == ReadDepth::Headers { HEADER_READ_BYTES } else { READ_BYTES };
     let (header, page) = buffer.header(at, ahead)?;
     let digest = |hash, stored_hash| BlockDigest {
@@ -136,7 +149,7 @@ fn read_digest(
     }
 
     let stored = buffer.read(at, u64::from(header.stored_len), ahead)?;
-    let block = Block::open(stored, at, buffer.summary.log).map_err(|error| error.to_string())?;
+    let block = Block::open(stored, at, buffer.summary.log)?;
     let stored_hash = if depth == ReadDepth::FullBlocks { xxh3_64(block.stored()) } else { 0 };
     Ok(digest(block.hash_after(), stored_hash))
 }
@@ -163,12 +176,11 @@ impl<'a> ReadBuffer<'a> {
     }
 
     /// Returns the header of the block at `at`, and its first page.
-    fn header(&mut self, at: Lsn, ahead: u64) -> Result<(BlockHeader, Bytes), String> {
+    fn header(&mut self, at: Lsn, ahead: u64) -> Result<(BlockHeader, Bytes), ReadError> {
         let page = self.read(at, PAGE_BYTES, ahead)?;
-        let header =
-            BlockHeader::decode(&page, self.summary.log).map_err(|error| error.to_string())?;
+        let header = BlockHeader::decode(&page, self.summary.log)?;
         if header.lsn != at {
-            return Err(format!("the block found here belongs to LSN {}", header.lsn));
+            return Err(ReadError::Misplaced { lsn: header.lsn });
         }
         Ok((header, page))
     }
@@ -186,7 +198,7 @@ impl<'a> ReadBuffer<'a> {
 
     /// Returns `len` bytes at `at`, or fewer at the end of the file. If they are not in the buffer,
     /// at least `ahead` bytes are read.
-    fn read(&mut self, at: Lsn, len: u64, ahead: u64) -> Result<Bytes, String> {
+    fn read(&mut self, at: Lsn, len: u64, ahead: u64) -> Result<Bytes, ReadError> {
         if let Some(found) = self.buffered(at, len) {
             return Ok(found);
         }
@@ -195,9 +207,8 @@ impl<'a> ReadBuffer<'a> {
         let offset = at.0.checked_rem(self.summary.segment_bytes).unwrap_or_default();
         let request = len.max(ahead).min(self.summary.segment_bytes.saturating_sub(offset));
         let request = u32::try_from(request).unwrap_or(u32::MAX);
-        let read = self.source.read_segment(FileId::Segment(segment), offset, request);
 
-        self.bytes = read.map_err(|error| error.to_string())?;
+        self.bytes = self.source.read_segment(FileId::Segment(segment), offset, request)?;
         self.at = at;
         self.total_read = self.total_read.saturating_add(self.bytes.len() as u64);
         let available = self.bytes.len() as u64;

@@ -58,15 +58,23 @@ impl fmt::Display for Backend {
 }
 
 impl FromStr for Backend {
-    type Err = String;
+    type Err = UnknownBackend;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "plain" => Ok(Self::Plain),
             "io_uring" => Ok(Self::IoUring),
-            other => Err(format!("{other:?} is not a log backend; use plain or io_uring")),
+            other => Err(UnknownBackend { name: other.to_owned(), choices: "plain or io_uring" }),
         }
     }
+}
+
+/// A name, such as the value of `OUTRIGGER_WAL_BACKEND`, belongs to no known backend.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{name:?} is not a log backend; use {choices}")]
+pub struct UnknownBackend {
+    pub(super) name: String,
+    pub(super) choices: &'static str,
 }
 
 impl fmt::Display for WriteMethod {

@@ -8,7 +8,7 @@ use std::env;
 use std::path::Path;
 
 use super::FileId;
-use super::method::{Backend, WriteMethod};
+use super::method::{Backend, UnknownBackend, WriteMethod};
 use super::probe::supports_direct_io;
 
 /// Environment variable with the method for all logs that set no backend: `io_uring`, `plain`, or
@@ -30,10 +30,6 @@ pub struct MethodConstraints {
     pub in_flight: Option<usize>,
 }
 
-/// `OUTRIGGER_WAL_BACKEND` names no known backend. The text says which ones there are.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct UnknownBackend(pub(crate) String);
-
 impl MethodConstraints {
     /// Adds the backend from `OUTRIGGER_WAL_BACKEND` if none is set.
     ///
@@ -54,8 +50,8 @@ impl MethodConstraints {
         } else if let Ok(backend) = name.parse() {
             self.backend = Some(backend);
         } else {
-            let cause = format!("{name:?} is not a log backend; use buffered, plain or io_uring");
-            return Err(UnknownBackend(cause));
+            let choices = "buffered, plain or io_uring";
+            return Err(UnknownBackend { name: name.to_owned(), choices });
         }
         Ok(self)
     }

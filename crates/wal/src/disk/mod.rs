@@ -34,8 +34,7 @@ pub use blocking::{BlockingDisk, DiskExt};
 pub use lock::{DirLock, LOCK_NAME, LockError};
 #[cfg(feature = "testing")]
 pub use memory::{MemoryDisk, Page, SparseBytes};
-pub use method::{Backend, SyncMode, WriteMethod};
-pub use method_choice::UnknownBackend;
+pub use method::{Backend, SyncMode, UnknownBackend, WriteMethod};
 pub use method_choice::{MethodConstraints, choose_method};
 pub use plain::{
     InlineDisk, OpenDirectory, PlainDisk, PlainOptions, free_bytes, link, make_dir, move_to,

@@ -144,7 +144,7 @@ impl<'a> Walk<'a> {
             // may still be readable.
             Err(error) => return Ok(Err(BlockFailure::Corrupt(error.to_string()))),
         };
-        Ok(count_records(&block).map(|records| (block, records)).map_err(BlockFailure::Corrupt))
+        Ok(count_records(&block).map(|records| (block, records)))
     }
 
     /// Returns the relation of the block to the log before it, and advances the chain past the
@@ -274,10 +274,10 @@ impl<'a> Walk<'a> {
 }
 
 /// Returns the number of records in the block without voids, or the reason why they cannot be read.
-fn count_records(block: &Block) -> Result<u64, String> {
+fn count_records(block: &Block) -> Result<u64, BlockFailure> {
     let mut records = 0;
-    for record in block.records().map_err(|error| error.to_string())? {
-        let record = record.map_err(|error| error.to_string())?;
+    for record in block.records().map_err(|error| BlockFailure::Corrupt(error.to_string()))? {
+        let record = record.map_err(|error| BlockFailure::Corrupt(error.to_string()))?;
         if record.flag != RecordFlag::Void {
             records += 1;
         }

@@ -4,7 +4,9 @@
 //! matches the primary's log. The core checks the session and the epoch before it calls these
 //! methods.
 
-use outrigger_net::{Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig};
+use outrigger_net::{
+    AckError, Capabilities, History, Message, RebuildRisk, SessionId, ShardConfig,
+};
 use outrigger_wal::{DurableMark, Error, InstanceId, Lsn, Micros, RunningHash};
 
 use super::{Admission, ConnectedPeer, Integrity, Peer, Peers};
@@ -12,6 +14,18 @@ use crate::core::durable_floor::is_below_floor;
 use crate::core::event::LinkId;
 use crate::core::output::Output;
 use crate::rules::{Rule, Rules};
+
+/// How a replica's answer contradicts the log or an earlier acknowledgement.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::core) enum AnswerError {
+    #[error(
+        "replica {instance} acknowledged records up to {observed}, but its log was truncated to \
+         {at}"
+    )]
+    Truncated { instance: InstanceId, observed: Lsn, at: Lsn },
+    #[error(transparent)]
+    Ack(#[from] AckError),
+}
 
 /// A replica that lacks log which it is known to have held.
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +162,7 @@ impl Peer {
         message: Message,
         is_checked: bool,
         now: Micros,
-    ) -> Result<(), String> {
+    ) -> Result<(), AnswerError> {
         let observed = self.observed_durable;
         let Some(connection) = self.connected() else { return Ok(()) };
 
@@ -156,13 +170,10 @@ impl Peer {
             // S1: it acknowledged more in this epoch, so its log has been replaced since.
             Message::Ready { at } if is_checked && at < observed => {
                 self.integrity = Integrity::LossFound;
-                return Err(format!(
-                    "replica {instance} acknowledged records up to {observed}, but its log was \
-                     truncated to {at}"
-                ));
+                return Err(AnswerError::Truncated { instance, observed, at });
             }
             Message::Ready { at } => {
-                connection.sender.on_ready(at).map_err(|error| error.to_string())?;
+                connection.sender.on_ready(at)?;
                 self.observed_durable = observed.max(at);
                 // It is reachable again. The next time it disconnects, it gets the usual grace
                 // period.
@@ -175,8 +186,7 @@ impl Peer {
                 }
             }
             Message::Ack { received, durable, hash, applied } => {
-                let result = connection.sender.on_ack(received, durable, hash, applied, is_checked);
-                result.map_err(|error| error.to_string())?;
+                connection.sender.on_ack(received, durable, hash, applied, is_checked)?;
                 connection.has_acked = true;
                 if durable > observed {
                     connection.last_progress = now;
