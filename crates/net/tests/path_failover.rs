@@ -7,8 +7,10 @@ use bytes::Bytes;
 use outrigger_net::rpc::{
     PendingResponse, RpcConnection, RpcError, RpcTarget, Service, path_failover,
 };
-use outrigger_net::{Dialer, Message, PathOptions, PeerEvent, Role, TransportConfig, dial};
-use outrigger_wal::InstanceId;
+use outrigger_net::{
+    Dialer, Message, PathOptions, PeerEvent, RefusalReason, Role, TransportConfig, dial,
+};
+use outrigger_wal::{ClusterId, InstanceId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -28,16 +30,20 @@ async fn welcome_client(listener: &TcpListener) -> TcpStream {
     stream
 }
 
-/// Sends a request to a server that answers nothing by itself. Returns both ends of the connection.
-async fn ask_silent_server(others: Vec<String>) -> (RpcConnection, TcpStream, PendingResponse) {
-    let (listener, address) = listen().await;
-    let target = RpcTarget {
+fn target_at(address: String) -> RpcTarget {
+    RpcTarget {
         addresses: vec![address],
         cluster: envelope().cluster,
         shard: envelope().shard,
         instance: InstanceId::default(),
         role: Role::Client,
-    };
+    }
+}
+
+/// Sends a request to a server that answers nothing by itself. Returns both ends of the connection.
+async fn ask_silent_server(others: Vec<String>) -> (RpcConnection, TcpStream, PendingResponse) {
+    let (listener, address) = listen().await;
+    let target = target_at(address);
     let (client, server) =
         tokio::join!(RpcConnection::connect(&target, None), welcome_client(&listener));
 
@@ -144,4 +150,31 @@ async fn a_dialer_gives_up_a_silent_server_for_an_address_that_welcomes_clients(
     });
 
     assert!(matches!(events.recv().await, Some(PeerEvent::Closed { .. })));
+}
+
+#[tokio::test]
+async fn a_refusal_fails_pending_and_later_requests_with_its_reason() {
+    let (client, mut server, response) = ask_silent_server(Vec::new()).await;
+    let refusal = Message::Refuse { reason: RefusalReason::Denied, text: "no right".to_owned() };
+    server.write_all(&head(&refusal)).await.unwrap();
+
+    let pending = response.wait().await.unwrap_err();
+    let later = client.request(Service::Rows, Bytes::new()).unwrap_err();
+    for error in [pending, later] {
+        assert!(
+            matches!(error, RpcError::Refused { reason: RefusalReason::Denied, .. }),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_server_of_another_cluster_is_not_taken_for_a_silent_one() {
+    let (listener, address) = listen().await;
+    let target = RpcTarget { cluster: ClusterId(!envelope().cluster.0), ..target_at(address) };
+    let (client, _server) =
+        tokio::join!(RpcConnection::connect(&target, None), welcome_client(&listener));
+
+    let error = client.unwrap_err();
+    assert!(matches!(error, RpcError::WrongCluster { .. }), "{error}");
 }

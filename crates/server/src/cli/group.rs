@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use outrigger_net::rpc::RpcError;
 use outrigger_node::{GroupState, MemberKind, NewGeneration, NodeReport, NodeRole, build_runtime};
 use outrigger_wal::Lsn;
 
@@ -248,7 +249,7 @@ fn group_warnings(state: &GroupState) -> Vec<String> {
 fn problem(
     state: &GroupState,
     address: &String,
-    report: &Result<NodeReport, String>,
+    report: &Result<NodeReport, RpcError>,
 ) -> Option<String> {
     let is_member = state.newest.members.contains(address);
     let is_read_replica = state.newest.read_replicas.contains(address);
