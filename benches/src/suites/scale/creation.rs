@@ -65,7 +65,8 @@ pub(super) async fn create(cluster: &Cluster, stand_ins: &StandIns) -> Result<()
     let request = Request::CreateCluster(spec);
     match ask_coordinator(&client, &cluster.coordinators[0], &request, MAX_WAIT).await? {
         Answer::Denied(denial) => Err(denial.text.into()),
-        _ => Ok(()),
+        Answer::Done { .. } => Ok(()),
+        other => Err(format!("unexpected answer: {other:?}").into()),
     }
 }
 

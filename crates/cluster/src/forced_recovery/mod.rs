@@ -245,7 +245,7 @@ impl ClusterRecovery {
                 Phase::Checking { attempt, plan, unchecked },
                 ForcedRecoveryInput::Answers(answers),
             ) => {
-                self.check_answers(answers)?;
+                self.check_accepted(answers)?;
                 self.check_plan(attempt, plan, unchecked)
             }
             (Phase::Confirming(attempt), ForcedRecoveryInput::Confirmed) => Ok(self.fence(attempt)),
@@ -255,7 +255,7 @@ impl ClusterRecovery {
                 self.choose(attempt)
             }
             (Phase::Creating(next), ForcedRecoveryInput::Answers(answers)) => {
-                self.check_answers(answers)?;
+                self.check_accepted(answers)?;
                 Ok(self.create(next))
             }
             (phase, input) => panic!("{input:?} does not belong to {phase:?}"),
@@ -267,7 +267,22 @@ impl ClusterRecovery {
         ForcedRecoveryAction::AskAgents { hosts, request }
     }
 
-    /// Returns the answers if every agent has done what it was asked for.
+    /// Checks that every agent has confirmed that it did what it was asked for.
+    fn check_accepted(
+        &mut self,
+        answers: Vec<Result<AgentResponse, String>>,
+    ) -> Result<(), ClusterRecoveryError> {
+        let hosts = self.asked.clone();
+        for (host, answer) in hosts.into_iter().zip(self.check_answers(answers)?) {
+            if !matches!(answer, AgentResponse::Accepted { .. }) {
+                let reason = "its agent sent an unexpected answer".to_owned();
+                return Err(ClusterRecoveryError::Interrupted { host: host.name, reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the answers if every agent has answered, and none has refused.
     fn check_answers(
         &mut self,
         answers: Vec<Result<AgentResponse, String>>,

@@ -232,9 +232,10 @@ impl<S: ReplicatedState> Node<S> {
     /// If the future is dropped, a bootstrap that has already begun continues.
     pub async fn init(&self) -> Result<(), Error> {
         match self.shared.local.inbox.request(Request::Init).await {
+            Response::Done => Ok(()),
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),
             Response::InDoubt(reason) => Err(Error::new(ErrorKind::Timeout, reason)),
-            _ => Ok(()),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -355,9 +356,10 @@ impl<S: ReplicatedState> Node<S> {
         self.shared.closing.send_replace(true);
 
         match inbox.request(Request::Close).await {
+            Response::Done => Ok(()),
             Response::Failed(error) => Err(error),
             Response::InDoubt(reason) => Err(Error::new(ErrorKind::Closed, reason)),
-            _ => Ok(()),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
@@ -401,4 +403,9 @@ impl<S: ReplicatedState> Shared<S> {
         })
         .await
     }
+}
+
+/// An unexpected response proves neither success nor a refusal, so the outcome is unknown.
+fn unexpected_response(response: &Response) -> Error {
+    Error::new(ErrorKind::InvalidData, format_args!("the node answered unexpectedly: {response:?}"))
 }

@@ -132,7 +132,8 @@ impl ReplicaCore {
         match self.phase {
             // The epoch that it proposed may be recorded already.
             Phase::Waiting | Phase::ProposingEpoch(_) => Err(StepDownRefusal::ProposingEpoch),
-            _ => Ok(()),
+            Phase::Failed | Phase::Closed => Err(StepDownRefusal::Down),
+            Phase::Mirror(_) | Phase::Electing(_) | Phase::Primary(_) => Ok(()),
         }
     }
 

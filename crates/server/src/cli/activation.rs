@@ -15,7 +15,7 @@ use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, Confirm, answer_error};
-use super::hosts::ask_host;
+use super::hosts::instruct_host;
 use super::page::Page;
 use crate::launcher::host_survey::HostSurvey;
 use crate::{Error, Verdict};
@@ -142,7 +142,7 @@ impl ActivateStandby {
                 }
 
                 let start = AgentRequest::SetRunning { dbid: instance.dbid, up: true };
-                ask_host(&self.client, host, &start).await?;
+                instruct_host(&self.client, host, &start).await?;
                 return Ok(true);
             }
         }

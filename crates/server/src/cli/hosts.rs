@@ -147,6 +147,22 @@ pub(super) async fn ask_host(
     }
 }
 
+/// Like [`ask_host`], for a request that the agent must confirm with [`AgentResponse::Accepted`].
+pub(super) async fn instruct_host(
+    client: &AdminClient,
+    host: &Host,
+    request: &AgentRequest,
+) -> Result<(), Error> {
+    match ask_host(client, host, request).await? {
+        AgentResponse::Accepted { .. } => Ok(()),
+        _ => Err(unexpected_answer(&host.name)),
+    }
+}
+
+pub(super) fn unexpected_answer(host: &str) -> Error {
+    Error::Partial(format!("the agent of host {host} sent an unexpected answer"))
+}
+
 /// Has the agents check the data directories of new instances. `new_hosts` are those that the
 /// catalog does not know yet.
 ///
@@ -162,7 +178,7 @@ pub(super) async fn check_data_dirs(
         let here = rows.iter().filter(|(_, row)| row.host == host.name);
         let dirs: Vec<_> = here.map(|(_, row)| (row.instance, row.data_dir.clone())).collect();
         if !dirs.is_empty() {
-            ask_host(client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
+            instruct_host(client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
         }
     }
     Ok(())
@@ -186,7 +202,7 @@ pub(super) async fn claim_agents(
 
     for host in hosts {
         let ask = AgentRequest::Claim { cluster: state.cluster, host: host.name.clone() };
-        ask_host(client, host, &ask).await?;
+        instruct_host(client, host, &ask).await?;
     }
     Ok(())
 }

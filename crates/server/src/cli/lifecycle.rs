@@ -14,7 +14,7 @@ use outrigger_node::ErrorKind;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{ask_host, check_same_cluster};
+use super::hosts::{ask_host, check_same_cluster, instruct_host};
 use super::operations::{Follow, submit};
 use super::page::Page;
 use super::readdress::{Machines, readdress};
@@ -174,7 +174,7 @@ async fn start_coordinators(client: &AdminClient, hosts: &[Host]) -> Result<(), 
                 .filter(|instance| !runs(&instance.process))
                 .map(|instance| instance.dbid)
             {
-                ask_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
+                instruct_host(client, host, &AgentRequest::SetRunning { dbid, up: true }).await?;
             }
             Ok::<_, Error>(found.len())
         };

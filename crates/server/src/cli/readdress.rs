@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admin_client::{AdminClient, Confirm};
+use super::hosts::unexpected_answer;
 use super::network_check;
 use super::page::Page;
 use crate::Error;
@@ -138,7 +139,7 @@ pub(super) async fn readdress(
     // ORDER: no coordinator starts before that, because its new epoch would lock this command out.
     for agent in &agents {
         for (dbid, _) in agent.specs.iter().filter_map(|(dbid, spec)| moved(*dbid, spec, &new)) {
-            agent.ask(client, &AgentRequest::SetRunning { dbid, up: true }).await?;
+            agent.instruct(client, &AgentRequest::SetRunning { dbid, up: true }).await?;
         }
     }
 
@@ -400,6 +401,13 @@ impl HostAgent {
         }
     }
 
+    async fn instruct(&self, client: &AdminClient, request: &AgentRequest) -> Result<(), Error> {
+        match self.ask(client, request).await? {
+            AgentResponse::Accepted { .. } => Ok(()),
+            _ => Err(unexpected_answer(&self.name)),
+        }
+    }
+
     async fn ask_machine(
         &self,
         client: &AdminClient,
@@ -424,8 +432,7 @@ impl HostAgent {
             specs,
             catalog_backup: Bytes::new(),
         };
-        self.ask(client, &request).await?;
-        Ok(())
+        self.instruct(client, &request).await
     }
 
     /// Stops these instances, and waits until they have exited.
@@ -443,7 +450,11 @@ impl HostAgent {
 
         let request = AgentRequest::Watch { known_revision: 0 };
         let started = Instant::now();
-        while let AgentResponse::Status { instances, .. } = self.ask(client, &request).await? {
+        loop {
+            let AgentResponse::Status { instances, .. } = self.ask(client, &request).await? else {
+                return Err(unexpected_answer(&self.name));
+            };
+
             let running = instances.iter().find(|instance| {
                 matches!(instance.process, ProcessState::Running { .. })
                     && specs.iter().any(|(dbid, _)| *dbid == instance.dbid)

@@ -8,7 +8,7 @@ use clap::Args;
 use outrigger_cluster::{AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState};
 
 use super::admin_client::{AdminClient, Confirm};
-use super::hosts::{ask_host, hosts_from_file};
+use super::hosts::{ask_host, hosts_from_file, unexpected_answer};
 use super::page::Page;
 use crate::launcher::host_survey::HostSurvey;
 use crate::{Error, Verdict};
@@ -43,12 +43,12 @@ impl Wipe {
 
         let mut page = Page::default();
         for host in &hosts {
-            if let AgentResponse::Wiped { kept } =
-                ask_host(client, host, &AgentRequest::Wipe).await?
-            {
-                for dir in kept {
-                    page.remark("kept", format!("{}:{dir} keeps files of others", host.name));
-                }
+            let AgentResponse::Wiped { kept } = ask_host(client, host, &AgentRequest::Wipe).await?
+            else {
+                return Err(unexpected_answer(&host.name));
+            };
+            for dir in kept {
+                page.remark("kept", format!("{}:{dir} keeps files of others", host.name));
             }
         }
 

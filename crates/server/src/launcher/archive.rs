@@ -29,7 +29,9 @@ pub(crate) async fn check_free(
         Ok(Err(error @ (ArchiveError::Foreign | ArchiveError::WrongKey(_)))) => {
             Err(Error::refused(format!("cannot archive to {url}: {error}")))
         }
-        _ => Ok(()),
+        // This machine may be unable to reach an archive that the hosts can use.
+        Ok(Err(_)) | Err(_) => Ok(()),
+        Ok(Ok(())) => Ok(()),
     }
 }
 

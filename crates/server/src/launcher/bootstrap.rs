@@ -340,9 +340,12 @@ impl<'a> ClusterCreation<'a> {
                 .collect();
             let ask = AgentRequest::CheckNewDirs { dirs };
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
-            if let AgentResponse::Denied(denial) = ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
-                let text = format!("the agent of host {}: {denial}", host.name());
-                return Err(Error::refused(text));
+            match ask_agent(&agent, &ask, REQUEST_TIMEOUT).await? {
+                AgentResponse::Denied(denial) => {
+                    let text = format!("the agent of host {}: {denial}", host.name());
+                    return Err(Error::refused(text));
+                }
+                answer => expect_accepted(&host.agent, answer)?,
             }
         }
 

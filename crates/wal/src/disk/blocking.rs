@@ -62,7 +62,7 @@ impl BlockingDisk<'_> {
     pub fn read(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
         match self.run(DiskOp::Read { file, at, len })? {
             DiskOutput::Bytes(bytes) => Ok(bytes),
-            _ => Ok(Bytes::new()),
+            _ => Err(wrong_output(file.name(), "reading")),
         }
     }
 
@@ -73,7 +73,7 @@ impl BlockingDisk<'_> {
     pub fn read_device(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
         match self.run(DiskOp::ReadDevice { file, at, len })? {
             DiskOutput::Bytes(bytes) => Ok(bytes),
-            _ => Ok(Bytes::new()),
+            _ => Err(wrong_output(file.name(), "reading")),
         }
     }
 
@@ -81,7 +81,7 @@ impl BlockingDisk<'_> {
     pub fn len(&mut self, file: FileId) -> Result<Option<u64>, DiskError> {
         match self.run(DiskOp::Len(file))? {
             DiskOutput::Len(len) => Ok(len),
-            _ => Ok(None),
+            _ => Err(wrong_output(file.name(), "reading the size")),
         }
     }
 
@@ -89,7 +89,7 @@ impl BlockingDisk<'_> {
     pub fn list(&mut self, dir: Dir) -> Result<(Vec<FileId>, Vec<String>), DiskError> {
         match self.run(DiskOp::List(dir))? {
             DiskOutput::Files { ours, foreign } => Ok((ours, foreign)),
-            _ => Ok((Vec::new(), Vec::new())),
+            _ => Err(wrong_output(format!("the {dir:?} directory"), "listing")),
         }
     }
 
@@ -188,5 +188,44 @@ impl BlockingDisk<'_> {
         self.run(DiskOp::Remove(file))?;
         self.run(DiskOp::SyncDir(file.dir()))?;
         Ok(())
+    }
+}
+
+/// A faulty [`Disk`] must not make a file look empty or missing, because recovery acts on that.
+fn wrong_output(file: String, operation: &'static str) -> DiskError {
+    let cause = "the disk returned the result of another kind of operation".to_owned();
+    DiskError::Failed { file, operation, cause }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Completes every operation without any data.
+    struct FaultyDisk(Vec<OpId>);
+
+    impl Disk for FaultyDisk {
+        fn submit(&mut self, op: OpId, _: DiskOp) {
+            self.0.push(op);
+        }
+
+        fn reap(
+            &mut self,
+            _: Option<Duration>,
+            done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>,
+        ) {
+            done.extend(self.0.drain(..).map(|op| (op, Ok(DiskOutput::Done))));
+        }
+    }
+
+    #[test]
+    fn a_result_of_the_wrong_kind_is_not_taken_for_an_empty_log() {
+        let mut disk = FaultyDisk(Vec::new());
+        let mut disk = disk.blocking();
+
+        disk.read(FileId::Segment(0), 0, 1).unwrap_err();
+        disk.read_device(FileId::Segment(0), 0, 1).unwrap_err();
+        disk.len(FileId::Segment(0)).unwrap_err();
+        disk.list(Dir::Log).unwrap_err();
     }
 }
