@@ -28,7 +28,7 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let options = WalOptions { create: true, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true);
 
     let wal = Wal::open(dir.path(), &options)?;
     let mut threads = Vec::new();

@@ -269,6 +269,30 @@ fn no_error_repeats_its_cause_as_a_source() {
     assert_none(&violations);
 }
 
+/// Without `#[non_exhaustive]`, a new option would break every struct expression of a user.
+#[test]
+fn public_options_can_gain_fields() {
+    // The node's core is hidden from the documentation, and exported only for the simulator.
+    let internal = ["crates/server/", "crates/testkit/", "crates/node/src/node_core/"];
+
+    let mut violations = Vec::new();
+    for file in shipped_sources() {
+        if internal.iter().any(|prefix| file.path.starts_with(prefix)) {
+            continue;
+        }
+
+        let lines: Vec<_> = file.code().collect();
+        for pair in lines.windows(2) {
+            let (number, line) = pair[1];
+            let is_options = line.starts_with("pub struct") && line.ends_with("Options {");
+            if is_options && pair[0].1 != "#[non_exhaustive]" {
+                violations.push(format!("{}:{number}: {line}", file.path));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
 /// Returns the paths that a page has in backquotes or links, relative to the root of the tree.
 fn named_paths(page: &File) -> Vec<String> {
     let tops = ["crates/", "docs/", "tests/", "fuzz/", "benches/", "examples/", ".ci/", "src/"];

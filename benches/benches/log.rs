@@ -7,7 +7,7 @@ use outrigger_wal::{Lsn, Wal, WalOptions};
 
 fn log(criterion: &mut Criterion) {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
-    let options = WalOptions { create: true, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true);
     let wal = Wal::open(directory.path(), &options).expect("a log");
     let record = [7; 128];
 

@@ -67,8 +67,7 @@ fn check_opening(page: &[u8], size: u64, own_number: u64, number: u64, head: Opt
     drop(verify(&mut disk, &VerifyOptions::default()));
 
     let other = LogId(head.map_or(1, |head| !head.log.0));
-    let other =
-        recover(&mut disk, &RecoverOptions { log: Some(other), ..RecoverOptions::default() });
+    let other = recover(&mut disk, &RecoverOptions::default().with_log(Some(other)));
     assert!(other.is_err(), "a log with another id was opened");
     assert_eq!(first_page(&mut disk, file), page, "a failed opening changed a file");
 

@@ -11,7 +11,7 @@ use crate::engine::{AnyError, Engine, Purpose};
 struct Ours(Wal);
 
 pub(crate) fn open(directory: &Path, _: Purpose) -> Result<Box<dyn Engine>, AnyError> {
-    let mut options = WalOptions { create: true, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true);
     // Each turn overwrites the segments of the previous one.
     options.log.spare_segments = 8;
     Ok(Box::new(Ours(Wal::open(directory, &options)?)))

@@ -135,7 +135,7 @@ fn expanded_rows() -> CatalogState {
 
 fn without(lost: &[&str]) -> ForcedRecoveryOptions {
     let lost = lost.iter().map(|host| (*host).to_owned()).collect();
-    ForcedRecoveryOptions { lost, ..ForcedRecoveryOptions::default() }
+    ForcedRecoveryOptions::default().with_lost(lost)
 }
 
 /// Returns the rows after these members of content 0 were recorded, at the time 77.
@@ -445,8 +445,7 @@ fn the_replicas_of_a_lost_host_stay_out_and_the_standby_gives_its_place_to_the_c
 
 #[test]
 fn a_host_without_a_replica_of_the_catalog_can_have_the_coordinator() {
-    let options =
-        ForcedRecoveryOptions { host: Some("h3".to_owned()), ..ForcedRecoveryOptions::default() };
+    let options = ForcedRecoveryOptions::default().with_host(Some("h3".to_owned()));
     let recovered = Agents::answering(&["h1", "h2", "h3"]).recover_with(options).unwrap();
 
     let coordinator = recovered.row(7);
@@ -472,7 +471,7 @@ fn nothing_is_fenced_unless_every_host_answers_or_is_named_and_every_content_has
         ForcedRecoveryError::UnknownHost { .. }
     ));
 
-    let options = ForcedRecoveryOptions { accepts_data_loss: true, ..without(&["h1", "h2"]) };
+    let options = without(&["h1", "h2"]).with_accepts_data_loss(true);
     let plan = Agents::answering(&["h3"]).refused_plan(options);
     assert_eq!(plan.consent().unwrap(), "--begin-empty 0");
 }
@@ -488,7 +487,7 @@ fn nothing_is_fenced_if_all_hosts_of_a_new_content_are_lost() {
 #[test]
 fn nothing_is_fenced_if_the_coordinator_cannot_be_created_in_its_directory() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
-    let options = ForcedRecoveryOptions { data_dir: Some("/used".to_owned()), ..without(&[]) };
+    let options = without(&[]).with_data_dir(Some("/used".to_owned()));
 
     assert!(agents.recover_with(options).err().unwrap().to_string().contains("/used is not empty"));
     assert!(agents.standings.values().all(Standing::is_active));
@@ -506,9 +505,7 @@ fn only_a_survivor_that_is_known_to_be_out_of_sync_needs_consent() {
     let mut agents = with(rows_with_members(&[2]));
     let plan = agents.refused_plan(without(&["h1"]));
     assert_eq!(survivor(plan), Survivor::OutOfSync { since: Some(77) });
-    agents
-        .recover_with(ForcedRecoveryOptions { accepts_data_loss: true, ..without(&["h1"]) })
-        .unwrap();
+    agents.recover_with(without(&["h1"]).with_accepts_data_loss(true)).unwrap();
 }
 
 #[test]
@@ -556,7 +553,7 @@ fn an_archive_that_is_ahead_needs_consent_and_one_that_is_unreachable_does_not()
 }
 
 fn emptying(lost: &[&str]) -> ForcedRecoveryOptions {
-    ForcedRecoveryOptions { may_begin_empty: [ShardId(0), ShardId(1)].into(), ..without(lost) }
+    without(lost).with_may_begin_empty([ShardId(0), ShardId(1)].into())
 }
 
 #[test]
@@ -618,8 +615,7 @@ fn an_excluded_replica_does_not_count_however_good_its_log_is() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.set_log(5, log(&[(1, 0), (9, 100)], 900, 900));
 
-    let options =
-        ForcedRecoveryOptions { excluded: [Dbid(5)].into(), ..ForcedRecoveryOptions::default() };
+    let options = ForcedRecoveryOptions::default().with_excluded([Dbid(5)].into());
     let recovered = agents.recover_with(options).unwrap();
     assert_eq!(recovered.config(1).primary, InstanceId(3));
     assert_eq!(recovered.at_risk(), [1]);
@@ -671,7 +667,7 @@ fn a_replica_of_an_earlier_generation_stays_there_if_one_of_the_last_turns_up() 
     }
     agents.late = agents.replicas.split_off(&5);
 
-    let options = ForcedRecoveryOptions { accepts_data_loss: true, ..without(&[]) };
+    let options = without(&[]).with_accepts_data_loss(true);
     assert_eq!(agents.recover_with(options).unwrap().config(1).primary, InstanceId(5));
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }

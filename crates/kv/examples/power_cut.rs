@@ -356,8 +356,7 @@ fn wait_for_writers(all: &Receiver<()>) {
 
 /// Opens the log, verifies its records, and removes old ones.
 fn open_log(directory: &Path) -> Result<(Wal, BTreeMap<u8, u64>), Failure> {
-    let options =
-        WalOptions { create: true, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(SEGMENT_BYTES);
     let wal = Wal::open(directory, &options)?;
     let mut reader = wal.reader(wal.start_lsn()?)?;
 
@@ -422,7 +421,7 @@ fn open_store(directory: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure>
     }
 
     let control = Replica::read_control(directory)?;
-    let limits = LsmOptions { memtable_bytes: 256 << 10, ..LsmOptions::default() };
+    let limits = LsmOptions::default().with_memtable_bytes(256 << 10);
     let store = Arc::new(LsmStore::open(&directory.join("store"), limits)?);
     let mut options = ReplicaOptions::new(directory, "127.0.0.1:0");
     options.checkpoint_bytes = 2 * SEGMENT_BYTES;

@@ -58,6 +58,7 @@ const HEDGE_DELAY: Duration = Duration::from_millis(200);
 
 /// Servers and time limit of a [`Client`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ClientOptions {
     /// The coordinator and its standby. The client finds out which of them serves.
     pub coordinators: Vec<String>,
@@ -79,6 +80,12 @@ impl ClientOptions {
             request_timeout: Duration::from_secs(10),
             tls: None,
         }
+    }
+
+    outrigger_wal::setters! {
+        with_route(route: Route);
+        with_request_timeout(request_timeout: Duration);
+        with_tls(tls: Option<Tls>);
     }
 }
 

@@ -42,8 +42,11 @@ fn history(seed: u64, records: u64) -> Vec<Record> {
 
 #[test]
 fn long_runs_give_the_same_state_on_disk_as_in_memory() {
-    let outcomes = SessionLimits { writes_per_client: 16, clients: 3 };
-    let small = LsmOptions { memtable_bytes: 200_000, cache_bytes: 64 * 1024, sessions: outcomes };
+    let outcomes = SessionLimits::default().with_writes_per_client(16).with_clients(3);
+    let small = LsmOptions::default()
+        .with_memtable_bytes(200_000)
+        .with_cache_bytes(64 * 1024)
+        .with_sessions(outcomes);
     for seed in 1..=6 {
         let log = history(seed, 12_000);
         let dir = tempfile::tempdir().unwrap();

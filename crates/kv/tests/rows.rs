@@ -23,7 +23,7 @@ macro_rules! tests {
         fn $name() -> Outcome {
             $check(Kind::Memory)?;
             $check(Kind::Disk(LsmOptions::default()))?;
-            $check(Kind::Disk(LsmOptions { memtable_bytes: 6000, ..LsmOptions::default() }))
+            $check(Kind::Disk(LsmOptions::default().with_memtable_bytes(6000)))
         }
     )*};
 }

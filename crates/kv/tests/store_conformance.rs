@@ -72,5 +72,5 @@ fn the_store_on_disk_conforms() {
 #[test]
 #[ignore = "slow"]
 fn the_store_on_disk_conforms_when_it_flushes_all_the_time() {
-    passes(&Lsm(LsmOptions { memtable_bytes: 6000, ..LsmOptions::default() }));
+    passes(&Lsm(LsmOptions::default().with_memtable_bytes(6000)));
 }

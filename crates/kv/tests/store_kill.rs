@@ -20,7 +20,7 @@ fn nth(n: u64) -> Record {
 }
 
 fn options() -> LsmOptions {
-    LsmOptions { memtable_bytes: 20_000, ..LsmOptions::default() }
+    LsmOptions::default().with_memtable_bytes(20_000)
 }
 
 /// The child process. It continues from the applied LSN and reports each checkpoint, until it is

@@ -19,11 +19,12 @@ fn open(path: &Path) -> LsmStore {
 }
 
 /// Flushes every few dozen records, so it compacts all the time.
-const SMALL: LsmOptions = LsmOptions {
-    memtable_bytes: 4000,
-    cache_bytes: 64 * 1024,
-    sessions: SessionLimits { writes_per_client: 4, clients: 3 },
-};
+fn small_options() -> LsmOptions {
+    LsmOptions::default()
+        .with_memtable_bytes(4000)
+        .with_cache_bytes(64 * 1024)
+        .with_sessions(SessionLimits::default().with_writes_per_client(4).with_clients(3))
+}
 
 /// Puts, deletes and settlements of a few clients with a few keys.
 fn mixed_log(seed: u64, records: u64) -> Vec<Record> {
@@ -49,9 +50,9 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
     for seed in 1..=4 {
         let log = mixed_log(seed, 1500);
         let dir = tempfile::tempdir().unwrap();
-        let memory = MemoryStore::new(SMALL.sessions);
+        let memory = MemoryStore::new(small_options().sessions);
 
-        let mut store = LsmStore::open(dir.path(), SMALL).unwrap();
+        let mut store = LsmStore::open(dir.path(), small_options()).unwrap();
         for (number, run) in log.chunks(150).enumerate() {
             let (_, before) = state_of(&memory);
             let held = store.fingerprint().unwrap().unwrap();
@@ -61,7 +62,7 @@ fn both_stores_are_equal_whatever_is_flushed_compacted_and_reopened() {
 
             if number % 4 == 3 {
                 drop(store);
-                store = LsmStore::open(dir.path(), SMALL).unwrap();
+                store = LsmStore::open(dir.path(), small_options()).unwrap();
                 assert!(store.applied() >= log[0].end, "it has flushed on its own");
                 store.apply(&log[..(number + 1) * 150]).unwrap();
             }
@@ -115,7 +116,7 @@ fn point_reads_during_flushes_and_compactions_never_go_back_in_a_long_run() {
 
 fn read_while_counting_to(count: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let store = LsmStore::open(dir.path(), SMALL).unwrap();
+    let store = LsmStore::open(dir.path(), small_options()).unwrap();
     store.apply(&[record(0, put("counter", 0_u64.to_be_bytes().to_vec()))]).unwrap();
 
     let done = AtomicBool::new(false);
@@ -163,8 +164,7 @@ fn the_largest_rows_survive_flushes_and_compactions() {
 #[test]
 fn deleted_and_overwritten_rows_give_their_space_back() {
     let dir = tempfile::tempdir().unwrap();
-    let store =
-        LsmStore::open(dir.path(), LsmOptions { memtable_bytes: 100_000, ..SMALL }).unwrap();
+    let store = LsmStore::open(dir.path(), small_options().with_memtable_bytes(100_000)).unwrap();
     for round in 0..40_u64 {
         let run: Vec<_> = (0..100)
             .map(|number| {

@@ -14,6 +14,7 @@ use outrigger_wal::Micros;
 
 /// Deadlines of a path monitor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct PathOptions {
     /// Silence after which a peer that owes an answer is probed. Default 100 ms.
     pub quiet: Duration,
@@ -22,6 +23,14 @@ pub struct PathOptions {
     pub probe_timeout: Duration,
     /// Delay before the other addresses are tried again when none has answered. Default 200 ms.
     pub retry_delay: Duration,
+}
+
+impl PathOptions {
+    outrigger_wal::setters! {
+        with_quiet(quiet: Duration);
+        with_probe_timeout(probe_timeout: Duration);
+        with_retry_delay(retry_delay: Duration);
+    }
 }
 
 impl Default for PathOptions {

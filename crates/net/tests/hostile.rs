@@ -124,7 +124,7 @@ async fn silent_and_slow_peers_are_dropped_at_the_deadline() {
 
 #[tokio::test]
 async fn silent_peers_cannot_shut_out_greeting_ones() {
-    let settings = TransportConfig { max_unidentified: 4, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_max_unidentified(4);
     let (listener, mut acceptor) = listen(&settings).await;
     let mut silent = Vec::new();
     for _ in 0..20 {
@@ -170,7 +170,7 @@ async fn silent_peers_cannot_shut_out_greeting_ones() {
 /// A replica can take seconds for its answer, because it finishes its disk writes first.
 #[tokio::test]
 async fn a_greeted_peer_is_not_evicted_by_unidentified_connections() {
-    let settings = TransportConfig { max_unidentified: 4, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_max_unidentified(4);
     let (listener, mut acceptor) = listen(&settings).await;
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     send(&dialler.connected().await, &samples::hello(1));
@@ -202,12 +202,10 @@ async fn a_greeted_peer_is_not_evicted_by_unidentified_connections() {
 
 #[tokio::test]
 async fn a_burst_of_unidentified_connections_leaves_slots_for_greeting_peers() {
-    let settings = TransportConfig {
-        max_unidentified: 4,
-        max_clients: 4,
-        reserved_connections: 0,
-        ..TransportConfig::default()
-    };
+    let settings = TransportConfig::default()
+        .with_max_unidentified(4)
+        .with_max_clients(4)
+        .with_reserved_connections(0);
 
     let (listener, mut acceptor) = listen(&settings).await;
     // This thread also runs the listener, so the listener finds all of them at once.
@@ -234,8 +232,7 @@ async fn a_burst_of_unidentified_connections_leaves_slots_for_greeting_peers() {
 
 #[tokio::test]
 async fn clients_cannot_use_reserved_connections() {
-    let settings =
-        TransportConfig { max_clients: 2, reserved_connections: 1, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_max_clients(2).with_reserved_connections(1);
     let (listener, mut acceptor) = listen(&settings).await;
     let mut hello = samples::hello(1);
     if let Message::Hello { role, from, .. } = &mut hello {
@@ -265,8 +262,7 @@ async fn clients_cannot_use_reserved_connections() {
 
 #[tokio::test]
 async fn no_more_connections_are_open_than_allowed() {
-    let settings =
-        TransportConfig { max_clients: 1, reserved_connections: 0, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_max_clients(1).with_reserved_connections(0);
     let (listener, mut acceptor) = listen(&settings).await;
     let (_dialer, mut dialler) = dial_one(listener.local_addr(), &settings);
     let (_dialled, _accepted) = shake_hands(&mut dialler, &mut acceptor).await;
@@ -320,8 +316,7 @@ async fn a_listener_on_two_networks_serves_both_within_one_limit() {
     let held = std::net::TcpListener::bind("127.0.13.3:0").unwrap();
     let port = held.local_addr().unwrap().port();
     let networks = [format!("127.0.13.1:{port}"), format!("127.0.13.2:{port}")];
-    let settings =
-        TransportConfig { max_clients: 1, reserved_connections: 1, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_max_clients(1).with_reserved_connections(1);
     let (on_event, mut acceptor) = events();
     let listener = Listener::bind_all(&networks, settings.clone(), on_event).await.unwrap();
     assert_eq!(listener.local_addr().to_string(), networks[0]);

@@ -105,12 +105,10 @@ async fn dial_silent_server() -> (Dialer, TcpStream, TcpListener, UnboundedRecei
     let (first, first_address) = listen().await;
     let (second, second_address) = listen().await;
     let rule = path_failover(PathOptions::default(), envelope().cluster, envelope().shard, None);
-    let settings = TransportConfig {
-        answer_timeout: Duration::from_secs(3_600),
-        idle_timeout: Duration::from_secs(3_600),
-        path_failover: Some(rule),
-        ..TransportConfig::default()
-    };
+    let settings = TransportConfig::default()
+        .with_answer_timeout(Duration::from_secs(3_600))
+        .with_idle_timeout(Duration::from_secs(3_600))
+        .with_path_failover(Some(rule));
 
     let (sender, mut events) = unbounded_channel();
     let on_event = Arc::new(move |event| drop(sender.send(event)));

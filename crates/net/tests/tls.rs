@@ -27,7 +27,7 @@ fn instance(id: InstanceId) -> String {
 }
 
 fn settings(credentials: Credentials) -> TransportConfig {
-    TransportConfig { tls: Some(Tls::new(credentials).unwrap()), ..TransportConfig::default() }
+    TransportConfig::default().with_tls(Some(Tls::new(credentials).unwrap()))
 }
 
 async fn listen(settings: &TransportConfig) -> (Listener, Events) {
@@ -301,7 +301,7 @@ async fn a_dialler_rejects_a_server_with_an_invalid_certificate() {
 #[tokio::test]
 async fn authenticated_peers_stay_and_clients_use_no_reserved_connections() {
     let Pair { authority, a, b } = pair();
-    let b = TransportConfig { max_clients: 1, reserved_connections: 1, max_unidentified: 1, ..b };
+    let b = b.with_max_clients(1).with_reserved_connections(1).with_max_unidentified(1);
     let (listener, mut acceptor) = listen(&b).await;
     let app = settings(authority.sign(params_for("outrigger:client:app", 5), None)).tls.unwrap();
     let stream = TcpStream::connect(listener.local_addr()).await.unwrap();

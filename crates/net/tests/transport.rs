@@ -151,7 +151,7 @@ async fn progress_keepalives_are_sent_while_a_large_frame_arrives() {
 
 #[tokio::test]
 async fn a_full_outbox_refuses_frames_and_announces_space_once() {
-    let settings = TransportConfig { send_window_bytes: 10_000, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_send_window_bytes(10_000);
     let (outbox, mut events, mut raw) = half(&settings, 64).await;
     let body = || vec![Bytes::from(vec![7; 900])];
     let mut sent = 0;
@@ -173,7 +173,7 @@ async fn a_full_outbox_refuses_frames_and_announces_space_once() {
 
 #[tokio::test]
 async fn a_frame_larger_than_the_window_is_sent_alone() {
-    let settings = TransportConfig { send_window_bytes: 1000, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_send_window_bytes(1000);
     let (outbox, mut events, mut raw) = half(&settings, 64).await;
     let large = || vec![Bytes::from(vec![7; 5000])];
     outbox.try_send(head(&commit(1)), large()).unwrap();
@@ -359,8 +359,7 @@ async fn keepalives_keep_an_idle_connection_and_without_them_it_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_reads_nothing_is_dropped() {
-    let settings =
-        TransportConfig { idle_timeout: Duration::from_secs(1_000), ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_idle_timeout(Duration::from_secs(1_000));
     let (outbox, mut events, _raw) = half(&settings, 64).await;
     let began = Instant::now();
     outbox.try_send(head(&commit(1)), vec![Bytes::from(vec![0; 1000])]).unwrap();
@@ -370,7 +369,7 @@ async fn a_peer_that_reads_nothing_is_dropped() {
 
 #[tokio::test]
 async fn unreleased_frames_pause_reading() {
-    let settings = TransportConfig { receive_window_bytes: 3000, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_receive_window_bytes(3000);
     let (_outbox, mut events, mut raw) = half(&settings, 100_000).await;
     let request =
         Message::Request { op: 1, service: Service::Rows, body: Bytes::from(vec![1; 744]) };
@@ -397,7 +396,7 @@ async fn unreleased_frames_pause_reading() {
 /// A peer can send no more than a delayed consumer processes.
 #[tokio::test]
 async fn an_outbox_with_a_permit_pauses_reading_until_its_last_clone_is_dropped() {
-    let settings = TransportConfig { receive_window_bytes: 1000, ..TransportConfig::default() };
+    let settings = TransportConfig::default().with_receive_window_bytes(1000);
     let (outbox, mut events, mut raw) = half(&settings, 100_000).await;
     let request =
         Message::Request { op: 1, service: Service::Rows, body: Bytes::from(vec![1; 744]) };

@@ -36,6 +36,7 @@ pub(crate) const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of a rebuild.
 #[derive(Clone)]
+#[non_exhaustive]
 pub struct RebuildOptions {
     /// Addresses of the source, in order of preference.
     pub from: Vec<String>,
@@ -74,6 +75,16 @@ impl RebuildOptions {
             on_progress: Arc::new(|_| {}),
             open_store,
         }
+    }
+
+    outrigger_wal::setters! {
+        with_bytes_per_second(bytes_per_second: Option<u64>);
+        with_repair(repair: bool);
+        with_identity(identity: Option<Identity>);
+        with_keep_old(keep_old: bool);
+        with_keep_until_in_sync(keep_until_in_sync: bool);
+        with_source_timeout(source_timeout: Duration);
+        with_on_progress(on_progress: OnProgress);
     }
 }
 

@@ -42,6 +42,7 @@ pub struct WriteName {
 
 /// Size limits of a table. They shape the state, so all replicas of a shard must have the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct SessionLimits {
     /// Number of writes remembered for each session, at least 1. A client with no more writes in
     /// flight always gets a definite answer. Default 64.
@@ -49,6 +50,13 @@ pub struct SessionLimits {
     /// Number of open sessions, at least 1. The one that has not written for longest ends first.
     /// Default 4096.
     pub clients: usize,
+}
+
+impl SessionLimits {
+    outrigger_wal::setters! {
+        with_writes_per_client(writes_per_client: usize);
+        with_clients(clients: usize);
+    }
 }
 
 impl Default for SessionLimits {

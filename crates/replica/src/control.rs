@@ -19,8 +19,8 @@ use outrigger_net::{
 use outrigger_wal::disk::{BlockingDisk, DiskError, DiskOp, FileId};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{
-    ClusterId, CorruptionPolicy, DurabilityEvidence, DurableMark, Epoch, InstanceId, LogId, Lsn,
-    RecoverOptions, RunningHash, ShardId,
+    ClusterId, DurabilityEvidence, DurableMark, Epoch, InstanceId, LogId, Lsn, RecoverOptions,
+    RunningHash, ShardId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -193,20 +193,17 @@ impl ControlFile {
     /// is durable.
     #[must_use]
     pub fn recover_options(&self, checkpointed: Lsn) -> RecoverOptions {
-        RecoverOptions {
-            log: Some(self.identity.log),
-            shard: Some(self.identity.shard),
-            segment_bytes: Some(self.identity.segment_bytes),
-            instance: self.identity.instance,
-            is_standalone: false,
-            evidence: self.durability_evidence(),
-            truncate_at: self.truncation.map(|truncation| truncation.to),
-            truncate_hash: self.truncation.and_then(|truncation| truncation.hash),
+        RecoverOptions::default()
+            .with_log(Some(self.identity.log))
+            .with_shard(Some(self.identity.shard))
+            .with_segment_bytes(Some(self.identity.segment_bytes))
+            .with_instance(self.identity.instance)
+            .with_standalone(false)
+            .with_evidence(self.durability_evidence())
+            .with_truncate_at(self.truncation.map(|truncation| truncation.to))
+            .with_truncate_hash(self.truncation.and_then(|truncation| truncation.hash))
             // The store replays this log from its last checkpoint on.
-            retain_from: self.retain_from.min(checkpointed),
-            progress: None,
-            corruption_policy: CorruptionPolicy::default(),
-        }
+            .with_retain_from(self.retain_from.min(checkpointed))
     }
 
     /// Returns the highest accepted epoch (S0). The epoch of a recorded configuration counts as

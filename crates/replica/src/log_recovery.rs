@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use outrigger_wal::disk::Disk;
-use outrigger_wal::{Error, Lsn, RecoverOptions, RecoveredLog, recover};
+use outrigger_wal::{Error, Lsn, RecoveredLog, recover};
 
 use crate::control::ControlFile;
 use crate::rules::Rules;
@@ -28,10 +28,11 @@ pub fn recover_log(
     rules: Rules,
     progress: Option<&Arc<AtomicU64>>,
 ) -> Result<Option<RecoveredLog>, Error> {
-    let options = |control: &ControlFile| RecoverOptions {
-        progress: progress.cloned(),
-        corruption_policy: rules.recovery_test_switch(),
-        ..control.recover_options(checkpointed)
+    let options = |control: &ControlFile| {
+        control
+            .recover_options(checkpointed)
+            .with_progress(progress.cloned())
+            .with_corruption_policy(rules.recovery_test_switch())
     };
 
     let read = recover(disk, &options(control));

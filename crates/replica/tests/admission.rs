@@ -17,7 +17,7 @@ const OLD: Identity = Identity {
 fn an_empty_replica_takes_the_generation_only_if_it_has_the_same_log() {
     let mut disk = MemoryDisk::new();
     let Identity { log, shard, segment_bytes, .. } = OLD;
-    create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+    create(&mut disk, &CreateOptions::new(log, shard, segment_bytes)).unwrap();
     ControlFile { identity: OLD, ..ControlFile::default() }.create(&mut disk.blocking()).unwrap();
 
     let primary = PrimaryHistory { instance: InstanceId(5), epochs: Vec::new(), end: Lsn::ZERO };

@@ -21,8 +21,7 @@ const IDENTITY: Identity = Identity {
 /// A log that reaches into its sixth segment, and the control file of a replica that has all of it.
 fn six_segments() -> (MemoryDisk, ControlFile) {
     let mut disk = MemoryDisk::new();
-    let options =
-        CreateOptions { log: IDENTITY.log, shard: IDENTITY.shard, segment_bytes: SEGMENT };
+    let options = CreateOptions::new(IDENTITY.log, IDENTITY.shard, SEGMENT);
     create(&mut disk, &options).unwrap();
 
     let mut control = ControlFile { identity: IDENTITY, ..ControlFile::default() };

@@ -23,7 +23,7 @@ const IDENTITY: Identity = Identity {
 fn some_blocks() -> (MemoryDisk, ControlFile, Vec<(Lsn, RunningHash)>) {
     let mut disk = MemoryDisk::new();
     let Identity { log, shard, segment_bytes, .. } = IDENTITY;
-    create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+    create(&mut disk, &CreateOptions::new(log, shard, segment_bytes)).unwrap();
 
     let mut control = ControlFile { identity: IDENTITY, ..ControlFile::default() };
     let recovered = recover(&mut disk, &control.recover_options(Lsn::ZERO)).unwrap();

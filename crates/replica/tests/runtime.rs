@@ -396,7 +396,7 @@ fn the_log_of_a_replica_cannot_be_opened_by_itself() {
     };
 
     let refuse = || {
-        let options = outrigger_wal::WalOptions { create: true, ..Default::default() };
+        let options = outrigger_wal::WalOptions::default().with_create(true);
         let before = files();
         let refused = outrigger_wal::Wal::open(homes[0].join("wal"), &options).unwrap_err();
         assert!(matches!(refused, outrigger_wal::Error::ReplicaLog { .. }), "{refused}");

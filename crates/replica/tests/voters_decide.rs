@@ -53,11 +53,9 @@ impl TestQuorum {
     fn candidate(&mut self, me: InstanceId) -> Candidate {
         self.seeds += 1;
         let list = list(self.voters.len());
-        let options = QuorumOptions {
-            takeover: Some(TAKEOVER),
-            watch_interval: self.watch_interval,
-            ..QuorumOptions::default()
-        };
+        let options = QuorumOptions::default()
+            .with_takeover(Some(TAKEOVER))
+            .with_watch_interval(self.watch_interval);
 
         let seed = self.seeds << 70;
         let quorum_client =

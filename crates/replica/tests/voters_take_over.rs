@@ -103,12 +103,10 @@ impl Group {
 
     fn start(&mut self, index: usize, position: ReplicaPosition) {
         let takeover = Some(TAKEOVER);
-        let options = QuorumOptions {
-            takeover,
-            is_group: self.is_group,
-            watch_interval: Duration::from_millis(100),
-            ..Default::default()
-        };
+        let options = QuorumOptions::default()
+            .with_takeover(takeover)
+            .with_group(self.is_group)
+            .with_watch_interval(Duration::from_millis(100));
         let voters = &self.voters[0].voter.acceptor().accepted().voters;
         let seed = (u128::from(self.now.0) + INSTANCES[index].0) << 80;
         let mut client = QuorumClient::new(

@@ -14,7 +14,7 @@ fn a_dump_names_the_log_that_is_not_known_to_be_committed_and_reports_corruption
     let log = home.path().join("wal");
     fs::create_dir(home.path().join("store")).unwrap();
 
-    let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     let wal = Wal::open(&log, &options).unwrap();
     let [_, second, third] = ["a", "b", "c"].map(|key| {
         let op = Op::Put { key: key.into(), value: "1".into() };

@@ -12,7 +12,7 @@ use crate::support::{BINARY, run};
 
 /// Creates a closed log with one record per block. Returns where the records are.
 fn log(dir: &Path, records: &[&[u8]]) -> Vec<LsnRange> {
-    let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     let wal = Wal::open(dir, &options).unwrap();
     let ranges = records
         .iter()
@@ -67,7 +67,7 @@ fn a_dump_has_every_record_with_its_lsn_and_bytes() {
 #[test]
 fn compressed_blocks_are_dumped_and_checked_without_a_setting() {
     let home = tempfile::tempdir().unwrap();
-    let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     options.log.compress = Compress::On;
 
     let wal = Wal::open(home.path(), &options).unwrap();
@@ -115,7 +115,7 @@ fn a_dump_honors_from_and_limit() {
 #[test]
 fn a_recycled_lsn_is_an_error_that_names_the_log_start() {
     let home = tempfile::tempdir().unwrap();
-    let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     let wal = Wal::open(home.path(), &options).unwrap();
     for _ in 0..12 {
         let range = wal.append([1; 200_000]).unwrap();

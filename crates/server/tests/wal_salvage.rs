@@ -13,7 +13,7 @@ const BODIES: [&[u8]; 4] = [b"one", b"two", b"\xFF\x00", b"four"];
 
 /// Creates a closed log with one record per block. Returns where the records begin.
 fn log(dir: &Path) -> Vec<Lsn> {
-    let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     let wal = Wal::open(dir, &options).unwrap();
     let append = |body: &&[u8]| {
         let range = wal.append(body).unwrap();

@@ -62,12 +62,10 @@ fn ring() -> DiskUnderTest {
 
 fn disk_on_files(method: WriteMethod) -> DiskUnderTest {
     let dir = tempfile::tempdir().unwrap();
-    let options = PlainOptions {
-        method,
-        instance_dir: Some(dir.path().join("data")),
-        create: true,
-        ..PlainOptions::new(dir.path().join("data/wal"))
-    };
+    let options = PlainOptions::new(dir.path().join("data/wal"))
+        .with_method(method)
+        .with_instance_dir(Some(dir.path().join("data")))
+        .with_create(true);
 
     let open = move || -> Box<dyn Disk> {
         assert!(dir.path().exists());

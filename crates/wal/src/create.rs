@@ -9,6 +9,7 @@ use crate::lsn::{LogId, ShardId};
 
 /// Properties of a new log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct CreateOptions {
     /// Id of the log: random, and never used before.
     pub log: LogId,
@@ -16,6 +17,14 @@ pub struct CreateOptions {
     pub shard: ShardId,
     /// Segment size, in bytes: a power of two from 1 MiB to 1 GiB.
     pub segment_bytes: u64,
+}
+
+impl CreateOptions {
+    /// Returns the options of a log with this id, shard and segment size.
+    #[must_use]
+    pub const fn new(log: LogId, shard: ShardId, segment_bytes: u64) -> Self {
+        Self { log, shard, segment_bytes }
+    }
 }
 
 /// Creates an empty log: one segment of zeros.

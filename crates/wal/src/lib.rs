@@ -8,7 +8,7 @@
 //! use outrigger_wal::{Wal, WalOptions};
 //!
 //! # let dir = tempfile::tempdir()?;
-//! let options = WalOptions { create: true, ..WalOptions::default() };
+//! let options = WalOptions::default().with_create(true);
 //! let wal = Wal::open(&dir, &options)?;
 //!
 //! // The record is durable when this returns.
@@ -55,6 +55,7 @@ mod platform;
 mod recover;
 mod salvage;
 mod scrub;
+mod setters;
 mod sync;
 mod verify;
 mod wal;

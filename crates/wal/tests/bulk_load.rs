@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use outrigger_sim::{SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskOp, FileId, OpId};
 use outrigger_wal::{
-    CreateOptions, Epoch, Log, LogOptions, Lsn, Micros, RecoverOptions, VerifyOptions, create,
-    recover, verify,
+    CreateOptions, Epoch, Log, LogOptions, Lsn, Micros, VerifyOptions, create, recover, verify,
 };
 
 use crate::wal_support::{HERE, LOG, SEGMENT, SHARD, recover_options};
@@ -40,8 +39,7 @@ struct Counts {
 impl Load {
     fn new(seed: u64, retained_bytes: u64) -> Self {
         let mut disk = SimDisk::new(SimDiskOptions::new(seed));
-        create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })
-            .unwrap();
+        create(&mut disk, &CreateOptions::new(LOG, SHARD, SEGMENT)).unwrap();
 
         // A write takes its time here too, or the zeros would never fall behind.
         let mut latency = SimDiskOptions::new(seed).latency;
@@ -227,7 +225,7 @@ fn a_power_cut_within_a_batch_of_renames_loses_nothing() {
         }
 
         let mut disk = disk.reopen();
-        let options = RecoverOptions { retain_from: load.floor, ..recover_options(None) };
+        let options = recover_options(None).with_retain_from(load.floor);
         let found = recover(&mut disk, &options).unwrap().unwrap();
         assert!(found.start <= load.floor && found.end >= load.log.durable(), "seed {seed}");
         assert!(verify(&mut disk, &VerifyOptions::default()).unwrap().is_sound(), "seed {seed}");

@@ -121,7 +121,7 @@ fn append(wal: &Wal, numbers: std::ops::Range<u64>) -> Vec<(LsnRange, Vec<u8>)> 
 }
 
 fn options(compress: Compress, tail_bytes: u64) -> WalOptions {
-    let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     options.log.compress = compress;
     options.log.tail_bytes = tail_bytes;
     options
@@ -198,7 +198,7 @@ struct SlowDiskHarness {
 impl SlowDiskHarness {
     fn new(options: LogOptions) -> Self {
         let mut disk = MemoryDisk::new();
-        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
+        let made = CreateOptions::new(LOG, SHARD, SEGMENT);
         create(&mut disk, &made).unwrap();
 
         let recovered = recover(&mut disk, &recover_options(None)).unwrap().unwrap();

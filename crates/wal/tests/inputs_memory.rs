@@ -69,14 +69,12 @@ impl StalledLog {
         let log = LogId(7);
         let shard = ShardId(0);
         let segment_bytes = SEGMENT;
-        create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+        create(&mut disk, &CreateOptions::new(log, shard, segment_bytes)).unwrap();
 
-        let known = RecoverOptions {
-            log: Some(log),
-            shard: Some(shard),
-            segment_bytes: Some(segment_bytes),
-            ..RecoverOptions::default()
-        };
+        let known = RecoverOptions::default()
+            .with_log(Some(log))
+            .with_shard(Some(shard))
+            .with_segment_bytes(Some(segment_bytes));
 
         let recovered = recover(&mut disk, &known).unwrap().unwrap();
         let mut log = Log::new(recovered, options, OpId(0));

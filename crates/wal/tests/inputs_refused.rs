@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use outrigger_wal::disk::FileId;
-use outrigger_wal::{Error, ShardId, Wal, WalOptions};
+use outrigger_wal::{Error, ShardId, Wal};
 
 use crate::inputs_support::{Mount, all, options, put, record};
 
@@ -39,7 +39,7 @@ fn a_record_over_the_limit_is_refused_and_those_around_it_are_kept() {
 
 /// Creates and closes a log of twelve records in more than two segments, and returns its id.
 fn long_log(dir: &Path, shard: ShardId) -> u128 {
-    let wal = Wal::open(dir, &WalOptions { shard, ..options() }).unwrap();
+    let wal = Wal::open(dir, &options().with_shard(shard)).unwrap();
     for n in 0..12 {
         put(&wal, &record(n, 200_000));
     }
@@ -78,7 +78,7 @@ fn log_of_another_shard_is_refused_and_left_unchanged() {
     let refused = Wal::open(dir.path(), &options()).unwrap_err();
     assert_eq!(refused, Error::WrongShard { expected: ShardId(0), found: ShardId(7) });
 
-    let own = WalOptions { shard: ShardId(7), ..options() };
+    let own = options().with_shard(ShardId(7));
     let wal = Wal::open(dir.path(), &own).unwrap();
     assert!(wal.recovered().was_clean, "the refusal changed the log");
     assert_eq!(all(&wal).len(), 12);

@@ -25,7 +25,7 @@ fn open(dir: &Path) -> PlainDisk {
         sync_mode: SyncMode::Dsync,
         in_flight: usize::try_from(WRITES).unwrap(),
     };
-    PlainDisk::open(PlainOptions { method, create: true, ..PlainOptions::new(dir) }).unwrap()
+    PlainDisk::open(PlainOptions::new(dir).with_method(method).with_create(true)).unwrap()
 }
 
 /// Returns the last page of each write, in reverse order, because the last write lands last.

@@ -16,14 +16,12 @@ fn unwritten_bytes_counts_stored_bytes() {
     let log = LogId(7);
     let shard = ShardId(0);
     let segment_bytes = 1 << 20;
-    create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+    create(&mut disk, &CreateOptions::new(log, shard, segment_bytes)).unwrap();
 
-    let options = RecoverOptions {
-        log: Some(log),
-        shard: Some(shard),
-        segment_bytes: Some(segment_bytes),
-        ..RecoverOptions::default()
-    };
+    let options = RecoverOptions::default()
+        .with_log(Some(log))
+        .with_shard(Some(shard))
+        .with_segment_bytes(Some(segment_bytes));
 
     let recovered = recover(&mut disk, &options).unwrap().unwrap();
     let mut log = Log::new(recovered, LogOptions::default(), OpId(0));

@@ -3,7 +3,7 @@
 
 use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
 use outrigger_wal::format::CleanMark;
-use outrigger_wal::{DurabilityEvidence, Error, LogId, Lsn, RecoverOptions, RunningHash};
+use outrigger_wal::{DurabilityEvidence, Error, LogId, Lsn, RunningHash};
 
 use crate::support::*;
 
@@ -151,8 +151,7 @@ fn recovery_reports_its_progress() {
 
     let (log, mut disk) = closed();
     let progress = Arc::new(AtomicU64::new(0));
-    let options =
-        RecoverOptions { progress: Some(Arc::clone(&progress)), ..options(HERE, log.control()) };
+    let options = options(HERE, log.control()).with_progress(Some(Arc::clone(&progress)));
     let found = recovered(&mut disk, &options);
     assert_eq!(Lsn(progress.load(Ordering::Relaxed)), found.end);
     // The value never decreases, even if the next recovery reads only a part of the log.

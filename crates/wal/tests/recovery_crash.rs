@@ -264,7 +264,7 @@ fn truncated_bytes_are_saved_before_they_are_removed() {
     let mut log = Sealer::begun_by(HERE);
     let truncate_at = log.at;
     let lost = log.data(5_000);
-    let options = RecoverOptions { truncate_at: Some(truncate_at), ..options(HERE, log.control()) };
+    let options = options(HERE, log.control()).with_truncate_at(Some(truncate_at));
 
     for n in 0.. {
         let mut first = disk(n);

@@ -259,7 +259,7 @@ fn unsynced_name_of_an_empty_log_is_made_durable() {
         // The first sync is that of the file, the second that of the directory.
         disk.fail_nth(OpKind::Sync, 2);
 
-        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
+        let made = CreateOptions::new(LOG, SHARD, SEGMENT);
         assert!(create(&mut disk, &made).is_err());
         let mut watched = WatchedDisk::after_a_kill(&disk);
         let options = options(HERE, Sealer::new().control());

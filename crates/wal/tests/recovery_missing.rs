@@ -22,7 +22,7 @@ fn log_without_segments(missing: &[u64], keep: Lsn) -> (Sealer, MemoryDisk, Reco
 
     let mut control = log.control();
     control.durable = durable_mark(1, log.at);
-    let options = RecoverOptions { retain_from: keep, ..options(HERE, control) };
+    let options = options(HERE, control).with_retain_from(keep);
     (log, disk, options)
 }
 

@@ -40,7 +40,7 @@ fn log_without_a_torn_tail_is_unchanged() {
 #[test]
 fn new_log_is_recovered_only_if_its_identity_is_given() {
     let mut disk = MemoryDisk::new();
-    let new = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
+    let new = CreateOptions::new(LOG, SHARD, SEGMENT);
     create(&mut disk, &new).unwrap();
 
     let known = options(HERE, DurabilityEvidence::default());

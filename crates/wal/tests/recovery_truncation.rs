@@ -224,7 +224,7 @@ fn forgotten_truncation_removes_only_a_suffix() {
     // after the truncation point, and reports no corruption. Removed blocks do not reappear.
     let (log, truncate_at) = log_to_truncate();
     let lone = options(HERE, DurabilityEvidence::default());
-    let told = RecoverOptions { truncate_at: Some(truncate_at), ..lone.clone() };
+    let told = lone.clone().with_truncate_at(Some(truncate_at));
 
     let mut ends = BTreeSet::new();
     for n in 0.. {
@@ -280,6 +280,6 @@ fn an_epoch_is_truncated_right_at_the_commit_lsn_of_a_partly_recycled_log() {
 #[test]
 fn a_log_without_commits_can_be_truncated_completely() {
     let log = Sealer::begun_by(HERE);
-    let options = RecoverOptions { truncate_at: Some(Lsn::ZERO), ..options(HERE, log.control()) };
+    let options = options(HERE, log.control()).with_truncate_at(Some(Lsn::ZERO));
     assert_eq!(recovered(&mut on_disk(&log), &options).end, Lsn::ZERO);
 }

@@ -319,7 +319,7 @@ fn unreadable_sector_loses_only_its_block() {
 #[test]
 fn running_log_can_be_salvaged() {
     let home = tempfile::tempdir().unwrap();
-    let options = WalOptions { create: true, segment_bytes: SEGMENT, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(SEGMENT);
     let wal = Wal::open(home.path(), &options).unwrap();
     for round in 1..4 {
         for _ in 0..10 {

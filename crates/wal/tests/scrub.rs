@@ -43,7 +43,7 @@ struct ScrubHarness {
 /// Appends until this much is durable. Logs that grow in this way have their blocks at the same
 /// positions.
 fn grow(dir: &Path, to: u64, byte: u8) -> LogId {
-    let mut options = WalOptions { create: true, segment_bytes: SEGMENT, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(SEGMENT);
     options.log.idle_time = Duration::MAX;
     let wal = Wal::open(dir, &options).unwrap();
 

@@ -13,7 +13,7 @@ use outrigger_sim::SimDisk;
 use outrigger_wal::disk::{DiskExt, FileId, OpId};
 use outrigger_wal::format::{CleanMark, HEADER_BYTES, Kind};
 use outrigger_wal::{
-    Log, LogOptions, Lsn, RecoverOptions, RecoveredLog, VerifyOptions, recover, scan_blocks, verify,
+    Log, LogOptions, Lsn, RecoveredLog, VerifyOptions, recover, scan_blocks, verify,
 };
 
 use crate::sweep::Sweep;
@@ -258,7 +258,7 @@ fn truncate_at_block_boundaries(sweep: Sweep) {
         let disk = story.disk.duplicate(seed);
         disk.kill();
         let mut disk = disk.reopen();
-        let told = RecoverOptions { truncate_at: Some(truncate_at), ..recover_options(None) };
+        let told = recover_options(None).with_truncate_at(Some(truncate_at));
         let found = recover(&mut disk, &told).unwrap().unwrap();
         assert_eq!(
             (found.end, found.truncated.is_some()),

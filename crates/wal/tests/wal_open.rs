@@ -24,8 +24,7 @@ const IN_SEGMENT_HEAD: u64 = 50;
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 fn options() -> WalOptions {
-    let mut options =
-        WalOptions { create: true, segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(SEGMENT_BYTES);
     // No watermark is sealed between two steps of a test.
     options.log.idle_time = Duration::MAX;
     options
@@ -137,7 +136,7 @@ fn directory_can_be_opened_only_once() {
 #[test]
 fn a_lost_directory_does_not_become_an_empty_log() {
     let dir = tempfile::tempdir().unwrap();
-    let strict = WalOptions { create: false, ..options() };
+    let strict = options().with_create(false);
     for path in [dir.path().to_owned(), dir.path().join("missing")] {
         let refused = Wal::open(&path, &strict).unwrap_err();
         assert!(
@@ -157,16 +156,16 @@ fn existing_log_keeps_its_segment_size_and_shard() {
     let id = wal.id();
     wal.close().unwrap();
 
-    let larger = WalOptions { segment_bytes: 2 * SEGMENT_BYTES, ..options() };
+    let larger = options().with_segment_bytes(2 * SEGMENT_BYTES);
     let wal = Wal::open(dir.path(), &larger).unwrap();
     assert_eq!(wal.id(), id);
     assert_eq!(wal.max_record_bytes(), 1 << 18, "a quarter of the original segment size");
 
     drop(wal);
-    let other = WalOptions { shard: outrigger_wal::ShardId(7), ..options() };
+    let other = options().with_shard(outrigger_wal::ShardId(7));
     assert!(matches!(Wal::open(dir.path(), &other), Err(Error::WrongShard { .. })));
 
-    let odd = WalOptions { segment_bytes: 3 * SEGMENT_BYTES, ..options() };
+    let odd = options().with_segment_bytes(3 * SEGMENT_BYTES);
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(Wal::open(empty.path(), &odd), Err(Error::Config { .. })));
 }

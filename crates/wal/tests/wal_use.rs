@@ -21,7 +21,7 @@ use proptest::prelude::*;
 use crate::inputs_support::{all, must_finish, record};
 
 fn options() -> WalOptions {
-    let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     options.log.idle_time = Duration::MAX;
     options
 }
@@ -467,7 +467,7 @@ proptest! {
 #[test]
 fn a_reader_iterates_up_to_the_durable_end_and_goes_on_later() {
     let dir = tempfile::tempdir().unwrap();
-    let options = WalOptions { create: true, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true);
     let wal = Wal::open(dir.path().join("log"), &options).unwrap();
 
     let mut reader = wal.reader(wal.start_lsn().unwrap()).unwrap();

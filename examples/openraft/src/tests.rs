@@ -12,7 +12,7 @@ use super::*;
 type Store = LogStore<TypeConfig>;
 
 fn open(dir: &TempDir) -> Store {
-    let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     Store::open(dir.path(), &options).unwrap()
 }
 

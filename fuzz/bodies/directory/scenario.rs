@@ -68,8 +68,7 @@ impl LogScenario {
         disk.ordered_names = flags & 1 == 0;
         let disk = SimDisk::new(disk);
         let mut handle = disk.reopen();
-        create(&mut handle, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })
-            .unwrap();
+        create(&mut handle, &CreateOptions::new(LOG, SHARD, SEGMENT)).unwrap();
 
         let mut options = LogOptions::default();
         options.standalone = true;
@@ -433,19 +432,15 @@ pub(super) fn retry_injected_faults<T>(mut operation: impl FnMut() -> Result<T, 
 }
 
 fn recover_options(control: Option<&Control>) -> RecoverOptions {
-    let known = RecoverOptions {
-        log: Some(LOG),
-        shard: Some(SHARD),
-        segment_bytes: Some(SEGMENT),
-        instance: HERE,
-        ..RecoverOptions::default()
-    };
+    let known = RecoverOptions::default()
+        .with_log(Some(LOG))
+        .with_shard(Some(SHARD))
+        .with_segment_bytes(Some(SEGMENT))
+        .with_instance(HERE);
     let Some(control) = control else { return known };
 
-    RecoverOptions {
-        evidence: control.evidence.clone(),
-        retain_from: control.keep,
-        truncate_at: control.truncate_at,
-        ..known
-    }
+    known
+        .with_evidence(control.evidence.clone())
+        .with_retain_from(control.keep)
+        .with_truncate_at(control.truncate_at)
 }

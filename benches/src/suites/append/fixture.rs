@@ -161,7 +161,7 @@ pub(super) fn syncs(wal: &Wal) -> u64 {
 
 /// Returns the options of every log in the suite: the defaults.
 pub(super) fn wal_options() -> WalOptions {
-    WalOptions { create: true, ..WalOptions::default() }
+    WalOptions::default().with_create(true)
 }
 
 /// Waits until the log in this directory has created the segment with this number.

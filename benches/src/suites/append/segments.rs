@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use outrigger_testkit::{Error, error_at};
-use outrigger_wal::{Lsn, Wal, WalOptions};
+use outrigger_wal::{Lsn, Wal};
 
 use super::fixture::{Fixture, wait_for_segment, wal_options};
 use crate::suites::latency::Measurement;
@@ -24,7 +24,7 @@ pub(super) fn crossings(fixture: &Fixture) -> Result<Row, Error> {
     let many_dir = fixture.case_dir("many-segments");
     let one_dir = fixture.case_dir("one-segment");
     let open = |directory: &Path, segment_bytes| {
-        let opened = Wal::open(directory, &WalOptions { segment_bytes, ..wal_options() });
+        let opened = Wal::open(directory, &wal_options().with_segment_bytes(segment_bytes));
         opened.map_err(|error| error_at(directory, error))
     };
     let crossing = open(&many_dir, SEGMENT_BYTES)?;

@@ -172,22 +172,16 @@ fn rebuild_replica(
 ) -> Result<f64, Error> {
     let steps = Arc::new(Mutex::new(Vec::<(RebuildStep, Instant)>::new()));
     let seen = Arc::clone(&steps);
-    let options = RebuildOptions {
-        from: vec![primary.local_addr().to_string()],
-        bytes_per_second: None,
-        repair: false,
-        identity: Some(Identity { instance: COPY, ..primary.identity() }),
-        keep_old: false,
-        keep_until_in_sync: false,
-        source_timeout: MAX_WAIT,
-        on_progress: Arc::new(move |progress: &RebuildProgress<'_>| {
+    let open_store = store.unwrap_or_else(|| Arc::new(outrigger_kv::open_store));
+    let options = RebuildOptions::new(vec![primary.local_addr().to_string()], open_store)
+        .with_identity(Some(Identity { instance: COPY, ..primary.identity() }))
+        .with_source_timeout(MAX_WAIT)
+        .with_on_progress(Arc::new(move |progress: &RebuildProgress<'_>| {
             let mut steps = seen.lock();
             if steps.last().is_none_or(|(last, _)| *last != progress.step) {
                 steps.push((progress.step, Instant::now()));
             }
-        }),
-        open_store: store.unwrap_or_else(|| Arc::new(outrigger_kv::open_store)),
-    };
+        }));
 
     let _lock = claim_directory(copy_dir, COPY)?;
     build_runtime()?.block_on(rebuild(copy_dir, None, &options))?;

@@ -63,8 +63,7 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
 /// Opens a primary without a mirror, and waits until it serves.
 fn open(home: &Path, checkpoint_bytes: u64) -> Result<Replica, Error> {
     let directory = home.join("store");
-    let options =
-        LsmOptions { memtable_bytes: checkpoint_bytes.min(256 << 20), ..LsmOptions::default() };
+    let options = LsmOptions::default().with_memtable_bytes(checkpoint_bytes.min(256 << 20));
     std::fs::create_dir_all(home).map_err(|cause| error_at(home, cause))?;
     let store = LsmStore::open(&directory, options).map_err(|error| error_at(&directory, error))?;
     lone_primary::open(home, Arc::new(store), checkpoint_bytes)

@@ -13,6 +13,7 @@ use super::{ConfigFile, InvalidValue, Key};
 /// The configuration of an agent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct AgentConfig {
     /// The directory for the agent's state, its vote, and the files of its instances.
     pub data_dir: PathBuf,

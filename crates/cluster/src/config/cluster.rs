@@ -22,6 +22,7 @@ use crate::placement::{
 
 /// The configuration of a cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
+#[non_exhaustive]
 pub struct ClusterConfig {
     pub name: String,
     /// The number of primaries on each host that carries segments.
@@ -64,6 +65,7 @@ pub struct ClusterConfig {
 /// A `[[host]]` table.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct HostConfig {
     name: String,
     addresses: Vec<String>,

@@ -15,6 +15,7 @@ use super::settings::StoreSettings;
 /// The configuration of a process with a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct InstanceConfig {
     /// The data directory, with `wal/`, `store/` and the control file.
     pub data_dir: PathBuf,

@@ -260,25 +260,22 @@ impl Arguments {
         config: &InstanceConfig,
         options: Arc<S::Options>,
     ) -> RebuildOptions {
-        RebuildOptions {
-            from: self.from.clone(),
-            bytes_per_second: self.max_rate,
-            repair: self.repair,
-            identity: Some(config.identity),
-            keep_old: false,
-            keep_until_in_sync: exit_report::is_child_of_agent(),
-            source_timeout: SOURCE_TIMEOUT,
-            on_progress: Arc::new(|progress| {
+        let open_store = Arc::new(move |directory: &Path| {
+            S::open_store(directory, &options).map(|store| Arc::new(store) as Arc<dyn StateStore>)
+        });
+
+        RebuildOptions::new(self.from.clone(), open_store)
+            .with_bytes_per_second(self.max_rate)
+            .with_repair(self.repair)
+            .with_identity(Some(config.identity))
+            .with_keep_until_in_sync(exit_report::is_child_of_agent())
+            .with_source_timeout(SOURCE_TIMEOUT)
+            .with_on_progress(Arc::new(|progress| {
                 print_json(&ProgressLine {
                     done_bytes: progress.done_bytes,
                     total_bytes: progress.total_bytes,
                 });
-            }),
-            open_store: Arc::new(move |directory: &Path| {
-                S::open_store(directory, &options)
-                    .map(|store| Arc::new(store) as Arc<dyn StateStore>)
-            }),
-        }
+            }))
     }
 }
 

@@ -29,14 +29,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for connecting to one address of a coordinator or its standby, and again for the TLS
 /// handshake: the host may be far away. The next address is tried long before that.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// When an address is given up in favour of another one. The coordinator keeps a connection to each
 /// instance and must answer on all of them. Half a second of silence and two round trips suffice if
 /// a serving coordinator answers at another address.
-const PATH_OPTIONS: PathOptions = PathOptions {
-    quiet: Duration::from_millis(200),
-    probe_timeout: Duration::from_millis(300),
-    retry_delay: Duration::from_millis(300),
-};
+fn path_options() -> PathOptions {
+    PathOptions::default()
+        .with_quiet(Duration::from_millis(200))
+        .with_probe_timeout(Duration::from_millis(300))
+        .with_retry_delay(Duration::from_millis(300))
+}
 
 /// The coordinator, as the configuration store of this instance.
 pub(crate) struct CoordinatorClient {
@@ -112,14 +114,12 @@ impl CoordinatorClient {
 
         // A coordinator that is cut off is abandoned long before TCP would notice, so that the
         // instance soon hears from the next one.
-        let failover = path_failover(PATH_OPTIONS, self.identity.cluster, CATALOG, tls.cloned());
-        let settings = TransportConfig {
-            idle_timeout: IDLE_TIMEOUT,
-            connect_timeout: CONNECT_TIMEOUT,
-            tls: tls.cloned(),
-            path_failover: Some(failover),
-            ..TransportConfig::default()
-        };
+        let failover = path_failover(path_options(), self.identity.cluster, CATALOG, tls.cloned());
+        let settings = TransportConfig::default()
+            .with_idle_timeout(IDLE_TIMEOUT)
+            .with_connect_timeout(CONNECT_TIMEOUT)
+            .with_tls(tls.cloned())
+            .with_path_failover(Some(failover));
         dial(coordinators, settings, on_event)
     }
 

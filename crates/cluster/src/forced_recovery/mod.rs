@@ -42,6 +42,7 @@ use crate::placement::CATALOG;
 
 /// What an administrator asks for.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
 pub struct ForcedRecoveryOptions {
     /// Some agents of the cluster. The others are found through them.
     pub agents: Vec<Host>,
@@ -58,6 +59,18 @@ pub struct ForcedRecoveryOptions {
     pub accepts_data_loss: bool,
     /// The contents that may begin empty, if they have no replica left.
     pub may_begin_empty: BTreeSet<ShardId>,
+}
+
+impl ForcedRecoveryOptions {
+    outrigger_wal::setters! {
+        with_agents(agents: Vec<Host>);
+        with_lost(lost: BTreeSet<String>);
+        with_excluded(excluded: BTreeSet<Dbid>);
+        with_host(host: Option<String>);
+        with_data_dir(data_dir: Option<String>);
+        with_accepts_data_loss(accepts_data_loss: bool);
+        with_may_begin_empty(may_begin_empty: BTreeSet<ShardId>);
+    }
 }
 
 /// What a forced recovery will do. Nothing has changed yet.

@@ -48,6 +48,7 @@ const ROWS_END: u8 = ROW_PREFIX + 1;
 
 /// Limits and buffer sizes of an [`LsmStore`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct LsmOptions {
     /// Size at which the memtable is flushed, in bytes by its own count. The previous memtable may
     /// still be in flushing. Default 12 MiB.
@@ -56,6 +57,14 @@ pub struct LsmOptions {
     pub cache_bytes: u64,
     /// Limits of the client sessions. They must be the same on all replicas.
     pub sessions: SessionLimits,
+}
+
+impl LsmOptions {
+    outrigger_wal::setters! {
+        with_memtable_bytes(memtable_bytes: u64);
+        with_cache_bytes(cache_bytes: u64);
+        with_sessions(sessions: SessionLimits);
+    }
 }
 
 impl Default for LsmOptions {

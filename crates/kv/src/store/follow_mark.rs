@@ -66,7 +66,8 @@ mod tests {
     /// Otherwise a follower would apply a repeated write that its source has refused.
     #[test]
     fn marks_neither_evict_clients_nor_are_evicted() {
-        let mut sessions = ClientSessions::new(SessionLimits { writes_per_client: 2, clients: 2 });
+        let mut sessions =
+            ClientSessions::new(SessionLimits::default().with_writes_per_client(2).with_clients(2));
         let [lsn, time] =
             [FollowMark::Lsn, FollowMark::Time].map(|mark| client(mark, ClusterId(7)));
         for (at, client) in (1..).zip([lsn, ClientId(1), ClientId(2), ClientId(3)]) {

@@ -56,6 +56,7 @@ pub struct ConnectionId(pub u64);
 
 /// Deadlines, windows and limits of connections.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct TransportConfig {
     /// Time for the complete first frame of a connecting peer. Default 5 s.
     pub handshake_timeout: Duration,
@@ -94,6 +95,26 @@ pub struct TransportConfig {
     pub expected_peers: ExpectedPeers,
     /// This side's certificates and the trusted ones. Default `None`: no encryption.
     pub tls: Option<tls::Tls>,
+}
+
+impl TransportConfig {
+    outrigger_wal::setters! {
+        with_handshake_timeout(handshake_timeout: Duration);
+        with_answer_timeout(answer_timeout: Duration);
+        with_idle_timeout(idle_timeout: Duration);
+        with_keepalive_interval(keepalive_interval: Duration);
+        with_stall_timeout(stall_timeout: Duration);
+        with_connect_timeout(connect_timeout: Duration);
+        with_path_failover(path_failover: Option<PathFailover>);
+        with_tcp(tcp: TcpOptions);
+        with_send_window_bytes(send_window_bytes: u64);
+        with_receive_window_bytes(receive_window_bytes: u32);
+        with_max_clients(max_clients: usize);
+        with_reserved_connections(reserved_connections: usize);
+        with_max_unidentified(max_unidentified: usize);
+        with_expected_peers(expected_peers: ExpectedPeers);
+        with_tls(tls: Option<tls::Tls>);
+    }
 }
 
 impl Default for TransportConfig {

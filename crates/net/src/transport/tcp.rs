@@ -30,6 +30,7 @@ const PROBES: u32 = 3;
 /// those for a distant replica. On other systems than Linux, only `keepalive` applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct TcpOptions {
     /// Largest number of bytes in the send buffer that were not sent yet; urgent frames wait only
     /// for these. Default 512 KiB.
@@ -113,6 +114,13 @@ impl TcpOptions {
             let probes = TcpKeepalive::new().with_time(idle).with_interval(between);
             note("keepalive", socket.set_tcp_keepalive(&probes.with_retries(PROBES)));
         }
+    }
+
+    outrigger_wal::setters! {
+        with_unsent_bytes(unsent_bytes: u32);
+        with_user_timeout(user_timeout: Duration);
+        with_keepalive(keepalive: Duration);
+        with_multipath(multipath: bool);
     }
 }
 

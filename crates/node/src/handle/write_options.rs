@@ -18,6 +18,7 @@ use crate::state_machine::write::Execution;
 /// ```
 #[derive(Clone, Copy, Debug)]
 #[must_use]
+#[non_exhaustive]
 pub struct WriteOptions {
     pub(crate) name: Option<WriteName>,
     pub(crate) required_version: u32,

@@ -107,12 +107,10 @@ impl NodeCore {
     /// Creates the client of the voters for a replica that has just opened, and begins to join.
     pub(super) fn attach_replica(&mut self) {
         let takeover = self.options.takeover;
-        let options = QuorumOptions {
-            watch_interval: alive_interval(takeover),
-            takeover: Some(takeover),
-            is_group: true,
-            ..QuorumOptions::default()
-        };
+        let options = QuorumOptions::default()
+            .with_watch_interval(alive_interval(takeover))
+            .with_takeover(Some(takeover))
+            .with_group(true);
 
         // After the replica is reopened, the client must not repeat its epochs or request ids.
         let seed = [self.options.draws.process, self.now.0.into()].map(u128::to_le_bytes);

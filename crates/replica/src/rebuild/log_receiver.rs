@@ -46,12 +46,10 @@ impl LogReceiver {
             unwritten: None,
         };
 
-        let options = RecoverOptions {
-            log: Some(log),
-            shard: Some(shard),
-            segment_bytes: Some(segment_bytes),
-            ..RecoverOptions::default()
-        };
+        let options = RecoverOptions::default()
+            .with_log(Some(log))
+            .with_shard(Some(shard))
+            .with_segment_bytes(Some(segment_bytes));
 
         match recover(disk, &options) {
             Ok(Some(found)) if found.start == from && from < found.end && found.end <= to => {

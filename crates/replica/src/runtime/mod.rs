@@ -114,7 +114,7 @@ impl ReplicaOptions {
             listen: listen.into(),
             extra_listen: Vec::new(),
             core,
-            net: TransportConfig { send_window_bytes, ..TransportConfig::default() },
+            net: TransportConfig::default().with_send_window_bytes(send_window_bytes),
             disk_threads: 3,
             disk: MethodConstraints::default(),
             checkpoint_bytes: 64 << 20,

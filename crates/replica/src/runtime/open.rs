@@ -82,7 +82,7 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
     }
 
     let Identity { log, shard, segment_bytes, .. } = identity;
-    create(&mut disk, &CreateOptions { log, shard, segment_bytes })?;
+    create(&mut disk, &CreateOptions::new(log, shard, segment_bytes))?;
 
     // ORDER: the control file is written last. The instance exists once it is there.
     let control = ControlFile { identity, ..ControlFile::default() };

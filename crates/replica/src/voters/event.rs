@@ -12,6 +12,7 @@ use crate::config::register::{DurableReport, Initiator};
 
 /// Timing of a [`QuorumClient`](super::QuorumClient).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
 pub struct QuorumOptions {
     /// Time after which a request is resent to voters that have not replied; default 200 ms.
     pub resend_interval: Duration,
@@ -37,6 +38,18 @@ pub struct QuorumOptions {
     /// Whether a primary that cannot work gives way, and mirrors take over in the order of their
     /// progress, as the nodes of a group do. It needs `takeover`; default `false`.
     pub is_group: bool,
+}
+
+impl QuorumOptions {
+    outrigger_wal::setters! {
+        with_resend_interval(resend_interval: Duration);
+        with_quorum_timeout(quorum_timeout: Duration);
+        with_watch_interval(watch_interval: Duration);
+        with_back_off(back_off: Duration);
+        with_max_attempts(max_attempts: u32);
+        with_takeover(takeover: Option<Duration>);
+        with_group(is_group: bool);
+    }
 }
 
 impl Default for QuorumOptions {

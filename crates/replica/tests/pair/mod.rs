@@ -75,8 +75,7 @@ pub(crate) struct Pair {
 
 fn side(at: usize) -> Side {
     let mut disk = MemoryDisk::new();
-    create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES })
-        .unwrap();
+    create(&mut disk, &CreateOptions::new(LOG, SHARD, SEGMENT_BYTES)).unwrap();
 
     let identity = Identity {
         cluster: CLUSTER,
@@ -89,14 +88,12 @@ fn side(at: usize) -> Side {
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).unwrap();
     let control = ControlFile::open(&mut disk.blocking()).unwrap();
-    let options = RecoverOptions {
-        log: Some(LOG),
-        shard: Some(SHARD),
-        segment_bytes: Some(SEGMENT_BYTES),
-        instance: instance(at),
-        evidence: control.1.durability_evidence(),
-        ..RecoverOptions::default()
-    };
+    let options = RecoverOptions::default()
+        .with_log(Some(LOG))
+        .with_shard(Some(SHARD))
+        .with_segment_bytes(Some(SEGMENT_BYTES))
+        .with_instance(instance(at))
+        .with_evidence(control.1.durability_evidence());
 
     let recovered = recover(&mut disk, &options).unwrap().unwrap();
     let seed = at as u64 + 3;

@@ -76,7 +76,7 @@ impl Primary {
     pub fn new(epoch: u64) -> Self {
         let mut disk = MemoryDisk::new();
         let Identity { log, shard, segment_bytes, .. } = identity(PRIMARY);
-        create(&mut disk, &CreateOptions { log, shard, segment_bytes }).unwrap();
+        create(&mut disk, &CreateOptions::new(log, shard, segment_bytes)).unwrap();
         Self::open(disk, Arc::new(PairStore::default()), epoch)
     }
 

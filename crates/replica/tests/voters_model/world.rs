@@ -472,7 +472,7 @@ impl World {
         let seed = self.draw() << 72;
         let takeover = self.takes_over.then_some(Duration::ZERO);
         let options =
-            QuorumOptions { back_off: Duration::ZERO, takeover, ..QuorumOptions::default() };
+            QuorumOptions::default().with_back_off(Duration::ZERO).with_takeover(takeover);
         let quorum_client =
             QuorumClient::new(CLUSTER, NODES[index], &list(), options, rules, seed, NOW);
         self.nodes[index].client = Some(Arc::new(quorum_client));

@@ -60,7 +60,7 @@ impl World {
     pub(crate) fn started_with_tail(tail_bytes: u64) -> Self {
         let mut disk = MemoryDisk::new();
         let segment_bytes = 1 << 20;
-        create(&mut disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes }).unwrap();
+        create(&mut disk, &CreateOptions::new(LOG, SHARD, segment_bytes)).unwrap();
 
         let identity =
             Identity { cluster: CLUSTER, shard: SHARD, instance: ME, log: LOG, segment_bytes };

@@ -56,15 +56,16 @@ impl ActivateStandby {
         let agents = self.agents().await;
         let Some(lost) = self.lost else { return self.activate(agents).await };
 
-        let options = ForcedRecoveryOptions {
-            agents,
-            lost: lost.into_iter().filter(|host| !host.is_empty()).collect(),
-            excluded: self.exclude.into_iter().map(Dbid).collect(),
-            host: self.host,
-            data_dir: self.data_dir,
-            accepts_data_loss: self.accept_data_loss,
-            may_begin_empty: self.begin_empty.iter().map(|&shard| ShardId(shard.into())).collect(),
-        };
+        let options = ForcedRecoveryOptions::default()
+            .with_agents(agents)
+            .with_lost(lost.into_iter().filter(|host| !host.is_empty()).collect())
+            .with_excluded(self.exclude.into_iter().map(Dbid).collect())
+            .with_host(self.host)
+            .with_data_dir(self.data_dir)
+            .with_accepts_data_loss(self.accept_data_loss)
+            .with_may_begin_empty(
+                self.begin_empty.iter().map(|&shard| ShardId(shard.into())).collect(),
+            );
         super::forced_recovery::run(&self.client, self.confirm, options).await
     }
 

@@ -187,13 +187,12 @@ impl Kv {
             _ => self.admin.cluster.certificates.clone(),
         };
 
-        let coordinators = self.admin.address.coordinator.split(',').map(str::to_owned).collect();
-        let client = Client::new(ClientOptions {
-            coordinators,
-            route,
-            request_timeout: time_limit,
-            tls: certificates.tls().cloned(),
-        })?;
+        let coordinators = self.admin.address.coordinator.split(',');
+        let options = ClientOptions::new(coordinators)
+            .with_route(route)
+            .with_request_timeout(time_limit)
+            .with_tls(certificates.tls().cloned());
+        let client = Client::new(options)?;
 
         let runtime = build_runtime()?;
         let change = match &self.verb {

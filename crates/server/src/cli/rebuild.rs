@@ -80,21 +80,18 @@ impl Rebuild {
 
         let json = false;
         self.confirm.dry_run.stop_for(NO_CLUSTER, &format!("rebuild {}", dir.display()), json)?;
-        let options = RebuildOptions {
-            from: self.from,
-            bytes_per_second: self.max_rate,
-            identity: Some(config.identity),
-            repair: self.repair,
-            keep_old: self.keep_old,
-            keep_until_in_sync: is_child_of_agent(),
-            source_timeout: self.patience.response(),
-            on_progress: Arc::new(match self.progress {
+        let options = RebuildOptions::new(self.from, outrigger_kv::store_opener(&config))
+            .with_bytes_per_second(self.max_rate)
+            .with_identity(Some(config.identity))
+            .with_repair(self.repair)
+            .with_keep_old(self.keep_old)
+            .with_keep_until_in_sync(is_child_of_agent())
+            .with_source_timeout(self.patience.response())
+            .with_on_progress(Arc::new(match self.progress {
                 ProgressArg::None => |_: &RebuildProgress<'_>| (),
                 ProgressArg::Text => print_text,
                 ProgressArg::Json => print_progress_json,
-            }),
-            open_store: outrigger_kv::store_opener(&config),
-        };
+            }));
 
         super::process::verdict(
             run_rebuild(&config, &options)?,

@@ -47,6 +47,6 @@ fn part_dir<'a>(dir: &'a Path, part: fn(&'a Path) -> DataPart<'a>) -> PathBuf {
 
 /// Opens the directory of a log for reading. Missing directories are not created.
 fn open(directory: &Path) -> Result<PlainDisk, Error> {
-    let options = PlainOptions { threads: 1, ..PlainOptions::new(directory) };
+    let options = PlainOptions::new(directory).with_threads(1);
     PlainDisk::open(options).map_err(|fault| Error::log(directory, fault.into()))
 }

@@ -71,11 +71,9 @@ impl ClusterSim {
         let list = VoterList::new(voters.clone());
         let takeover_millis = self.control.plan.takeover_millis;
         let watch_millis = if takeover_millis.is_some() { 100 } else { 1_000 };
-        let options = QuorumOptions {
-            takeover: takeover_millis.map(|millis| Duration::from_millis(millis.into())),
-            watch_interval: Duration::from_millis(watch_millis),
-            ..QuorumOptions::default()
-        };
+        let options = QuorumOptions::default()
+            .with_takeover(takeover_millis.map(|millis| Duration::from_millis(millis.into())))
+            .with_watch_interval(Duration::from_millis(watch_millis));
 
         let identity = CoordinatorIdentity { cluster, instance, log, segment_bytes };
         let coordinator =

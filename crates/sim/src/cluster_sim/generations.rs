@@ -197,13 +197,11 @@ impl ClusterSim {
             excluded.extend(self.shards[DATA_SHARDS.start].nodes.clone().map(dbid));
         }
 
-        let options = ForcedRecoveryOptions {
-            excluded,
-            agents,
-            lost: lost.iter().copied().map(host_name).collect(),
-            host: Some(host_name(host)),
-            ..ForcedRecoveryOptions::default()
-        };
+        let options = ForcedRecoveryOptions::default()
+            .with_excluded(excluded)
+            .with_agents(agents)
+            .with_lost(lost.iter().copied().map(host_name).collect())
+            .with_host(Some(host_name(host)));
         self.trace(|| format!("the operator forces a recovery on h{host}, without {lost:?}"));
 
         let (recovery, action) = self.new_forced_recovery(options.clone());

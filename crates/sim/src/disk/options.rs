@@ -6,6 +6,7 @@ use outrigger_wal::disk::DiskOp;
 
 /// Options of a [`super::SimDisk`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct SimDiskOptions {
     /// The seed of all random decisions.
     pub seed: u64,
@@ -45,6 +46,15 @@ impl SimDiskOptions {
     #[must_use]
     pub fn immediate(seed: u64) -> Self {
         Self { immediate: true, ..Self::new(seed) }
+    }
+
+    outrigger_wal::setters! {
+        with_latency(latency: Latency);
+        with_faults(faults: FaultRates);
+        with_capacity_bytes(capacity_bytes: Option<u64>);
+        with_immediate(immediate: bool);
+        with_writeback_per_mille(writeback_per_mille: u32);
+        with_ordered_names(ordered_names: bool);
     }
 }
 

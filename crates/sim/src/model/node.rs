@@ -159,11 +159,11 @@ impl Node {
         hash: Option<RunningHash>,
     ) -> Result<Result<RecoveredLog, Error>, ModelError> {
         let Some(core) = &self.core else { return Ok(Err(Error::Closed)) };
-        let options = RecoverOptions {
-            truncate_at: Some(truncate_at),
-            truncate_hash: hash,
-            ..core.control().recover_options(core.checkpointed())
-        };
+        let options = core
+            .control()
+            .recover_options(core.checkpointed())
+            .with_truncate_at(Some(truncate_at))
+            .with_truncate_hash(hash);
 
         let mut disk = self.disk(Some(&options))?;
         let recovered = recover(&mut disk, &options);
@@ -179,7 +179,7 @@ impl Node {
     /// Creates a disk with all durable data for the production recovery.
     fn disk(&self, truncating: Option<&RecoverOptions>) -> Result<MemoryDisk, ModelError> {
         let mut disk = MemoryDisk::new();
-        let options = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT_BYTES };
+        let options = CreateOptions::new(LOG, SHARD, SEGMENT_BYTES);
         create(&mut disk, &options).map_err(|error| error.to_string())?;
 
         let mut blocking = disk.blocking();

@@ -8,8 +8,8 @@ use outrigger_replica::{
 };
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
-    RunningHash, ShardId, create, recover,
+    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoveredLog, RunningHash,
+    ShardId, create, recover,
 };
 
 use super::clients::PendingWrite;
@@ -178,7 +178,7 @@ impl Node {
         let disk = &mut self.disk;
         disk.set_immediate(true);
         let Identity { shard, log, segment_bytes, .. } = self.identity;
-        create(disk, &CreateOptions { log, shard, segment_bytes })
+        create(disk, &CreateOptions::new(log, shard, segment_bytes))
             .map_err(|error| error.to_string())?;
 
         control.create(&mut disk.blocking()).map_err(|error| error.to_string())?;
@@ -283,11 +283,11 @@ impl Node {
     /// Truncates the log of the running process and opens it again.
     pub(super) fn truncate_log(&mut self, at: Lsn, hash: Option<RunningHash>) -> Option<Truncated> {
         let core = &self.process.as_ref()?.core;
-        let options = RecoverOptions {
-            truncate_at: Some(at),
-            truncate_hash: hash,
-            ..core.control().recover_options(core.checkpointed())
-        };
+        let options = core
+            .control()
+            .recover_options(core.checkpointed())
+            .with_truncate_at(Some(at))
+            .with_truncate_hash(hash);
 
         self.disk.set_immediate(true);
         let mut exclusive = ExclusiveDisk { disk: &mut self.disk, other_completions: Vec::new() };

@@ -176,12 +176,11 @@ impl Cluster {
             Route::Direct { .. } => Vec::new(),
             _ => self.coordinators.clone(),
         };
-        Ok(Client::new(ClientOptions {
-            coordinators,
-            route,
-            request_timeout,
-            tls: self.rpc.tls().cloned(),
-        })?)
+        let options = ClientOptions::new(coordinators)
+            .with_route(route)
+            .with_request_timeout(request_timeout)
+            .with_tls(self.rpc.tls().cloned());
+        Ok(Client::new(options)?)
     }
 
     /// Reads all rows from the primaries.

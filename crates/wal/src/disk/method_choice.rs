@@ -20,6 +20,7 @@ const SCRATCH_FILE: FileId = FileId::Prepared(u32::MAX - 32);
 
 /// Settings that override the default method for durable writes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
 pub struct MethodConstraints {
     /// Backend that submits the writes. Default: `OUTRIGGER_WAL_BACKEND`, or else an io_uring if
     /// writes are direct.
@@ -54,6 +55,12 @@ impl MethodConstraints {
             return Err(UnknownBackend { name: name.to_owned(), choices });
         }
         Ok(self)
+    }
+
+    crate::setters! {
+        with_backend(backend: Option<Backend>);
+        with_direct(direct: Option<bool>);
+        with_in_flight(in_flight: Option<usize>);
     }
 }
 

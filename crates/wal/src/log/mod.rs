@@ -74,6 +74,21 @@ pub struct LogOptions {
     pub spare_segments: usize,
 }
 
+impl LogOptions {
+    crate::setters! {
+        with_max_writes_in_flight(max_writes_in_flight: usize);
+        with_max_write_bytes(max_write_bytes: u64);
+        with_target_block_bytes(target_block_bytes: u32);
+        with_max_pending_bytes(max_pending_bytes: u64);
+        with_tail_bytes(tail_bytes: u64);
+        with_compress(compress: Compress);
+        with_compress_level(compress_level: i32);
+        with_idle_time(idle_time: Duration);
+        with_standalone(standalone: bool);
+        with_spare_segments(spare_segments: usize);
+    }
+}
+
 impl Default for LogOptions {
     fn default() -> Self {
         Self {

@@ -45,6 +45,7 @@ use verdict::{ChainScan, Verdict};
 
 /// Information about the log that the caller has, usually from its control file.
 #[derive(Clone, Default, Debug)]
+#[non_exhaustive]
 pub struct RecoverOptions {
     /// Expected log.
     pub log: Option<LogId>,
@@ -76,6 +77,22 @@ pub struct RecoverOptions {
     pub progress: Option<Arc<AtomicU64>>,
     /// Treatment of corrupt blocks. It can differ only in a test-only build.
     pub corruption_policy: CorruptionPolicy,
+}
+
+impl RecoverOptions {
+    crate::setters! {
+        with_log(log: Option<LogId>);
+        with_shard(shard: Option<ShardId>);
+        with_segment_bytes(segment_bytes: Option<u64>);
+        with_instance(instance: InstanceId);
+        with_standalone(is_standalone: bool);
+        with_evidence(evidence: DurabilityEvidence);
+        with_truncate_at(truncate_at: Option<Lsn>);
+        with_truncate_hash(truncate_hash: Option<RunningHash>);
+        with_retain_from(retain_from: Lsn);
+        with_progress(progress: Option<Arc<AtomicU64>>);
+        with_corruption_policy(corruption_policy: CorruptionPolicy);
+    }
 }
 
 /// A range of the log whose bytes were saved to a separate file.

@@ -20,9 +20,16 @@ pub use blocks::{Blocks, scan_blocks};
 
 /// Options of [`verify()`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct VerifyOptions {
     /// Maximum number of findings to list. Default 1000.
     pub max_findings: usize,
+}
+
+impl VerifyOptions {
+    crate::setters! {
+        with_max_findings(max_findings: usize);
+    }
 }
 
 impl Default for VerifyOptions {

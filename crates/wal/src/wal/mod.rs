@@ -56,7 +56,7 @@ pub use reader::Reader;
 /// # use outrigger_wal::{Wal, WalOptions};
 /// # let dir = tempfile::tempdir()?;
 /// # let dir = dir.path();
-/// let options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+/// let options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
 /// let wal = Wal::open(dir, &options)?;
 /// let hello = wal.append(b"hello")?;
 /// let world = wal.append(b"world")?;

@@ -7,6 +7,7 @@ use crate::lsn::ShardId;
 
 /// Options of [`Wal::open`](crate::Wal::open).
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct WalOptions {
     /// Whether to create a log if there is none. Default `false`: an empty directory is an error,
     /// because a lost disk must not become an empty log.
@@ -30,6 +31,18 @@ pub struct WalOptions {
     pub disk: MethodConstraints,
     /// Options of the running log. `max_writes_in_flight` is set from the write method.
     pub log: LogOptions,
+}
+
+impl WalOptions {
+    crate::setters! {
+        with_create(create: bool);
+        with_segment_bytes(segment_bytes: u64);
+        with_shard(shard: ShardId);
+        with_threads(threads: usize);
+        with_scrub_bytes_per_second(scrub_bytes_per_second: u64);
+        with_disk(disk: MethodConstraints);
+        with_log(log: LogOptions);
+    }
 }
 
 impl Default for WalOptions {

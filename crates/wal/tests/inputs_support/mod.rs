@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 /// Small segments, and no watermark between two steps of a test.
 pub(crate) fn options() -> WalOptions {
-    let mut options = WalOptions { create: true, segment_bytes: 1 << 20, ..WalOptions::default() };
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
     options.log.idle_time = Duration::MAX;
     options
 }

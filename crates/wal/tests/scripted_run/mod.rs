@@ -88,14 +88,12 @@ impl ExpectedLog {
 }
 
 fn recover_options(truncate_at: Option<Lsn>) -> RecoverOptions {
-    RecoverOptions {
-        log: Some(LOG),
-        shard: Some(SHARD),
-        segment_bytes: Some(SEGMENT),
-        instance: HERE,
-        truncate_at,
-        ..RecoverOptions::default()
-    }
+    RecoverOptions::default()
+        .with_log(Some(LOG))
+        .with_shard(Some(SHARD))
+        .with_segment_bytes(Some(SEGMENT))
+        .with_instance(HERE)
+        .with_truncate_at(truncate_at)
 }
 
 /// Hook between the log and its disk.
@@ -364,7 +362,7 @@ impl<'a, B: DiskHook + Send> Session<'a, B> {
 /// # Errors
 /// The first error of the log. The log may then be opened again.
 pub(crate) fn run<B: DiskHook + Send>(disk: &mut WatchedDisk<B>) -> Result<(), Error> {
-    create(disk, &CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT })?;
+    create(disk, &CreateOptions::new(LOG, SHARD, SEGMENT))?;
     disk.expected.is_made = true;
 
     Session::open(disk, None, 0)?.run(|session| {

@@ -15,8 +15,8 @@ use outrigger_wal::format::{
     HEADER_BYTES, Kind, OpenMark, RecordFlag, Seal, SegmentHead,
 };
 use outrigger_wal::{
-    CorruptionPolicy, DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, LogId, Lsn,
-    RecoverOptions, RecoveredLog, RunningHash, ShardId, recover,
+    DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, LogId, Lsn, RecoverOptions,
+    RecoveredLog, RunningHash, ShardId, recover,
 };
 
 pub(crate) const LOG: LogId = LogId(0x5EED);
@@ -260,19 +260,16 @@ pub(crate) fn snapshot(disk: &mut dyn Disk) -> BTreeMap<FileId, Bytes> {
 }
 
 pub(crate) fn options(instance: InstanceId, evidence: DurabilityEvidence) -> RecoverOptions {
-    RecoverOptions {
-        log: Some(LOG),
-        shard: Some(SHARD),
-        segment_bytes: Some(SEGMENT),
-        instance,
-        is_standalone: false,
-        evidence,
-        truncate_at: None,
-        truncate_hash: None,
-        retain_from: Lsn::ZERO,
-        progress: None,
-        corruption_policy: CorruptionPolicy::default(),
-    }
+    RecoverOptions::default()
+        .with_log(Some(LOG))
+        .with_shard(Some(SHARD))
+        .with_segment_bytes(Some(SEGMENT))
+        .with_instance(instance)
+        .with_standalone(false)
+        .with_evidence(evidence)
+        .with_truncate_at(None)
+        .with_truncate_hash(None)
+        .with_retain_from(Lsn::ZERO)
 }
 
 pub(crate) fn durable_mark(epoch: u64, lsn: Lsn) -> Option<DurableMark> {

@@ -76,14 +76,12 @@ pub(crate) fn options(rng: &mut Rng) -> LogOptions {
 }
 
 pub(crate) fn recover_options(promised: Option<DurableMark>) -> RecoverOptions {
-    RecoverOptions {
-        log: Some(LOG),
-        shard: Some(SHARD),
-        segment_bytes: Some(SEGMENT),
-        instance: HERE,
-        evidence: DurabilityEvidence { durable: promised, ..DurabilityEvidence::default() },
-        ..RecoverOptions::default()
-    }
+    RecoverOptions::default()
+        .with_log(Some(LOG))
+        .with_shard(Some(SHARD))
+        .with_segment_bytes(Some(SEGMENT))
+        .with_instance(HERE)
+        .with_evidence(DurabilityEvidence { durable: promised, ..DurabilityEvidence::default() })
 }
 
 impl Story {
@@ -94,7 +92,7 @@ impl Story {
 
         let disk = SimDisk::new(disk_options);
         let mut handle = disk.reopen();
-        let made = CreateOptions { log: LOG, shard: SHARD, segment_bytes: SEGMENT };
+        let made = CreateOptions::new(LOG, SHARD, SEGMENT);
         create(&mut handle, &made).unwrap();
 
         let recovered = recover(&mut handle, &recover_options(None)).unwrap().unwrap();

@@ -115,12 +115,10 @@ impl AgentListener {
             pending,
         });
 
-        let settings = TransportConfig {
-            send_window_bytes: SEND_WINDOW_BYTES,
-            max_clients: MAX_CONNECTIONS,
-            tls: certificates.tls().cloned(),
-            ..TransportConfig::default()
-        };
+        let settings = TransportConfig::default()
+            .with_send_window_bytes(SEND_WINDOW_BYTES)
+            .with_max_clients(MAX_CONNECTIONS)
+            .with_tls(certificates.tls().cloned());
 
         let ports = ReservedPorts::reserve(addresses)?;
         let handler = Arc::clone(&shared);

@@ -47,17 +47,8 @@ pub(super) async fn fetch(
     from: Vec<String>,
 ) -> Result<(), Error> {
     let _lock = DirLock::acquire(&config.data_dir)?;
-    let options = RebuildOptions {
-        from,
-        bytes_per_second: None,
-        repair: false,
-        identity: None,
-        keep_old: false,
-        keep_until_in_sync: false,
-        source_timeout: SOURCE_TIMEOUT,
-        on_progress: Arc::new(|_| ()),
-        open_store: Arc::new(open_store),
-    };
+    let options =
+        RebuildOptions::new(from, Arc::new(open_store)).with_source_timeout(SOURCE_TIMEOUT);
     outrigger_node::rebuild(&config.data_dir, tls, &options).await?;
     tracing::info!("fetched the catalog from the coordinator; the standby must start again");
     Ok(())

@@ -263,11 +263,8 @@ fn quorum_options(takeover: Option<Duration>) -> QuorumOptions {
     let options = QuorumOptions::default();
     let Some(takeover) = takeover else { return options };
 
-    QuorumOptions {
-        watch_interval: (takeover / 5).clamp(Duration::from_millis(20), options.watch_interval),
-        takeover: Some(takeover),
-        ..options
-    }
+    let watch_interval = (takeover / 5).clamp(Duration::from_millis(20), options.watch_interval);
+    options.with_watch_interval(watch_interval).with_takeover(Some(takeover))
 }
 
 struct OpenCoordinator {

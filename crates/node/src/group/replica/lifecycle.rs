@@ -351,11 +351,8 @@ impl<S: ReplicatedState> Shared<S> {
             return Ok(());
         }
 
-        let settings = TransportConfig {
-            tcp: local.config.tcp,
-            tls: local.tls().cloned(),
-            ..TransportConfig::default()
-        };
+        let settings =
+            TransportConfig::default().with_tcp(local.config.tcp).with_tls(local.tls().cloned());
         let group = local.group().unwrap_or_default();
         let identity = directory::identity(&local.config, group, local.instance);
         let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());

@@ -123,10 +123,9 @@ impl ConnectedPeer {
     }
 }
 
-const fn path_options(options: &CoreOptions) -> PathOptions {
-    PathOptions {
-        quiet: options.keepalive_interval,
-        probe_timeout: options.path_timeout,
-        retry_delay: options.path_timeout,
-    }
+fn path_options(options: &CoreOptions) -> PathOptions {
+    PathOptions::default()
+        .with_quiet(options.keepalive_interval)
+        .with_probe_timeout(options.path_timeout)
+        .with_retry_delay(options.path_timeout)
 }

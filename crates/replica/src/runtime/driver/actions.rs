@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use outrigger_wal::disk::{Disk, DiskError, DiskOp};
 use outrigger_wal::format::Block;
-use outrigger_wal::{Error, Lsn, RecoverOptions, RunningHash, ShardId, Watermark, recover};
+use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark, recover};
 
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Fitness, Input, Role};
@@ -79,11 +79,12 @@ impl Shared {
     fn truncate_log(self: &Arc<Self>, state: &mut DriverState, at: Lsn, hash: Option<RunningHash>) {
         state.is_truncating = true;
         self.applier.on_truncation(at);
-        let options = RecoverOptions {
-            truncate_at: Some(at),
-            truncate_hash: hash,
-            ..state.core.control().recover_options(state.core.checkpointed())
-        };
+        let options = state
+            .core
+            .control()
+            .recover_options(state.core.checkpointed())
+            .with_truncate_at(Some(at))
+            .with_truncate_hash(hash);
 
         let shared = Arc::clone(self);
         let mut disk = state.disk.clone();

@@ -43,6 +43,7 @@ use ring::Ring;
 
 /// Options for opening a [`PlainDisk`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct PlainOptions {
     /// Directory of the log; `saved/` lies below it.
     pub log_dir: PathBuf,
@@ -69,6 +70,13 @@ impl PlainOptions {
             create: false,
             method: WriteMethod::BUFFERED,
         }
+    }
+
+    crate::setters! {
+        with_instance_dir(instance_dir: Option<PathBuf>);
+        with_threads(threads: usize);
+        with_create(create: bool);
+        with_method(method: WriteMethod);
     }
 }
 

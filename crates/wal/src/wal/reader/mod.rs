@@ -99,7 +99,7 @@ impl Reader {
     /// ```
     /// # use outrigger_wal::{Wal, WalOptions};
     /// # let dir = tempfile::tempdir()?;
-    /// # let wal = Wal::open(dir.path(), &WalOptions { create: true, ..WalOptions::default() })?;
+    /// # let wal = Wal::open(dir.path(), &WalOptions::default().with_create(true))?;
     /// for word in ["one", "two", "three"] {
     ///     wal.append_durable(word.as_bytes())?;
     /// }
