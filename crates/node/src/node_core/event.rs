@@ -49,7 +49,7 @@ pub enum Input {
     /// The answer to [`ReplicaOrder::ConfirmPrimary`].
     PrimaryConfirmed {
         id: RequestId,
-        result: Result<(), String>,
+        result: Result<(), Error>,
     },
     /// What [`FileJob::StandDown`] has found. The end of that job follows.
     LogRead(Result<ReplicaReport, Error>),

@@ -28,6 +28,7 @@ use super::NodeCore;
 use super::bootstrap::first_voter;
 use super::description::{Description, SHARD, Survey, find_instance, target};
 use super::event::{Request, RequestId, Response};
+use super::generations::FenceRefusal;
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -114,6 +115,25 @@ enum Part {
     Excluded,
 }
 
+/// Why an attempt fails.
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error("this node is empty, or named as lost; ask a survivor")]
+    NotASurvivor,
+    #[error("this node is of an earlier generation; ask a survivor")]
+    EarlierGeneration,
+    #[error("two nodes run with copies of one directory; stop one of them")]
+    ClonedDirectory,
+    #[error("no survivor holds the data")]
+    NoData,
+    #[error("{address} refuses the fence: {reason}")]
+    PeerRefuses { address: String, reason: String },
+    #[error("{address}: {reason}")]
+    OwnFence { address: String, reason: FenceRefusal },
+    #[error(transparent)]
+    Plan(#[from] ForcedRecoveryError),
+}
+
 impl NodeCore {
     /// Begins a forced recovery, or lets a repeated request share the outcome of the first one.
     pub(super) fn begin_forced_recovery(&mut self, id: RequestId, request: ForceRequest) {
@@ -152,7 +172,7 @@ impl NodeCore {
             }
             Ok(Next::Retry(reason)) => Some(attempt.stage.failure(reason)),
             Ok(Next::Finish(generation)) => Some(Response::Forced(generation)),
-            Err(reason) => Some(attempt.stage.failure(reason)),
+            Err(error) => Some(attempt.stage.failure(error.to_string())),
         };
 
         self.forced_recovery = Some(attempt);
@@ -211,7 +231,7 @@ impl NodeCore {
         &mut self,
         attempt: &mut RecoveryAttempt,
         answers: Answers,
-    ) -> Result<Next, String> {
+    ) -> Result<Next, AttemptError> {
         match &attempt.stage {
             Stage::Surveying => self.on_survey_answers(attempt, answers),
             Stage::Fencing(_) => self.on_fence_answers(attempt, answers),
@@ -238,7 +258,7 @@ impl NodeCore {
         &self,
         attempt: &mut RecoveryAttempt,
         answers: Answers,
-    ) -> Result<Next, String> {
+    ) -> Result<Next, AttemptError> {
         let mut nodes = self.with_own_description(answers.into_survey());
         if let Some(node) = nodes.values().find(|node| node.replica.is_none()) {
             return Ok(Next::Retry(format!("{} is busy with a forced recovery", node.address)));
@@ -257,14 +277,17 @@ impl NodeCore {
         &mut self,
         attempt: &mut RecoveryAttempt,
         answers: Answers,
-    ) -> Result<Next, String> {
+    ) -> Result<Next, AttemptError> {
         let Stage::Fencing(plan) = &mut attempt.stage else { return Ok(Next::Ask) };
 
         if let Some((address, reason)) = answers.refusal() {
-            return Err(format!("{address} refuses the fence: {reason}"));
+            return Err(AttemptError::PeerRefuses {
+                address: address.to_owned(),
+                reason: reason.to_owned(),
+            });
         }
         if let Err(reason) = self.fence(plan.recovery.fence().clone()) {
-            return Err(format!("{}: {reason}", self.options.address));
+            return Err(AttemptError::OwnFence { address: self.options.address.clone(), reason });
         }
 
         // A silent survivor may hold the best log, so no choice is made without it.
@@ -305,17 +328,17 @@ impl NodeCore {
         &self,
         request: &ForceRequest,
         mut nodes: Survey,
-    ) -> Result<Plan, String> {
+    ) -> Result<Plan, AttemptError> {
         let lost = &request.lost;
         if self.group().is_none() || lost.contains(&self.options.address) {
-            return Err("this node is empty, or named as lost; ask a survivor".to_owned());
+            return Err(AttemptError::NotASurvivor);
         }
 
         // Replicas are identified by their instance ids, so the logs of two copies would be
         // confused.
         let instances: BTreeSet<_> = nodes.values().map(|node| node.instance).collect();
         if instances.len() < nodes.len() {
-            return Err("two nodes run with copies of one directory; stop one of them".to_owned());
+            return Err(AttemptError::ClonedDirectory);
         }
 
         // The recovery continues the latest generation that a remaining node is in.
@@ -345,13 +368,12 @@ impl NodeCore {
             request.unix_seconds,
             nonce,
             self.options.rules,
-        )
-        .map_err(|error| error.to_string())?;
+        )?;
 
         // This node creates the first vote of the new generation, so it has to be a survivor.
         nodes.retain(|address, _| recovery.survivors().contains(address));
         if !nodes.contains_key(&self.options.address) {
-            return Err("this node is of an earlier generation; ask a survivor".to_owned());
+            return Err(AttemptError::EarlierGeneration);
         }
         Ok(Plan { recovery, survivors: nodes, value, survey })
     }
@@ -362,14 +384,14 @@ impl NodeCore {
         request: &ForceRequest,
         plan: &mut Plan,
         fenced: &Survey,
-    ) -> Result<Option<Choice>, String> {
+    ) -> Result<Option<Choice>, AttemptError> {
         for node in fenced.values() {
             plan.survey.hosts.insert(node.address.clone(), Ok(host_report(node)));
         }
 
         match plan.recovery.choose(&plan.survey) {
             Ok(Progress::Chosen(mut choices)) => {
-                let choice = choices.remove(&SHARD).ok_or("no survivor holds the data")?;
+                let choice = choices.remove(&SHARD).ok_or(AttemptError::NoData)?;
                 Ok(Some(choice))
             }
             Ok(Progress::FenceAgain) => Ok(None),
@@ -379,7 +401,7 @@ impl NodeCore {
                 *plan = self.plan_forced_recovery(request, fenced.clone())?;
                 Ok(None)
             }
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 

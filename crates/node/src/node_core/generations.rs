@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::generation::{Fence, Meeting, ReplicaReport, Standing};
+use outrigger_replica::generation::{Fence, FenceError, Meeting, ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_wal::ClusterId;
 
@@ -53,34 +53,44 @@ pub fn standing_at_start(
     }
 }
 
+/// Why a node refuses the fence of a forced recovery.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FenceRefusal {
+    #[error("it is empty, has failed, or is entering another generation")]
+    Unavailable,
+    #[error(transparent)]
+    Conflict(#[from] FenceError),
+    #[error(
+        "its log cannot be read: {}; repeat the request, or turn that node off and name it as lost",
+        .0.cause()
+    )]
+    UnreadableLog(Error),
+}
+
 impl NodeCore {
     /// Records a fence. The description of the node has its log once that has been read.
     ///
     /// A forced recovery may go on without a log only if that is corrupt, so any other error
     /// refuses it.
-    pub(super) fn fence(&mut self, fence: Fence) -> Result<(), String> {
+    pub(super) fn fence(&mut self, fence: Fence) -> Result<(), FenceRefusal> {
         if self.group().is_none() || !self.may_stand_down() {
-            return Err("it is empty, has failed, or is entering another generation".to_owned());
+            return Err(FenceRefusal::Unavailable);
         }
 
         let mut standing = self.standing.clone();
-        standing.fence(fence, self.options.rules).map_err(|error| error.to_string())?;
+        standing.fence(fence, self.options.rules)?;
 
         // Fences are repeated, and a repetition must not restart the reading of the log.
         if standing != self.standing {
             self.stand_down(standing);
         }
 
-        match &self.phase {
-            Phase::BetweenGenerations(Interim::Waiting(Err(error))) if !error.is_corruption() => {
-                Err(format!(
-                    "its log cannot be read: {}; repeat the request, or turn that node off and \
-                     name it as lost",
-                    error.cause()
-                ))
-            }
-            _ => Ok(()),
+        if let Phase::BetweenGenerations(Interim::Waiting(Err(error))) = &self.phase
+            && !error.is_corruption()
+        {
+            return Err(FenceRefusal::UnreadableLog(error.clone()));
         }
+        Ok(())
     }
 
     /// Takes note of the generations that another node knows, whichever task has asked it.

@@ -341,9 +341,10 @@ impl NodeCore {
                 self.tasks.record(question, response);
             }
             Input::LogRead(report) => self.on_log_read(report),
-            Input::PrimaryConfirmed { id, result } => {
-                self.respond(id, result.map_or_else(Response::InDoubt, |()| Response::Done));
-            }
+            Input::PrimaryConfirmed { id, result } => match result {
+                Ok(()) => self.respond(id, Response::Done),
+                Err(error) => self.respond(id, Response::InDoubt(error.to_string())),
+            },
             Input::FilesDone { job, result } => self.on_files_done(&job, result),
         }
     }

@@ -38,7 +38,7 @@ impl NodeCore {
             Request::Fence(fence) => {
                 let response = match self.fence(fence) {
                     Ok(()) => Response::Description(Box::new(self.describe())),
-                    Err(reason) => Response::Refused(reason),
+                    Err(refusal) => Response::Refused(refusal.to_string()),
                 };
                 self.actions.push(Action::Respond { id, response });
             }

@@ -133,8 +133,8 @@ pub enum StoreError {
 impl StoreError {
     /// Wraps the error of a storage that the engine does not know.
     ///
-    /// Only the message is kept. It is formatted with `{:#}`, so that an error of `anyhow` or `eyre`
-    /// includes its causes.
+    /// Only the message is kept. It is formatted with `{:#}`, so that an error of `anyhow` or
+    /// `eyre` includes its causes.
     pub fn other(error: impl std::fmt::Display) -> Self {
         Self::Other { cause: format!("{error:#}") }
     }

@@ -409,7 +409,11 @@ impl GroupSim {
             // The clients try linearizable reads, so the truth can stand in for one here.
             ReplicaOrder::ConfirmPrimary { id, .. } => {
                 let is_primary = self.primary(0) == Some(node);
-                let result = if is_primary { Ok(()) } else { Err("it is deposed".to_owned()) };
+                let result = if is_primary {
+                    Ok(())
+                } else {
+                    Err(Error::new(ErrorKind::NotPrimary, "it is deposed"))
+                };
                 self.tell(node, Input::PrimaryConfirmed { id, result });
             }
         }

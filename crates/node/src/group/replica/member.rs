@@ -136,7 +136,7 @@ impl Member {
                 let inbox = self.local.inbox.clone();
                 tokio::spawn(async move {
                     let read = replica.readable(ReadLevel::Linearizable, limit).await;
-                    let result = read.map(drop).map_err(|error| error.to_string());
+                    let result = read.map(drop).map_err(Into::into);
                     inbox.send(Input::PrimaryConfirmed { id, result });
                 });
             }
