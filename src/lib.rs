@@ -40,8 +40,8 @@ pub use outrigger_node::{
     StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };
 pub use outrigger_replica::{
-    AtLimit, CommitOutcome, InvalidToken, PendingCommit, ReadLevel, ReadToken, ReplicaError,
-    SyncLevel,
+    AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,
+    ReplicaError, SyncLevel, VolumeError,
 };
 pub use outrigger_wal::{ClusterId, Compress};
 
@@ -64,9 +64,9 @@ pub mod wal {
     pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
     pub use outrigger_wal::{
         BlockIndex, Continuity, CorruptRange, DurableRange, DurableWait, Epoch, Error, Finding,
-        Gap, InstanceId, LogId, LogOptions, Lsn, LsnRange, Micros, Part, ReadOnlyWal, Reader,
-        RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId, Subscription, TornTail,
-        VerifyReport, Wal, WalOptions,
+        Gap, InstanceId, InvalidLsn, LogId, LogOptions, Lsn, LsnRange, Micros, Part, ReadOnlyWal,
+        Reader, RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId, Subscription,
+        TornTail, VerifyReport, Wal, WalOptions,
     };
 }
 

@@ -17,6 +17,9 @@ ROOT = Path(__file__).resolve().parent.parent
 GUIDE = ROOT / "docs/embedding"
 LIBRARY = ["wal", "net", "replica", "archive", "node"]
 
+# Without the pages of dependencies, their types have no links either. These share a name with ours.
+FOREIGN_TYPES = {"Receiver"}
+
 SIGNATURES = [
     r'<h4 class="code-header">(.*?)</h4>',
     r'<span id="[^"]*field\.[^"]*".*?<code>(.*?)</code>',
@@ -38,6 +41,8 @@ def own_part(html):
 @functools.cache
 def anchors(page):
     text = page.read_text()
+    if redirect := re.search(r'content="0;URL=([^"]*)"', text):
+        return anchors(page.parent / redirect[1])
     if page.suffix == ".html":
         return {unquote(anchor) for anchor in re.findall(r' id="([^"]*)"', text)}
 
@@ -63,7 +68,7 @@ def library_types():
     for crate in LIBRARY:
         for source in (ROOT / "crates" / crate / "src").rglob("*.rs"):
             names.update(re.findall(r"\bpub (?:struct|enum|trait|type) (\w+)", source.read_text()))
-    return names
+    return names - FOREIGN_TYPES
 
 
 def unnameable_types(html, unexported):
@@ -106,7 +111,7 @@ def markdown_faults(page):
     definitions = dict(re.findall(r"^\[(.+)\]: (\S+)$", text, re.M))
     yield from dead_links(page, [*inline, *definitions.values()])
 
-    for label in re.findall(r"\[([^\[\]]+)\](?![(\[])", text):
+    for label in re.findall(r"(?<!#)\[([^\[\]]+)\](?![(\[])", text):
         if label not in definitions:
             yield f"the link [{label}] has no definition"
 

@@ -29,7 +29,7 @@ const STALE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The commands of a group with their LSNs, in the order of `apply`, from [`Node::subscribe`].
 ///
-/// As a [`Stream`] it yields the results of [`recv`](Self::recv), and ends after the first error.
+/// As a `Stream` it yields the results of [`recv`](Self::recv), and ends after the first error.
 /// Like a clone of its node, a feed keeps the node open.
 pub struct ChangeFeed<S: ReplicatedState> {
     pub(super) node: Node<S>,

@@ -4,8 +4,6 @@
 use outrigger_wal::{ClusterId, Epoch};
 
 use super::{StateHandle, WriteOptions, Written};
-#[cfg(doc)]
-use crate::Node;
 use crate::state_machine::ReplicatedState;
 use crate::{Error, WriteError};
 
@@ -66,7 +64,7 @@ impl<S: ReplicatedState> StateHandle<S> {
 
 impl<S: ReplicatedState> PrimaryGuard<S> {
     /// Returns the id of the group or cluster with its generation, which is greater after each
-    /// [forced recovery](Node::force_primary).
+    /// [forced recovery](crate::Node::force_primary).
     #[must_use]
     pub const fn group(&self) -> ClusterId {
         self.group
@@ -116,6 +114,8 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     ///
     /// # Errors
     /// As [`Node::write`], or [`WriteError::EpochEnded`], even if the node is the primary again.
+    ///
+    /// [`Node::write`]: crate::Node::write
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, WriteError> {
         Ok(self.write_with(command, WriteOptions::new()).await?.reply)
     }
@@ -125,6 +125,8 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     /// # Errors
     /// As [`Node::write_with`], or [`WriteError::EpochEnded`]. A named write that is waiting for its
     /// commit when the epoch ends is in doubt, because it cannot be repeated in the next one.
+    ///
+    /// [`Node::write_with`]: crate::Node::write_with
     pub async fn write_with(
         &self,
         command: S::Command,

@@ -38,6 +38,7 @@ macro_rules! settings {
             }
         }
 
+        #[doc(hidden)]
         impl $crate::settings::Settings for $name {
             fn table() -> Vec<$crate::settings::Setting> {
                 vec![$(

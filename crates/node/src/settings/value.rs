@@ -85,6 +85,7 @@ pub fn millis(duration: Duration) -> u64 {
 #[macro_export]
 macro_rules! setting_words {
     ($kind:ty { $($variant:ident = ($word:literal, $number:literal)),* $(,)? }) => {
+        #[doc(hidden)]
         impl $crate::settings::SettingValue for $kind {
             const UNIT: &'static str = concat!("one of", $(" `", $word, "`"),*);
 
