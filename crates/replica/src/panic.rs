@@ -23,7 +23,7 @@ pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, Panic> {
     })
 }
 
-/// A panic that [`catch_panic`] has caught. It is displayed as its message.
+/// A panic that was caught in your code. It is displayed as its message.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Panic {

@@ -186,7 +186,7 @@ pub enum RunError {
     /// A batch of the run is already applied in part.
     #[error("it contains a batch that is already applied in part")]
     PartlyAppliedBatch,
-    /// An LSN exceeds [`MAX_LSN`](super::run::MAX_LSN).
+    /// An LSN exceeds 2^62, the largest that a store supports.
     #[error(
         "it contains an LSN that is larger than a store supports (at most {})",
         super::run::MAX_LSN

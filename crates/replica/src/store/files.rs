@@ -106,7 +106,7 @@ impl Snapshot {
 
     /// Creates the snapshot that consists of the files `names` below `dir`, with `/` between
     /// directories. They must exist unchanged until `guard` is dropped, which may then delete them.
-    /// Names must satisfy [`is_safe_name`].
+    /// Names must be relative paths inside the directory, made of ASCII letters, digits and `._-/`.
     #[must_use]
     pub fn in_directory(
         at: Lsn,

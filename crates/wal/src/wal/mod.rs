@@ -111,7 +111,7 @@ impl Wal {
     /// # Errors
     /// - [`Error::NoLog`]: the directory holds no log, and [`WalOptions::create`] is not set.
     /// - [`Error::Locked`]: the log is already open.
-    /// - [`Error::Corrupt`] if durable bytes are corrupt, and the other refusals of [`recover()`]:
+    /// - [`Error::Corrupt`] if durable bytes are corrupt, and the other refusals of recovery:
     ///   nothing was changed.
     /// - Disk errors.
     ///
