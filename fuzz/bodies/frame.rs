@@ -3,7 +3,7 @@
 //! Nothing may panic, and the result must not depend on how the stream is split. A decoded frame
 //! must survive its encoding. Buffers must not grow beyond the limits.
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use outrigger_net::{
     FRAME_HEAD_BYTES, FRAME_MAGIC, Frame, FrameDecoder, FrameLimits, Message, body_bytes,
     encode_frame, split_blocks,
@@ -20,17 +20,18 @@ pub(crate) fn run(data: &[u8]) {
     };
 
     let limits = if mode & 1 == 1 { FrameLimits::open(1024 * 1024) } else { FrameLimits::GREETING };
-    let wrapped;
-    let stream = if mode & 2 == 2 {
-        wrapped = with_head(rest);
-        &wrapped[..]
+    if mode & 2 == 2 {
+        check_stream(&with_head(rest), limits, *piece);
     } else {
-        rest
-    };
+        check_stream(rest, limits, *piece);
+        check_stream(&with_checksums(rest.to_vec()), limits, *piece);
+    }
+}
 
+fn check_stream(stream: &[u8], limits: FrameLimits, piece: u8) {
     let whole = decode_all(stream, limits, usize::MAX);
-    if *piece > 0 {
-        let pieces = decode_all(stream, limits, usize::from(*piece));
+    if piece > 0 {
+        let pieces = decode_all(stream, limits, usize::from(piece));
         assert_eq!(whole, pieces, "the result depends on how the stream is split");
     }
 
@@ -79,6 +80,23 @@ fn assert_survives_encoding(frame: &Frame) {
     }
 }
 
+/// Corrects the checksums of each frame, so that mutations of valid frames reach their fields.
+fn with_checksums(mut stream: Vec<u8>) -> Vec<u8> {
+    let mut rest = &mut stream[..];
+    while let Some((head, parts)) = rest.split_first_chunk_mut::<FRAME_HEAD_BYTES>() {
+        let meta_len = (&head[8..]).get_u32_le() as usize;
+        let body_len = (&head[12..]).get_u32_le() as usize;
+
+        let meta_crc = crc32fast::hash(parts.get(..meta_len).unwrap_or_default());
+        head[16..20].copy_from_slice(&meta_crc.to_le_bytes());
+        let head_crc = crc32fast::hash(&head[..28]);
+        head[28..].copy_from_slice(&head_crc.to_le_bytes());
+
+        rest = parts.get_mut(meta_len + body_len..).unwrap_or_default();
+    }
+    stream
+}
+
 /// Adds a valid header to a kind byte and a meta part. The body of a `Data` message consists of
 /// zeros.
 fn with_head(rest: &[u8]) -> Vec<u8> {
@@ -94,11 +112,7 @@ fn with_head(rest: &[u8]) -> Vec<u8> {
 
     let body = stated_body_bytes(*kind, meta);
     head[12..16].copy_from_slice(&body.to_le_bytes());
-    head[16..20].copy_from_slice(&crc32fast::hash(meta).to_le_bytes());
-
-    let crc = crc32fast::hash(&head[..28]);
-    head[28..].copy_from_slice(&crc.to_le_bytes());
-    let mut out = [&head[..], meta].concat();
+    let mut out = with_checksums([&head[..], meta].concat());
 
     // Frames with a large stated length get no body. The decoder must then wait without allocating
     // it.
@@ -114,7 +128,8 @@ fn stated_body_bytes(kind: u8, meta: &[u8]) -> u32 {
         return 0;
     }
 
-    let pairs = meta.get(68 + 20..).unwrap_or_default();
+    // The lengths follow the envelope, three LSNs and their own count.
+    let pairs = meta.get(68 + 28..).unwrap_or_default();
     pairs
         .chunks_exact(8)
         .map(|pair| u32::from_le_bytes([pair[4], pair[5], pair[6], pair[7]]))
