@@ -20,6 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("testkit", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("server", &["testkit", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("warehouse", &["outrigger", "server", "testkit", "cluster"]),
+    ("fuzz", &["sim", "postgres", "kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     ("sim", &["kv", "node", "cluster", "archive", "replica", "net", "wal"]),
     (
         "bench",

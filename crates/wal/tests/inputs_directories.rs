@@ -12,15 +12,21 @@ mod directory;
 #[path = "../../../fuzz/inputs.rs"]
 mod inputs;
 
+use outrigger_wal::format::MIN_SEGMENT_BYTES;
+
+fn run_history(input: &[u8]) {
+    directory::run(input, MIN_SEGMENT_BYTES);
+}
+
 #[test]
 fn random_log_histories_keep_every_acked_record() {
-    assert!(inputs::run_inputs("directory", 30, 300, directory::run) > 0);
+    assert!(inputs::run_inputs("directory_large", 30, 300, run_history) > 0);
 }
 
 #[test]
 #[ignore = "slow"]
 fn many_random_log_histories_keep_every_acked_record() {
-    assert!(inputs::run_inputs("directory", 200, 300, directory::run) > 0);
+    assert!(inputs::run_inputs("directory_large", 200, 300, run_history) > 0);
 }
 
 #[test]
@@ -29,7 +35,7 @@ fn histories_with_failures_in_a_row_keep_every_acked_record() {
     let count = std::env::var("OUTRIGGER_FUZZ_INPUTS").map_or(100, |count| count.parse().unwrap());
     for seed in 0..count {
         let input = history_with_failures_in_a_row(&mut fastrand::Rng::with_seed(seed));
-        assert!(std::panic::catch_unwind(|| directory::run(&input)).is_ok(), "seed {seed}");
+        assert!(std::panic::catch_unwind(|| run_history(&input)).is_ok(), "seed {seed}");
     }
 }
 

@@ -7,7 +7,7 @@ use outrigger_wal::disk::FileId;
 use outrigger_wal::{Error, PAGE_BYTES, VerifyOptions, recover, verify};
 
 use super::model::read_all;
-use super::scenario::{LogScenario, SEGMENT, retry_injected_faults};
+use super::scenario::{LogScenario, retry_injected_faults};
 
 impl LogScenario {
     /// Flips one bit: near the end of the log, or anywhere in its files.
@@ -66,8 +66,9 @@ impl LogScenario {
     /// Returns the offset in this file at which the log ends.
     fn end_in(&self, file: FileId) -> u64 {
         match file {
-            FileId::Segment(byte) => {
-                self.log_end().0.saturating_sub(byte.saturating_mul(SEGMENT)).min(SEGMENT)
+            FileId::Segment(number) => {
+                let start = number.saturating_mul(self.segment_bytes);
+                self.log_end().0.saturating_sub(start).min(self.segment_bytes)
             }
             _ => u64::MAX,
         }

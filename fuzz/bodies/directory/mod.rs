@@ -19,15 +19,16 @@ mod scenario;
 use std::time::Duration;
 
 use outrigger_sim::OpKind;
+use outrigger_wal::format::max_record_bytes;
 use scenario::{Crash, LogScenario};
 
 /// More events only take more time.
 const MAX_EVENTS: usize = 300;
 
-/// Runs the target once.
-pub(crate) fn run(data: &[u8]) {
+/// Runs one history on segments of at most 1 MiB. The sizes in its events shrink with the segments.
+pub(crate) fn run(data: &[u8], segment_bytes: u64) {
     let Some((first, rest)) = data.split_first_chunk::<3>() else { return };
-    let mut scenario = LogScenario::begin(*first);
+    let mut scenario = LogScenario::begin(*first, segment_bytes);
     for event in rest.as_chunks::<3>().0.iter().take(MAX_EVENTS) {
         apply_event(&mut scenario, *event);
     }
@@ -39,10 +40,13 @@ pub(crate) fn run(data: &[u8]) {
 
 fn apply_event(scenario: &mut LogScenario, [kind, first, second]: [u8; 3]) {
     let crash = if first & 1 == 0 { Crash::Kill } else { Crash::Power };
+    let segment_bytes = scenario.segment_bytes;
+    let max_record = max_record_bytes(segment_bytes) as usize;
+
     match kind % 32 {
-        0..6 => scenario.append(1, usize::from(first) << (second % 8)),
+        0..6 => scenario.append(1, (usize::from(first) << (second % 8)).min(max_record)),
         6 => scenario.append(2 + usize::from(first % 5), usize::from(second) * 5),
-        7 | 8 => scenario.fill(1 + first % 6, usize::from(second) << 10),
+        7 | 8 => scenario.fill(1 + first % 6, usize::from(second) * max_record / 256),
         9..14 => scenario.step(Duration::from_micros(u64::from(first) * 16 + u64::from(second))),
         14 => drop(scenario.settle()),
         15 => scenario.write_control(),
@@ -56,7 +60,7 @@ fn apply_event(scenario: &mut LogScenario, [kind, first, second]: [u8; 3]) {
         25 => scenario.fail(OpKind::Sync, first),
         26 => scenario.fail(OpKind::Name, first),
         27 => scenario.fail(OpKind::Read, first),
-        28 => scenario.limit_free_space(u64::from(first) << 13),
+        28 => scenario.limit_free_space(u64::from(first) * segment_bytes / 128),
         29 => scenario.evict(),
         30 => scenario.flip(first, second),
         _ => scenario.mix_up_files(first, second),

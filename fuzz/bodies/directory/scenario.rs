@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
 use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId, OpId};
-use outrigger_wal::format::{CleanMark, EpochEntry};
+use outrigger_wal::format::{CleanMark, EpochEntry, max_record_bytes};
 use outrigger_wal::{
     CreateOptions, DurabilityEvidence, DurableMark, Epoch, Error, Fetch, InstanceId, Log, LogId,
     LogOptions, Lsn, Micros, RecoverOptions, RecoveredLog, ShardId, VerifyOptions, create, recover,
@@ -17,7 +17,6 @@ use super::model::{Model, read_all, records};
 pub(super) const LOG: LogId = LogId(0xF0_1DE5);
 const SHARD: ShardId = ShardId(2);
 const HERE: InstanceId = InstanceId(4);
-pub(super) const SEGMENT: u64 = 1 << 20;
 
 /// The way in which a process exits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,6 +38,7 @@ struct Control {
 pub(super) struct LogScenario {
     pub(super) disk: SimDisk,
     pub(super) model: Model,
+    pub(super) segment_bytes: u64,
     /// The disk handle of the process.
     handle: SimDisk,
     log: Log,
@@ -63,27 +63,28 @@ pub(super) struct LogScenario {
 }
 
 impl LogScenario {
-    pub(super) fn begin([seed, flags, sizes]: [u8; 3]) -> Self {
+    pub(super) fn begin([seed, flags, sizes]: [u8; 3], segment_bytes: u64) -> Self {
         let mut disk = SimDiskOptions::new(u64::from(seed));
         disk.ordered_names = flags & 1 == 0;
         let disk = SimDisk::new(disk);
         let mut handle = disk.reopen();
-        create(&mut handle, &CreateOptions::new(LOG, SHARD, SEGMENT)).unwrap();
+        create(&mut handle, &CreateOptions::new(LOG, SHARD, segment_bytes)).unwrap();
 
         let mut options = LogOptions::default();
         options.standalone = true;
         options.idle_time = Duration::from_millis(3);
         options.max_writes_in_flight = usize::from(1 + (flags >> 2) % 4);
-        options.tail_bytes = u64::from(flags >> 4) << 14;
-        options.target_block_bytes = 256 << (sizes % 10);
+        options.tail_bytes = u64::from(flags >> 4) * segment_bytes / 64;
+        options.target_block_bytes = (256 << (sizes % 10)).min(max_record_bytes(segment_bytes));
         options.max_write_bytes = 4096 << ((sizes >> 4) % 8);
 
         let control = (flags & 2 == 0).then(Control::default);
-        let recovery = recover_options(control.as_ref());
+        let recovery = recover_options(control.as_ref(), segment_bytes);
         let recovered = recover(&mut handle, &recovery).unwrap().unwrap();
         let mut scenario = Self {
             disk,
             model: Model::default(),
+            segment_bytes,
             handle,
             log: Log::new(recovered, options.clone(), OpId(0)),
             options,
@@ -263,7 +264,7 @@ impl LogScenario {
 
     /// Recovers the log, as often as necessary.
     fn reopen(&mut self, interrupted: u8) {
-        let recovery = recover_options(self.control.as_ref());
+        let recovery = self.recovery_options();
         if interrupted > 0 {
             self.disk.crash_after(u64::from(interrupted));
         }
@@ -359,13 +360,13 @@ impl LogScenario {
 
         // With a control file, the pending truncation is recorded there first, and the durable
         // marks are lowered to it.
-        let mut recovery = recover_options(self.control.as_ref());
+        let mut recovery = self.recovery_options();
         if let Some(control) = &mut self.control {
             control.truncate_at = Some(to);
             for mark in [&mut control.evidence.durable, &mut control.evidence.commit] {
                 *mark = mark.map(|mark| DurableMark { lsn: mark.lsn.min(to), ..mark });
             }
-            recovery = recover_options(self.control.as_ref());
+            recovery = self.recovery_options();
         }
 
         recovery.truncate_at = Some(to);
@@ -417,7 +418,7 @@ impl LogScenario {
     }
 
     pub(super) fn recovery_options(&self) -> RecoverOptions {
-        recover_options(self.control.as_ref())
+        recover_options(self.control.as_ref(), self.segment_bytes)
     }
 }
 
@@ -431,11 +432,11 @@ pub(super) fn retry_injected_faults<T>(mut operation: impl FnMut() -> Result<T, 
     }
 }
 
-fn recover_options(control: Option<&Control>) -> RecoverOptions {
+fn recover_options(control: Option<&Control>, segment_bytes: u64) -> RecoverOptions {
     let known = RecoverOptions::default()
         .with_log(Some(LOG))
         .with_shard(Some(SHARD))
-        .with_segment_bytes(Some(SEGMENT))
+        .with_segment_bytes(Some(segment_bytes))
         .with_instance(HERE);
     let Some(control) = control else { return known };
 

@@ -32,5 +32,7 @@ pub const fn max_record_bytes(segment_bytes: u64) -> u32 {
 /// [`MAX_SEGMENT_BYTES`].
 #[must_use]
 pub const fn is_segment_bytes(bytes: u64) -> bool {
-    bytes.is_power_of_two() && MIN_SEGMENT_BYTES <= bytes && bytes <= MAX_SEGMENT_BYTES
+    // Recovery reads whole segments, so a fuzzer tries many more histories with smaller ones.
+    let smallest = if cfg!(fuzzing) { 64 << 10 } else { MIN_SEGMENT_BYTES };
+    bytes.is_power_of_two() && smallest <= bytes && bytes <= MAX_SEGMENT_BYTES
 }
