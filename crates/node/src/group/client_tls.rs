@@ -19,7 +19,7 @@ impl<S: ReplicatedState> Node<S> {
     /// # Errors
     /// [`ErrorKind::Config`] without [`NodeConfig::tls`](super::NodeConfig::tls), and
     /// [`ErrorKind::Refused`] if the client presents no valid certificate for this group. If the
-    /// connection closed or failed, the error's source chain contains a [`std::io::Error`].
+    /// connection closed or failed, [`Error::downcast_ref`] returns a [`std::io::Error`].
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. It has no time limit of its own.
