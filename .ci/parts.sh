@@ -54,7 +54,7 @@ ended() {
   fi
   report+=("$(awk -v s="$3" -v n="$1" -v v="$verdict" \
     'BEGIN { printf "%6.1f min  %-16s %s", s / 60, n, v }')")
-  echo "--- $1: $verdict"
+  echo "--- $1: $verdict" | tee -a "$scratch/part-$1.txt"
 }
 
 # beside NAME COMMAND...: begins a part that gets what those that follow leave of the processors,

@@ -56,7 +56,6 @@ jobs:
           - { part: power, build: tests, root: true }
           - { part: inputs, build: tests }
           - { part: backends, build: tests }
-          - { part: sanitize, build: tests }
           - { part: benches, build: tests }
           - { part: memory, build: tests }
           - { part: copies, build: tests }
@@ -73,6 +72,7 @@ jobs:
           - { part: msrv, build: none }
           - { part: openraft, build: none }
           - { part: compare, build: none }
+          - { part: sanitize, build: none }
           - { part: api, build: none }
     steps:
       - uses: actions/checkout@v4
@@ -85,8 +85,6 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest,cargo-semver-checks
-      - if: matrix.part == 'sanitize'
-        run: sudo apt-get update && sudo apt-get install -y valgrind
       - if: matrix.part == 'postgresql'
         uses: mamba-org/setup-micromamba@v2 # The part installs the newest PostgreSQL with it.
 
