@@ -258,7 +258,7 @@ fn no_error_repeats_its_cause_as_a_source() {
 
             // These are the three ways in which thiserror derives `source`.
             let derives_source = line.contains("#[source]")
-                || line.contains(" source: ")
+                || (line.contains(" source: ") && !line.contains('"'))
                 || (line.contains("#[from]") && previous != "#[error(transparent)]");
             if (is_in_error && derives_source) || line.contains("fn source(&self) -> Option<&(dyn")
             {
