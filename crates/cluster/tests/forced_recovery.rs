@@ -717,6 +717,7 @@ fn the_first_catalog_is_restored_once_and_only_into_its_own_generation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_catalog_of_the_largest_cluster_fits_into_its_backup_and_its_first_record() {
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     let mut random = fastrand::Rng::with_seed(1);

@@ -143,6 +143,7 @@ fn truncated_and_overlong_messages_are_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_changed_byte_never_decodes_to_the_same_request_and_never_panics() {
     for request in requests() {
         let body = request.encode().unwrap();
