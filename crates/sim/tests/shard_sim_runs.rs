@@ -37,6 +37,14 @@ fn the_first_seeds_of_a_shard_and_of_a_group_lose_no_commit() {
     }
 }
 
+/// After an accepted loss, a mirror catches up while its primary's store is locked. It applies writes
+/// that no other replica has applied, and is then promoted.
+#[test]
+fn the_checker_sees_writes_that_only_a_returning_mirror_has_applied() {
+    let summary = Runner::new(Suite::Shard).run_seeds(3_002_985..3_002_986, 1);
+    assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+}
+
 #[test]
 #[ignore = "slow"]
 fn no_seed_loses_a_commit() {

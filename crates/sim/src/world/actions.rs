@@ -160,7 +160,10 @@ impl<C: ControlPlane> World<C> {
             Ok(effects) => effects,
             Err(error) => return self.record_violation(format!("node {node}: {error}")),
         };
-        if is_checked {
+
+        // Such a replica may also be the first to apply new commits, while it catches up.
+        let shadow = &self.nodes[node].shadow;
+        if is_checked || self.shard_of(node).checker.committed_prefix(shadow, to) == to {
             self.check(node, |checker, _| checker.record_effects(node, &effects));
         }
 
