@@ -345,7 +345,13 @@ impl<S: ReplicatedState> Node<S> {
     }
 
     /// Switches over to a mirror if this node is the primary, saves the state, and closes the node.
-    /// Other handles to it fail from then on; writes through other nodes do not.
+    /// Writes through other nodes do not fail because of it.
+    ///
+    /// This method does not wait for the requests of other handles to this node. Their reads fail
+    /// once the node is closed. Their writes are forwarded to the last primary that the node knew,
+    /// and so may still succeed, or else fail with [`WriteError::NotWritten`] or
+    /// [`WriteError::InDoubt`] within `write_timeout`. To spare your clients those errors, stop
+    /// accepting requests and let the running ones finish first.
     ///
     /// # Errors
     /// The state or the log could not be saved. The next start then replays the log.

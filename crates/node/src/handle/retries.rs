@@ -30,7 +30,7 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Option<Attempt<R>>>
             Attempt::Replied(reply, token) => return Ok(Written { reply, token }),
             Attempt::Overloaded if !may_be_written => return Err(WriteError::Overloaded),
             Attempt::Overloaded => "the primary is overloaded".to_owned(),
-            Attempt::ReplyLost(reason) => return Err(WriteError::InDoubt { reason }),
+            Attempt::ReplyLost(reason) => return Err(WriteError::ReplyLost { reason }),
             Attempt::SessionEnded => return Err(WriteError::SessionEnded),
             Attempt::InvalidCommand(reason) if !may_be_written => {
                 return Err(WriteError::InvalidCommand { reason });

@@ -37,7 +37,8 @@ impl WriteOptions {
     ///
     /// `session` must be unique; each of its commands needs another `sequence`, in ascending
     /// order. The group remembers the latest 256 replies of the latest 4,096 client sessions, so
-    /// use one for each client, not for each command. Writes of a session that has ended fail with
+    /// use one for each client, not for each command. A write that is older than those 256 fails
+    /// with [`ReplyLost`](crate::WriteError::ReplyLost). Writes of a session that has ended fail with
     /// [`SessionEnded`](crate::WriteError::SessionEnded), unless 262,144 others have ended since.
     pub const fn once(self, session: u128, sequence: u64) -> Self {
         Self { name: Some(WriteName { session, sequence }), ..self }

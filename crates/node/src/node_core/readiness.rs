@@ -65,7 +65,7 @@ impl Display for Readiness {
         f.write_str(match self {
             Self::Ready => "it is ready",
             Self::Joining => "it has not finished joining its group",
-            Self::Waiting => "it is waiting for other nodes or for its files",
+            Self::Waiting => "it is waiting for the bootstrap, for other nodes or for its files",
             Self::NoPrimary => "it knows no primary that can commit",
             Self::CatchingUp => "it is catching up",
             Self::Stale => "its state is not up to date",

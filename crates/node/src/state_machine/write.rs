@@ -28,6 +28,16 @@ pub enum WriteError {
         /// Why its outcome is not known.
         reason: String,
     },
+    /// The write may already have taken effect, but its reply cannot be returned, so retrying does
+    /// not help. Read the state to learn the outcome.
+    ///
+    /// Usually this is a named write that 256 later writes of its client session have overtaken.
+    /// The error also occurs if a forwarded write has a reply of more than 1,000,000 bytes.
+    #[error("the write may have taken effect, but its reply is lost: {reason}")]
+    ReplyLost {
+        /// Why the reply cannot be returned.
+        reason: String,
+    },
     /// The client session of a named write has ended, because 4,096 others have written since its
     /// last write. Repeating the write does not help, and whether an earlier attempt took effect
     /// can no longer be told. The client has to begin a new session.
@@ -94,7 +104,7 @@ pub(crate) fn encode_command(
 pub(crate) enum Attempt<R> {
     Replied(R, ReadToken),
     Overloaded,
-    /// The command took effect, but its reply is lost. Repeating it does not help.
+    /// The command may have taken effect, but its reply is lost. Repeating it does not help.
     ReplyLost(String),
     SessionEnded,
     InvalidCommand(String),

@@ -72,7 +72,9 @@ impl Forwarder {
         };
         if primary.instance == local.instance {
             // Both ends of the request would wait for the same reply of one store.
-            return NodeResponse::NotWritten("this node does not serve yet".to_owned());
+            let reason = "this node was the latest primary, but does not serve; it may be starting \
+                          or stopping, or a majority may be unreachable";
+            return NodeResponse::NotWritten(reason.to_owned());
         }
 
         // Until the request is sent, any failure means that nothing was written.

@@ -234,6 +234,60 @@ async fn an_ended_session_has_its_own_error_on_every_node() {
 }
 
 #[tokio::test]
+async fn a_write_whose_reply_is_forgotten_has_its_own_error_on_every_node() {
+    let group = Group::new(3);
+    let (first, second, third) = tokio::join!(group.open(0), group.open(1), group.open(2));
+    for sequence in 1..=257 {
+        assert_eq!(first.write_once(0, sequence, add("a")).await, Ok(sequence));
+    }
+
+    for node in [&first, &second, &third] {
+        let retried = node.write_once(0, 1, add("a")).await;
+        assert!(matches!(retried, Err(WriteError::ReplyLost { .. })), "{retried:?}");
+    }
+    assert_eq!(first.write(add("a")).await, Ok(258));
+}
+
+#[tokio::test]
+async fn writes_in_flight_during_a_shutdown_report_their_true_outcome() {
+    let group = Group::new(3);
+    let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+    let impatient = Node::<Counters>::open(config.with_write_timeout(Duration::from_secs(1)));
+    let (first, second, _third) = tokio::join!(impatient, group.open(1), group.open(2));
+    let first = first.unwrap();
+    wait_for_ready(&second).await;
+    wait_for_role(&first, NodeRole::Primary).await;
+
+    let mut writers = tokio::task::JoinSet::new();
+    for key in ["a", "b", "c", "d"] {
+        let node = first.clone();
+        writers.spawn(async move {
+            let mut acknowledged = 0;
+            while node.status().borrow().readiness != crate::Readiness::Stopped {
+                match node.write(add(key)).await {
+                    Ok(count) => acknowledged = count,
+                    Err(WriteError::NotWritten { .. }) => break,
+                    Err(WriteError::InDoubt { .. }) => {
+                        return (key, acknowledged..=acknowledged + 1);
+                    }
+                    Err(other) => panic!("{other}"),
+                }
+            }
+            (key, acknowledged..=acknowledged)
+        });
+    }
+    tokio::task::yield_now().await;
+    first.clone().shutdown().await.unwrap();
+
+    let outcomes = tokio::time::timeout(TIMEOUT, writers.join_all()).await.unwrap();
+    for (sequence, (key, possible)) in (1..).zip(outcomes) {
+        let applied = second.write_once(0, sequence, add(key)).await.unwrap() - 1;
+        assert!(possible.contains(&applied), "{key}: {applied} writes, and not {possible:?}");
+    }
+    assert!(first.read(ReadLevel::Local, |_| ()).await.is_err());
+}
+
+#[tokio::test]
 async fn a_node_refuses_an_existing_database_and_opens_once_that_is_moved_away() {
     use crate::state_machine::on_disk_tests::{Accounts, Command};
     use crate::state_machine::{OnDisk, OnDiskStateMachine};
