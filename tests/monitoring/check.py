@@ -56,7 +56,8 @@ def a_healthy_cluster_under_load():
     for host, port in PROCESSES:
         run("promtool", "check", "metrics", input=fetch(url(host, port, "/metrics"))[1])
     described = (REPOSITORY / "crates/server/src/cli/monitoring/metrics.txt").read_text()
-    queries = set(re.findall(r"\b(?:outrigger|process)_\w+", described + RULES))
+    # This cluster has no `outrigger-pg`, so tests/postgresql/corners.py looks for those metrics.
+    queries = set(re.findall(r"\b(?:outrigger(?!_pg_)|process)_\w+", described + RULES))
     queries.add("rate(outrigger_replica_requests_total[1m]) > 0")
     for panel in json.loads((REPOSITORY / "deploy/grafana/outrigger.json").read_text())["panels"]:
         queries.update(target["expr"].replace("$job", "outrigger").replace("$__rate_interval", "1m")

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import threading
@@ -10,7 +11,7 @@ from pathlib import Path
 
 from failovers import assert_complete, assert_refused, protected
 from lab import PORT, USER, Group, Node, Party, Server, Writers, main, run, run_as_self, until
-from harness import browser  # lab.py has put it on the path
+from harness import REPOSITORY, browser  # lab.py has put it on the path
 
 ARCHIVE = "cmp -s %p archive/%f || { test ! -e archive/%f && cp %p archive/new && mv archive/new archive/%f; }"
 
@@ -374,6 +375,20 @@ def a_failover_can_be_given_up_after_the_fence():
     writers.commit()
     until(lambda: [pages.open(f"http://{node.host}:27402/health") for node in group.nodes],
           what="all nodes are healthy")
+
+
+def the_nodes_export_every_metric_that_the_alert_rules_use():
+    group, a = protected(1)
+    rules = (REPOSITORY / "deploy/prometheus/alerts.yml").read_text()
+    used = set(re.findall(r"\boutrigger_pg_\w+", rules))
+    assert used, "no alert rule is about outrigger-pg"
+
+    def exported(node):
+        page = browser().open(f"http://{node.host}:27402/metrics").read().decode()
+        return set(re.findall(r"(?m)^\w+", page))
+
+    for node in group.nodes:
+        until(lambda: used <= exported(node), what=f"{node.name} exports {sorted(used)}")
 
 
 def a_paused_and_delayed_standby_takes_over():
