@@ -33,7 +33,7 @@ pub const ARCHIVE_RULES: [Rule; 5] = [
     Rule::SameHistory,
 ];
 /// The events that each suite must exercise.
-pub const ARCHIVE_EVENTS: [&str; 16] = [
+pub const ARCHIVE_EVENTS: [&str; 17] = [
     "accepted losses",
     "commits of an old primary",
     "deleted objects",
@@ -44,6 +44,7 @@ pub const ARCHIVE_EVENTS: [&str; 16] = [
     "log recycled before its upload",
     "names that were taken",
     "outages",
+    "restarts",
     "restores of a point",
     "restores of a time",
     "restores of the latest state",
@@ -128,7 +129,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 
         // Errors need no handling: the checks see whatever they have left.
         tasks.push(Box::new(move || {
-            if sim.chance_per_mille(20) {
+            if restarts(sim) {
                 uploader = new_uploader();
             }
 
@@ -141,7 +142,7 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
         }));
 
         tasks.push(Box::new(move || {
-            if sim.chance_per_mille(20) {
+            if restarts(sim) {
                 maintenance = new_maintenance();
             }
             let replica = shard.lock().replica(slot);
@@ -153,6 +154,18 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
     sim.run(tasks, RUN_END);
     result?;
     checker.check_complete(&shard.lock())
+}
+
+/// Draws whether a task restarts, and so forgets what it was waiting for.
+///
+/// Restarts end with the other faults. Later ones could begin a wait again as often as they like,
+/// or rescue a task that would have been stuck for good.
+fn restarts(sim: &Scheduler) -> bool {
+    let restarts = sim.chance_per_mille(20) && sim.now() < FAULTS_END;
+    if restarts {
+        sim.count("restarts");
+    }
+    restarts
 }
 
 /// Creates or deletes a restore point, or asks for a snapshot. Returns the next pause.
