@@ -114,6 +114,13 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
         let exploration = run_exploration(0, &plan, Rules::without(rule), arguments);
         print_exploration(out, &format!("without {name}"), &exploration, arguments)?;
         has_undetected_rule |= exploration.violation.is_none();
+
+        // The violation says nothing about the rule if the same search finds one with all rules.
+        let control = explore(plan.start, 0, plan.bounds, Rules::all(), exploration.steps);
+        if control.violation.is_some() {
+            print_exploration(out, &format!("also with {name}"), &control, arguments)?;
+            has_undetected_rule = true;
+        }
     }
 
     Ok(if has_undetected_rule { ExitCode::from(1) } else { ExitCode::SUCCESS })

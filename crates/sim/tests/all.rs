@@ -13,6 +13,7 @@ mod failovers;
 mod flapping_replicas;
 mod interleavings;
 mod majorities;
+mod model_runs;
 mod scripted;
 mod shard_sim_runs;
 mod start_grace;

@@ -232,17 +232,15 @@ impl Node {
     ) -> Result<Vec<Block>, ModelError> {
         let mut lsn = Lsn(segment * SEGMENT_BYTES + at);
         let mut blocks: Vec<Block> = Vec::new();
-        let mut padded = false;
         for part in parts {
-            if padded {
-                padded = false;
+            // Padding, and the zeros that prepare the pages after a write, can be parts of their own.
+            if part.iter().all(|byte| *byte == 0) {
                 continue;
             }
 
             let block =
                 Block::open(part.clone(), lsn, LOG).map_err(|error| format!("{error:?}"))?;
             lsn = block.end();
-            padded = block.padding_bytes() > 0;
             blocks.push(block);
         }
 

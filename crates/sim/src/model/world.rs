@@ -414,6 +414,10 @@ impl World {
 
     fn submit_disk_op(&mut self, node: usize, op: OpId, io: DiskOp, events: &mut VecDeque<Input>) {
         match io {
+            // Only a bulk load defers its syncs, and this disk makes every write durable.
+            DiskOp::Write { file: FileId::Segment(_), dsync: false, .. } => {
+                self.record_violation(format!("n{node} defers a sync, which is not modelled"));
+            }
             DiskOp::Write { file: FileId::Segment(segment), at, parts, .. } => {
                 match Node::blocks_of(segment, at, &parts) {
                     Ok(blocks) => {
