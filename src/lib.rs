@@ -59,7 +59,8 @@ pub mod store {
 /// A durable log for one process, without replication. Start with [`Wal`](wal::Wal).
 pub mod wal {
     pub use outrigger_wal::disk::{
-        Backend, Dir, DiskError, FileId, MethodConstraints, SyncMode, UnknownBackend, WriteMethod,
+        Backend, Dir, DiskError, FileId, MethodConstraints, Shortage, SyncMode, UnknownBackend,
+        WriteMethod,
     };
     pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
     pub use outrigger_wal::{

@@ -226,7 +226,11 @@ impl Error {
     /// Returns whether the same call may succeed later without a repair.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
-        matches!(self, Self::Full { .. } | Self::Io(DiskError::NoSpace { .. }))
+        match self {
+            Self::Full { .. } => true,
+            Self::Io(fault) => fault.shortage().is_some(),
+            _ => false,
+        }
     }
 
     /// Returns whether durable bytes are corrupt.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::disk::{DiskError, FileId};
+use crate::disk::{DiskError, FileId, Shortage};
 use crate::format::{Block, BlockError, BlockHeader};
 use crate::lsn::{LogId, Lsn, Micros, PAGE_BYTES, RunningHash};
 use crate::recover::is_zero;
@@ -203,8 +203,11 @@ impl Scrub {
 
         match read {
             Ok(bytes) => self.check_blocks(bytes, asked),
-            // The log is being closed, which says nothing about its bytes.
+            // Neither of these says anything about the bytes, so the same read is due again.
             Err(DiskError::Closed) => {}
+            Err(DiskError::Refused { .. }) => {
+                self.next_read_at = self.next_read_at.max(now.plus(Shortage::RETRY_DELAY));
+            }
             Err(_) if self.corruption.is_some() => self.skip(asked),
             Err(fault) => self.suspect_corruption(fault.to_string()),
         }

@@ -227,6 +227,27 @@ fn transient_read_failure_is_not_reported() {
 }
 
 #[test]
+fn a_lack_of_descriptors_is_not_corruption() {
+    let mut harness = ScrubHarness::new();
+    let refused = DiskError::Refused {
+        file: "segment".to_owned(),
+        operation: "read",
+        shortage: outrigger_wal::disk::Shortage::Descriptors,
+    };
+
+    for _ in 0..100 {
+        match harness.scrub.next_step(harness.now, &harness.sealed) {
+            ScrubStep::Wait { until } => harness.now = until,
+            ScrubStep::Read { .. } => {
+                harness.scrub.complete_read(harness.now, harness.sealed.start, Err(&refused));
+            }
+        }
+    }
+
+    assert_eq!(harness.pass(), []);
+}
+
+#[test]
 fn recycled_segments_are_not_reported() {
     let mut harness = ScrubHarness::new();
     harness.flip(Lsn(SEGMENT + INSIDE_SEGMENT));

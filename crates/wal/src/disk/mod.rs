@@ -7,11 +7,14 @@
 //! - A name that `Create`, `Rename` or `Remove` changed is durable only after a `SyncDir` of its
 //!   directory.
 //! - An operation owns its buffers until its completion is reaped.
+//! - An operation that completes with [`DiskError::Refused`] can be submitted again.
 //!
 //! Implementations: [`PlainDisk`] (files), `MemoryDisk`, and the simulator's. File names are
 //! derived from a [`FileId`] only, never from a peer's input.
 
 use std::fmt;
+use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +30,8 @@ pub(crate) mod method_choice;
 pub(crate) mod plain;
 mod private;
 mod probe;
+mod retries;
+mod shortage;
 mod volume;
 
 pub use crate::platform::{evict, read_ahead};
@@ -42,6 +47,8 @@ pub use plain::{
 };
 pub use private::{check_key, create_private, private_options, read_key, write_private};
 pub use probe::{PROBE_NAME, Probe};
+pub use retries::Retries;
+pub use shortage::Shortage;
 pub use volume::{NEW_DISK_NAME, VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry};
 
 /// Id of a submitted operation. The caller chooses it, unique among the operations in flight.
@@ -285,6 +292,17 @@ pub enum DiskError {
         /// The operation that failed.
         operation: &'static str,
     },
+    /// The operating system lacked descriptors, memory or threads. No write or fsync has failed, so
+    /// the operation can be repeated.
+    #[error("{file}: {operation} has to wait, because {shortage}")]
+    Refused {
+        /// The file or directory.
+        file: String,
+        /// The operation that was refused.
+        operation: &'static str,
+        /// What was lacking. A full disk is reported as [`Self::NoSpace`] instead.
+        shortage: Shortage,
+    },
     /// The file does not exist.
     #[error("{file}: not found")]
     NotFound {
@@ -294,6 +312,64 @@ pub enum DiskError {
     /// The disk was closed, or has crashed in a simulation.
     #[error("the disk is closed")]
     Closed,
+}
+
+impl DiskError {
+    /// Wraps the error of a call that has written nothing if it fails, such as opening, listing or
+    /// reading.
+    #[must_use]
+    pub fn of_open(path: &Path, operation: &'static str, error: &io::Error) -> Self {
+        match Shortage::of(error) {
+            Some(shortage) if shortage != Shortage::DiskSpace && Self::within(error).is_none() => {
+                Self::Refused { file: path.display().to_string(), operation, shortage }
+            }
+            _ => Self::of_write(path, operation, error),
+        }
+    }
+
+    /// Wraps the error of a call that may have changed a file in part, such as a write or an fsync.
+    #[must_use]
+    pub fn of_write(path: &Path, operation: &'static str, error: &io::Error) -> Self {
+        if let Some(fault) = Self::within(error) {
+            return fault.clone();
+        }
+
+        let file = path.display().to_string();
+        if Shortage::of(error) == Some(Shortage::DiskSpace) {
+            Self::NoSpace { file, operation }
+        } else if error.kind() == ErrorKind::NotFound {
+            Self::NotFound { file }
+        } else {
+            Self::Failed { file, operation, cause: error.to_string() }
+        }
+    }
+
+    /// Returns the error for a thread that could not be started.
+    #[must_use]
+    pub fn no_thread(name: &str) -> Self {
+        let file = format!("the {name} thread");
+        Self::Refused { file, operation: "start", shortage: Shortage::Threads }
+    }
+
+    /// Returns what the operating system lacked, if that was the cause.
+    #[must_use]
+    pub const fn shortage(&self) -> Option<Shortage> {
+        match self {
+            Self::NoSpace { .. } => Some(Shortage::DiskSpace),
+            Self::Refused { shortage, .. } => Some(*shortage),
+            _ => None,
+        }
+    }
+
+    fn within(error: &io::Error) -> Option<&Self> {
+        error.get_ref()?.downcast_ref()
+    }
+}
+
+impl From<DiskError> for io::Error {
+    fn from(fault: DiskError) -> Self {
+        Self::other(fault)
+    }
 }
 
 /// A disk with asynchronous operations, which complete in any order.

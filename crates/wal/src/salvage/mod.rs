@@ -221,7 +221,9 @@ fn gap_cause(disk: &mut BlockingDisk<'_>, file: FileId, len: u64) -> Result<Opti
             Ok(chunk) if chunk.is_empty() => break,
             Ok(chunk) if is_zero(&chunk) => at = at.saturating_add(chunk.len() as u64),
             Ok(_) => return Ok(Some("nothing identifies the log".to_owned())),
-            Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
+            Err(fault @ (DiskError::Closed | DiskError::Refused { .. })) => {
+                return Err(fault.into());
+            }
             Err(fault) => return Ok(Some(fault.to_string())),
         }
     }

@@ -139,7 +139,9 @@ impl<'a> Walk<'a> {
                 return Ok(Err(BlockFailure::Unwritten(reason.to_string())));
             }
             Ok(Err(reason)) => return Ok(Err(BlockFailure::Corrupt(reason.to_string()))),
-            Err(Error::Io(DiskError::Closed)) => return Err(DiskError::Closed.into()),
+            Err(error @ Error::Io(DiskError::Closed | DiskError::Refused { .. })) => {
+                return Err(error);
+            }
             // A sector that the device cannot read, or a block for a newer program. Other blocks
             // may still be readable.
             Err(error) => return Ok(Err(BlockFailure::Corrupt(error.to_string()))),
@@ -225,7 +227,9 @@ impl<'a> Walk<'a> {
         let at = self.at;
         let log = self.chain.identity.log;
         let page = match self.bytes.page(&mut self.disk, at) {
-            Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
+            Err(fault @ (DiskError::Closed | DiskError::Refused { .. })) => {
+                return Err(fault.into());
+            }
             page => page.unwrap_or_default(),
         };
         let Ok(header) = BlockHeader::decode(&page, log) else { return Ok(None) };

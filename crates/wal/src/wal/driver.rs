@@ -22,7 +22,7 @@ use crate::append::Appender;
 use crate::disk::lock::DirLock;
 use crate::disk::method::WriteMethod;
 use crate::disk::plain::PlainDisk;
-use crate::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
+use crate::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId, Retries};
 use crate::error::Error;
 use crate::format::{Block, CleanMark};
 use crate::group_wait::LogDriver;
@@ -40,6 +40,7 @@ pub(super) struct Core {
     /// Held as long as anything may be written.
     pub(super) lock: DirLock,
     metrics: WalMetrics,
+    retries: Retries,
     completions: Vec<(OpId, Result<DiskOutput, DiskError>)>,
     sealed: Vec<Block>,
     out: Vec<(OpId, DiskOp)>,
@@ -69,6 +70,7 @@ impl Core {
             log,
             disk,
             lock,
+            retries: Retries::default(),
             completions: Vec::new(),
             sealed: Vec::new(),
             out: Vec::new(),
@@ -92,8 +94,16 @@ impl Core {
 
         self.disk.reap(None, &mut self.completions);
         for (op, result) in self.completions.drain(..) {
-            self.metrics.record_completed(now, op);
-            self.log.complete(now, op, &result, &mut self.out);
+            if !self.retries.postpones(now, op, &result) {
+                self.metrics.record_completed(now, op);
+                self.log.complete(now, op, &result, &mut self.out);
+            }
+        }
+
+        if self.log.poison().is_none() {
+            for (op, io) in self.retries.due(now) {
+                self.disk.submit(op, io);
+            }
         }
 
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -110,6 +120,7 @@ impl Core {
         self.metrics.set_segments_ready(self.log.segments_ready());
         for (op, io) in self.out.drain(..) {
             self.metrics.record_started(now, op, &io);
+            self.retries.track(op, &io);
             if caller_writes.len() < max_caller_writes
                 && matches!(io, DiskOp::Write { dsync: true, .. })
             {
@@ -122,8 +133,19 @@ impl Core {
 
     fn submit(&mut self) {
         for (op, io) in self.out.drain(..) {
+            self.retries.track(op, &io);
             self.disk.submit(op, io);
         }
+    }
+
+    /// Returns what the log waits for, if the operating system lacks something.
+    pub(super) fn shortage(&self) -> Option<&DiskError> {
+        self.log.space_fault().or(self.retries.refusal())
+    }
+
+    fn deadline(&self) -> Option<Micros> {
+        let retry = self.retries.deadline().filter(|_| self.log.poison().is_none());
+        self.log.deadline().into_iter().chain(retry).min()
     }
 
     /// Recycles whole segments below `floor`.
@@ -142,8 +164,13 @@ impl Core {
     /// Writes everything that was appended, and waits until no operation is in flight.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], and a full disk that keeps blocks from being written.
+    /// [`Error::Poisoned`], and a shortage that keeps blocks from being written.
     pub(super) fn flush(&mut self, timer: &Timer) -> Result<(), Error> {
+        // The shortage may be over, so refused operations get another attempt at once.
+        for (op, io) in self.retries.due(Micros(u64::MAX)) {
+            self.disk.submit(op, io);
+        }
+
         loop {
             self.step(timer.now(), Lsn::ZERO, &mut Vec::new(), 0);
             if let Some(cause) = self.log.poison() {
@@ -152,9 +179,9 @@ impl Core {
             if self.log.is_idle() && !self.log.appender().has_pending() {
                 return Ok(());
             }
-            if !self.log.is_busy() {
-                // Blocks wait for a segment that cannot be created.
-                let fault = self.log.space_fault().cloned();
+            if !self.retries.awaits_disk() {
+                // Blocks wait for a segment that cannot be created or opened.
+                let fault = self.shortage().cloned();
                 return Err(fault.map_or(Error::Closed, Error::Io));
             }
             self.disk.reap(Some(REAP_WAIT), &mut self.completions);
@@ -222,7 +249,7 @@ impl Shared {
         let step = |core: &mut Option<Core>| {
             let core = core.as_mut()?;
             core.step(self.timer.now(), self.durable.awaited(), caller_writes, max_caller_writes);
-            Some((core.log.durable(), core.log.poison().cloned(), core.log.deadline()))
+            Some((core.log.durable(), core.log.poison().cloned(), core.deadline()))
         };
 
         self.core.drive(step, |stepped| {

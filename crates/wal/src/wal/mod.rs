@@ -299,8 +299,17 @@ impl Wal {
         self.shared().with_core(|core| Ok(core.ok_or(Error::Closed)?.log.writes()))
     }
 
-    /// Returns why the log cannot grow at the moment: its disk is full. Records that no longer fit
-    /// wait, and are written once there is space.
+    /// Returns why the log cannot grow at the moment: its disk is full, or the operating system
+    /// lacks the descriptors or the memory to open a file. [`DiskError::shortage`] says which.
+    /// Records that cannot be written wait, and the log continues by itself.
+    ///
+    /// # Errors
+    /// [`Error::Closed`].
+    pub fn paused(&self) -> Result<Option<DiskError>, Error> {
+        self.shared().with_core(|core| Ok(core.ok_or(Error::Closed)?.shortage().cloned()))
+    }
+
+    /// As [`Wal::paused`], but reports only a full disk, which recycling can cure.
     ///
     /// # Errors
     /// [`Error::Closed`].

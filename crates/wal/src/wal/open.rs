@@ -178,7 +178,7 @@ fn lock_error(error: LockError) -> Error {
             holder: holder.map_or_else(String::new, |pid| format!(" ({pid})")),
         },
         LockError::Failed { dir, cause } => {
-            DiskError::Failed { file: dir, operation: "lock", cause: cause.to_string() }.into()
+            DiskError::of_open(Path::new(&dir), "lock", &cause).into()
         }
     }
 }

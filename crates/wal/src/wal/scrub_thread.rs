@@ -153,14 +153,8 @@ impl ScrubWorker {
     }
 
     fn read(&mut self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
-        self.try_read(file, at, len).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => DiskError::NotFound { file: file.name() },
-            _ => {
-                let file = file.name();
-                let cause = error.to_string();
-                DiskError::Failed { file, operation: "read", cause }
-            }
-        })
+        let read = self.try_read(file, at, len);
+        read.map_err(|error| DiskError::of_open(Path::new(&file.name()), "read", &error))
     }
 
     fn try_read(&mut self, file: FileId, at: u64, len: u32) -> io::Result<Bytes> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use outrigger_testkit::eventually;
 
 use crate::disk::plain::FaultInjector;
-use crate::disk::{DiskError, DiskOp, FileId};
+use crate::disk::{DiskError, DiskOp, FileId, Shortage};
 use crate::group_wait::LogDriver;
 use crate::lsn::PAGE_BYTES;
 use crate::{Error, Lsn, Wal, WalOptions, Watermark};
@@ -157,6 +157,44 @@ fn on_a_full_disk_acked_records_are_readable_and_writing_resumes_when_there_is_r
     assert_eq!((readable(&wal), wal.disk_full()), (40, Ok(None)));
     wal.close().expect("all is written");
     assert_eq!(readable(&reopened(dir.path())), 40);
+}
+
+#[test]
+fn a_refused_operation_pauses_the_log_and_is_repeated() {
+    type Which = fn(&DiskOp) -> bool;
+
+    let cases: [Which; 4] = [
+        |io| matches!(io, DiskOp::Write { .. }),
+        |io| matches!(io, DiskOp::Create(_)),
+        |io| matches!(io, DiskOp::Zero { .. } | DiskOp::Allocate { .. }),
+        |io| matches!(io, DiskOp::Sync(_)),
+    ];
+    let refused = DiskError::Refused {
+        file: "a file".to_owned(),
+        operation: "open",
+        shortage: Shortage::Descriptors,
+    };
+
+    for which in cases {
+        let dir = tempfile::tempdir().expect("a directory");
+        let wal = Wal::open(dir.path(), &options()).expect("a new log");
+        put(&wal, 0).expect("nothing is refused yet");
+
+        let answer = refused.clone();
+        fail_with(&wal, Box::new(move |io| which(io).then(|| answer.clone())));
+        let mut last = Lsn::ZERO;
+        for n in 1..30 {
+            last = wal.append(record(n)).expect("the log is not poisoned").end;
+        }
+        eventually("the log names the cause", || wal.paused() == Ok(Some(refused.clone())));
+        assert!(wal.durable() < last);
+
+        fail_with(&wal, Box::new(|_| None));
+        wal.wait_durable(last).blocking().expect("the log continues");
+        eventually("the pause is over", || wal.paused() == Ok(None));
+        wal.close().expect("all is written");
+        assert_eq!(readable(&reopened(dir.path())), 30);
+    }
 }
 
 #[test]

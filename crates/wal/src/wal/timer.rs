@@ -62,11 +62,7 @@ impl Timer {
                 *self.thread.lock() = Some(thread);
                 Ok(())
             }
-            Err(error) => Err(DiskError::Failed {
-                file: "timer thread".to_owned(),
-                operation: "start",
-                cause: error.to_string(),
-            }),
+            Err(_) => Err(DiskError::no_thread("timer")),
         }
     }
 

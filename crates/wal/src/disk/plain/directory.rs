@@ -2,15 +2,19 @@
 //!
 //! When [`make_dir`] returns, the directory's name is durable, and so is every parent that this
 //! call created.
+//!
+//! A function that renames or removes opens the directories first. If it is
+//! [refused](DiskError::Refused), it has therefore left no change that only lacks its fsync, and
+//! can be called again.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 
-use super::files::disk_error;
 use crate::disk::DiskError;
 
 /// An open directory, which notices when its path leads to another one, as after a mount.
@@ -19,6 +23,8 @@ pub struct OpenDirectory {
     path: PathBuf,
     /// Open, so that the directory keeps its inode number, and no other one gets it.
     file: File,
+    /// The kernel reports a failure once per open file, so a parallel sync could miss it.
+    syncing: Mutex<()>,
 }
 
 impl OpenDirectory {
@@ -28,8 +34,19 @@ impl OpenDirectory {
     /// The error of the operating system, with the path; or it is not a directory.
     pub fn open(path: &Path) -> Result<Self, DiskError> {
         let opened = rustix::fs::open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
-        let file = opened.map_err(|errno| disk_error(path, "open", &errno.into()))?.into();
-        Ok(Self { path: path.to_owned(), file })
+        let file = opened.map_err(|errno| DiskError::of_open(path, "open", &errno.into()))?.into();
+        Ok(Self { path: path.to_owned(), file, syncing: Mutex::default() })
+    }
+
+    /// Makes creations, renames and removals in the directory durable.
+    ///
+    /// # Errors
+    /// The error of the operating system, with the path. A later sync may succeed without making
+    /// the changes durable.
+    pub fn sync(&self) -> Result<(), DiskError> {
+        let _syncing = self.syncing.lock();
+        let synced = self.file.sync_all();
+        synced.map_err(|error| DiskError::of_write(&self.path, "sync of the directory", &error))
     }
 
     /// Returns the path under which it was opened.
@@ -59,7 +76,11 @@ impl OpenDirectory {
 /// # Errors
 /// The error of the operating system, with the path.
 pub fn make_dir(path: &Path) -> Result<(), DiskError> {
-    make_dir_with(path, &mut |parent| File::open(parent)?.sync_all())
+    make_dir_with(path, &mut |parent| match File::open(parent) {
+        Ok(opened) => opened.sync_all(),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error),
+        Err(error) => Err(DiskError::of_open(parent, "sync of the directory", &error).into()),
+    })
 }
 
 /// Renames a file or directory durably, also to another directory of the same file system. The new
@@ -70,7 +91,7 @@ pub fn make_dir(path: &Path) -> Result<(), DiskError> {
 pub fn move_to(from: &Path, to: &Path) -> Result<(), DiskError> {
     if to.symlink_metadata().is_ok() {
         let taken = io::Error::from(ErrorKind::AlreadyExists);
-        return Err(disk_error(to, "rename", &taken));
+        return Err(DiskError::of_write(to, "rename", &taken));
     }
     rename(from, to)
 }
@@ -82,8 +103,10 @@ pub fn move_to(from: &Path, to: &Path) -> Result<(), DiskError> {
 /// The error of the operating system, with the path; the name may then belong to either file.
 pub fn replace(from: &Path, to: &Path) -> Result<(), DiskError> {
     // ORDER: the new file's bytes are durable before its name is.
-    let synced = File::open(from).and_then(|file| file.sync_all());
-    synced.map_err(|error| disk_error(from, "sync", &error))?;
+    let file = File::open(from).map_err(|error| DiskError::of_open(from, "sync", &error))?;
+    file.sync_all().map_err(|error| DiskError::of_write(from, "sync", &error))?;
+    drop(file);
+
     rename(from, to)
 }
 
@@ -93,23 +116,26 @@ pub fn replace(from: &Path, to: &Path) -> Result<(), DiskError> {
 /// # Errors
 /// The error of the operating system, with the path.
 pub fn link(from: &Path, to: &Path) -> Result<bool, DiskError> {
+    let parent = open_parent(to)?;
     let is_new = match std::fs::hard_link(from, to) {
         Ok(()) => true,
         Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
-        Err(error) => return Err(disk_error(to, "link", &error)),
+        Err(error) => return Err(DiskError::of_write(to, "link", &error)),
     };
 
     // The process that took the name may have been killed before its own sync.
-    sync_parent(to)?;
+    parent.sync()?;
     Ok(is_new)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
-    std::fs::rename(from, to).map_err(|error| disk_error(from, "rename", &error))?;
+    let new_parent = open_parent(to)?;
+    let old_parent = open_parent(from)?;
+    std::fs::rename(from, to).map_err(|error| DiskError::of_write(from, "rename", &error))?;
 
     // ORDER: the new name is durable before the old one is durably gone.
-    sync_parent(to)?;
-    sync_parent(from)
+    new_parent.sync()?;
+    old_parent.sync()
 }
 
 /// Removes a file, or a directory with everything in it, durably. Succeeds if there is none.
@@ -117,16 +143,21 @@ fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
 /// # Errors
 /// The error of the operating system, with the path; a part may be gone then.
 pub fn remove_all(path: &Path) -> Result<(), DiskError> {
-    let removed = match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => std::fs::remove_dir_all(path),
-        Ok(_) => std::fs::remove_file(path),
-        Err(error) => Err(error),
+    let found = match path.symlink_metadata() {
+        Ok(found) => found,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(DiskError::of_open(path, "remove", &error)),
     };
 
+    let parent = open_parent(path)?;
+    let removed =
+        if found.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+
     match removed {
-        Ok(()) => sync_parent(path),
+        Ok(()) => parent.sync(),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(disk_error(path, "remove", &error)),
+        // Removing a tree opens its directories, and another call removes what is left.
+        Err(error) => Err(DiskError::of_open(path, "remove", &error)),
     }
 }
 
@@ -138,14 +169,12 @@ pub fn free_bytes(path: &Path) -> Option<u64> {
     Some(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Makes a change of this name durable, by a sync of the directory that holds it.
-fn sync_parent(path: &Path) -> Result<(), DiskError> {
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(|error| disk_error(directory, "sync of the directory", &error))
+/// Opens the directory that holds this name.
+fn open_parent(path: &Path) -> Result<OpenDirectory, DiskError> {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => OpenDirectory::open(parent),
+        _ => OpenDirectory::open(Path::new(".")),
+    }
 }
 
 /// Implements [`make_dir`]; `sync` syncs a directory.
@@ -162,7 +191,8 @@ fn make_dir_with(
         }
         match DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {}
-            made => made.map_err(|error| disk_error(path, "creation of the directory", &error))?,
+            made => made
+                .map_err(|error| DiskError::of_write(path, "creation of the directory", &error))?,
         }
     }
 
@@ -175,7 +205,9 @@ fn make_dir_with(
         // Directories that this call created have readable parents. So another process created this
         // one, and its parent cannot be opened for a sync.
         Err(error) if exists && error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        synced => synced.map_err(|error| disk_error(parent, "sync of the directory", &error)),
+        synced => {
+            synced.map_err(|error| DiskError::of_write(parent, "sync of the directory", &error))
+        }
     }
 }
 

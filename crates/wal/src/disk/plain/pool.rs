@@ -86,13 +86,9 @@ impl Pool {
 
             match started {
                 Ok(thread) => pool.threads.lock().push(thread),
-                Err(error) => {
+                Err(_) => {
                     pool.close();
-                    return Err(DiskError::Failed {
-                        file: "disk thread".to_owned(),
-                        operation: "start",
-                        cause: error.to_string(),
-                    });
+                    return Err(DiskError::no_thread("disk"));
                 }
             }
         }

@@ -82,6 +82,8 @@ impl Reader {
     /// - [`Error::Recycled`]: the position was recycled meanwhile.
     /// - [`Error::NotABoundary`]: the requested start was not durable yet when the reader was
     ///   created, and no record starts or ends there.
+    /// - An error that [is retryable](Error::is_retryable): the segment cannot be opened for the
+    ///   moment. The reader keeps its position.
     /// - [`Error::Closed`], [`Error::Corrupt`], and disk errors.
     #[expect(
         clippy::should_implement_trait,

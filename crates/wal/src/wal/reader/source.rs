@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -240,11 +241,7 @@ impl BlockSource {
                 self.check_not_recycled()?;
                 Err(DiskError::NotFound { file: file.name() }.into())
             }
-            Err(error) => {
-                let file = file.name();
-                let cause = error.to_string();
-                Err(DiskError::Failed { file, operation: "read", cause }.into())
-            }
+            Err(error) => Err(DiskError::of_open(Path::new(&file.name()), "read", &error).into()),
         }
     }
 

@@ -26,6 +26,7 @@ use std::path::Path;
 use memmap2::{Mmap, MmapOptions};
 use rustix::fs::{Mode, OFlags, open};
 
+use crate::disk::Shortage;
 use crate::platform::{platform, read_ahead};
 
 /// The kernel reads ahead no more per call than the device takes in one request.
@@ -98,8 +99,13 @@ impl AsRef<[u8]> for Mapping {
 
 /// Returns whether any process has the file mapped, including one that had the log open earlier.
 pub(super) fn is_mapped(path: &Path) -> bool {
-    // A file that does not exist or cannot be locked cannot be mapped either.
-    let Ok(file) = open_file(path, OFlags::RDWR) else { return false };
+    let file = match open_file(path, OFlags::RDWR) {
+        Ok(file) => file,
+        // A file that does not exist or cannot be locked cannot be mapped either. A shortage hides
+        // the answer, so the file must count as mapped.
+        Err(error) => return Shortage::of(&error).is_some(),
+    };
+
     let locked = file.try_lock();
     // As in `Mapping::drop`.
     file.unlock().ok();

@@ -77,7 +77,7 @@ impl Files {
         if !covers_pages(at, parts) {
             return Ok(false);
         }
-        let Some(direct) = self.open_direct(file, handle) else { return Ok(false) };
+        let Some(direct) = self.open_direct(file, handle)? else { return Ok(false) };
 
         let aligned = self.to_aligned(parts);
         let written = match &aligned {
@@ -119,21 +119,30 @@ impl Files {
         file: FileId,
     ) -> Result<Option<DirectFile>, DiskError> {
         let handle = self.handle(file, "write")?;
-        if self.open_direct(file, &handle).is_none() {
+        if self.open_direct(file, &handle)?.is_none() {
             return Ok(None);
         }
         Ok(Some(DirectFile(handle)))
     }
 
-    fn open_direct<'a>(&self, file: FileId, handle: &'a Handle) -> Option<&'a File> {
+    fn open_direct<'a>(
+        &self,
+        file: FileId,
+        handle: &'a Handle,
+    ) -> Result<Option<&'a File>, DiskError> {
         let is_log = matches!(file, FileId::Segment(_) | FileId::Prepared(_));
         if !self.method.direct || !is_log {
-            return None;
+            return Ok(None);
+        }
+        if let Some(opened) = handle.direct.get() {
+            return Ok(opened.as_ref());
         }
 
-        let direct = platform().direct_io()?;
-        let opened = handle.direct.get_or_init(|| match self.reopen(file, direct) {
+        let Some(direct) = platform().direct_io() else { return Ok(None) };
+        let opened = match self.reopen(file, direct) {
             Ok(opened) => Some(opened),
+            // A refusal says nothing about the file system, so it is not remembered.
+            Err(fault @ DiskError::Refused { .. }) => return Err(fault),
             Err(error) => {
                 tracing::debug!(
                     %file, %error,
@@ -141,8 +150,8 @@ impl Files {
                 );
                 None
             }
-        });
-        opened.as_ref()
+        };
+        Ok(handle.direct.get_or_init(|| opened).as_ref())
     }
 
     pub(super) fn direct_for_zeros<'a>(
@@ -151,11 +160,11 @@ impl Files {
         handle: &'a Handle,
         at: u64,
         len: u64,
-    ) -> &'a File {
+    ) -> Result<&'a File, DiskError> {
         let is_aligned = at.is_multiple_of(PAGE_BYTES) && len.is_multiple_of(PAGE_BYTES);
-        match self.open_direct(file, handle) {
-            Some(direct) if is_aligned => direct,
-            _ => &handle.file,
+        match self.open_direct(file, handle)? {
+            Some(direct) if is_aligned => Ok(direct),
+            _ => Ok(&handle.file),
         }
     }
 
@@ -173,13 +182,14 @@ impl Files {
         }
     }
 
-    fn reopen(&self, file: FileId, extra_flags: OFlags) -> io::Result<File> {
-        let path = self.path(file).map_err(|fault| io::Error::other(fault.to_string()))?;
+    fn reopen(&self, file: FileId, extra_flags: OFlags) -> Result<File, DiskError> {
+        let path = self.path(file)?;
         let flags = OFlags::NOFOLLOW | extra_flags;
         OpenOptions::new()
             .read(true)
             .write(true)
             .custom_flags(flags.bits().cast_signed())
-            .open(path)
+            .open(&path)
+            .map_err(|error| DiskError::of_open(&path, "write", &error))
     }
 }

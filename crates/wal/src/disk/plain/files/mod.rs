@@ -76,7 +76,7 @@ pub(in crate::disk::plain) struct Files {
 impl Files {
     pub(super) fn open(options: PlainOptions) -> Result<Self, DiskError> {
         let absolute = |path: PathBuf| {
-            std::path::absolute(&path).map_err(|error| disk_error(&path, "open", &error))
+            std::path::absolute(&path).map_err(|error| DiskError::of_open(&path, "open", &error))
         };
         let log_dir = absolute(options.log_dir)?;
         let saved_dir = log_dir.join(SAVED_NAME);
@@ -112,13 +112,13 @@ impl Files {
             DiskOp::Zero { file, at, len } => {
                 self.with_file(*file, "zero", |handle| {
                     handle.unsynced.store(true, Ordering::Relaxed);
-                    zero(self.direct_for_zeros(*file, handle, *at, *len), *at, *len)
+                    zero(self.direct_for_zeros(*file, handle, *at, *len)?, *at, *len)
                 })?;
             }
             DiskOp::Allocate { file, at, len } => {
                 self.with_file(*file, "allocate", |handle| {
                     handle.unsynced.store(true, Ordering::Relaxed);
-                    allocate(self.direct_for_zeros(*file, handle, *at, *len), *at, *len)
+                    allocate(self.direct_for_zeros(*file, handle, *at, *len)?, *at, *len)
                 })?;
             }
             DiskOp::Sync(file) => self.with_file(*file, "sync", |handle| {
@@ -131,9 +131,7 @@ impl Files {
                 synced
             })?,
             DiskOp::Read { file, at, len } => {
-                return self
-                    .with_file(*file, "read", |handle| read::read(&handle.file, *at, *len))
-                    .map(DiskOutput::Bytes);
+                return self.read(*file, *at, *len).map(DiskOutput::Bytes);
             }
             DiskOp::ReadDevice { file, at, len } => {
                 return self.read_device(*file, *at, *len).map(DiskOutput::Bytes);
@@ -201,7 +199,8 @@ impl Files {
             return Ok(handle);
         }
         let path = self.path(file)?;
-        let opened = open_file(&path).map_err(|error| disk_error(&path, operation, &error))?;
+        let opened =
+            open_file(&path).map_err(|error| DiskError::of_open(&path, operation, &error))?;
         Ok(self.open.lock().insert(file, opened))
     }
 
@@ -212,7 +211,7 @@ impl Files {
         error: &io::Error,
     ) -> DiskError {
         match self.path(file) {
-            Ok(path) => disk_error(&path, operation, error),
+            Ok(path) => DiskError::of_write(&path, operation, error),
             Err(fault) => fault,
         }
     }
@@ -240,7 +239,7 @@ impl Files {
         let path = self.path(file)?;
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(|error| disk_error(&path, "remove", &error)),
+            result => result.map_err(|error| DiskError::of_write(&path, "remove", &error)),
         }
     }
 
@@ -259,7 +258,7 @@ impl Files {
             .mode(0o600)
             .custom_flags(no_follow())
             .open(&path)
-            .map_err(|error| disk_error(&path, "create", &error))?;
+            .map_err(|error| DiskError::of_open(&path, "create", &error))?;
         self.open.lock().insert(file, opened);
         Ok(())
     }
@@ -272,20 +271,20 @@ impl Files {
             return Err(failed(&old, "rename", cause));
         }
 
-        std::fs::rename(&old, &new).map_err(|error| disk_error(&old, "rename", &error))?;
+        std::fs::rename(&old, &new).map_err(|error| DiskError::of_write(&old, "rename", &error))?;
         self.open.lock().rename(from, to);
         Ok(())
     }
 
     fn sync_dir(&self, dir: Dir) -> Result<(), DiskError> {
-        let Some(path) = self.dir(dir) else {
-            return Ok(());
-        };
-
-        match File::open(path).and_then(|opened| opened.sync_all()) {
-            // Nothing was ever saved, so there is no name to make durable.
-            Err(error) if dir == Dir::Saved && error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result.map_err(|error| disk_error(path, "sync of the directory", &error)),
+        match dir {
+            Dir::Log => self.log_dir.sync(),
+            Dir::Instance => self.instance_dir.as_ref().map_or(Ok(()), OpenDirectory::sync),
+            Dir::Saved => match OpenDirectory::open(&self.saved_dir) {
+                // Nothing was ever saved, so there is no name to make durable.
+                Err(DiskError::NotFound { .. }) => Ok(()),
+                opened => opened?.sync(),
+            },
         }
     }
 
@@ -297,7 +296,7 @@ impl Files {
         match std::fs::symlink_metadata(&path) {
             Ok(meta) => Ok(Some(meta.len())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(disk_error(&path, "size", &error)),
+            Err(error) => Err(DiskError::of_open(&path, "size", &error)),
         }
     }
 
@@ -312,12 +311,13 @@ impl Files {
             Err(error) if dir == Dir::Saved && error.kind() == ErrorKind::NotFound => {
                 return Ok(DiskOutput::Files { ours, foreign });
             }
-            result => result.map_err(|error| disk_error(path, "list", &error))?,
+            result => result.map_err(|error| DiskError::of_open(path, "list", &error))?,
         };
 
         for entry in entries {
-            let entry = entry.map_err(|error| disk_error(path, "list", &error))?;
-            let kind = entry.file_type().map_err(|error| disk_error(path, "list", &error))?;
+            let entry = entry.map_err(|error| DiskError::of_open(path, "list", &error))?;
+            let kind =
+                entry.file_type().map_err(|error| DiskError::of_open(path, "list", &error))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Subdirectories of the instance are its log and its store; `saved` belongs to the log.
             let may_be_directory = dir == Dir::Instance || (dir == Dir::Log && name == SAVED_NAME);
@@ -385,15 +385,6 @@ fn zero(file: &File, at: u64, len: u64) -> io::Result<()> {
         left -= piece as u64;
     }
     Ok(())
-}
-
-pub(super) fn disk_error(path: &Path, operation: &'static str, error: &io::Error) -> DiskError {
-    let file = path.display().to_string();
-    match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => DiskError::NoSpace { file, operation },
-        ErrorKind::NotFound => DiskError::NotFound { file },
-        _ => failed(path, operation, error.to_string()),
-    }
 }
 
 fn failed(path: &Path, operation: &'static str, cause: String) -> DiskError {

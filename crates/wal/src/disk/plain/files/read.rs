@@ -22,7 +22,7 @@ use crate::lsn::{PAGE, PAGE_BYTES};
 use crate::platform::platform;
 
 /// Reads up to `len` bytes from offset `at`; fewer at the end of the file.
-pub(super) fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
+fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
     // Bounded by the file's size: a corrupt length from the disk must not become an allocation.
     let available = file.metadata()?.len().saturating_sub(at).min(u64::from(len));
     let available = usize::try_from(available).unwrap_or(0);
@@ -43,13 +43,22 @@ pub(super) fn read(file: &File, at: u64, len: u32) -> io::Result<Bytes> {
 }
 
 impl Files {
+    /// Reads up to `len` bytes from offset `at`, through the page cache.
+    pub(super) fn read(&self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
+        let handle = self.handle(file, "read")?;
+        match read(&handle.file, at, len) {
+            Ok(bytes) => Ok(bytes),
+            Err(error) => Err(DiskError::of_open(&self.path(file)?, "read", &error)),
+        }
+    }
+
     /// Reads up to `len` bytes from offset `at`, from the device itself.
     pub(super) fn read_device(&self, file: FileId, at: u64, len: u32) -> Result<Bytes, DiskError> {
         let path = self.path(file)?;
         let flags = OFlags::NOFOLLOW | platform().direct_io().unwrap_or(OFlags::empty());
         let opened =
             OpenOptions::new().read(true).custom_flags(flags.bits().cast_signed()).open(&path);
-        let failed = |error| super::disk_error(&path, "direct read", &error);
+        let failed = |error| DiskError::of_open(&path, "direct read", &error);
         let opened = opened.map_err(failed)?;
         platform().check_reads_reach_device(&opened).map_err(failed)?;
         read_pages(&opened, at, len).map_err(failed)
