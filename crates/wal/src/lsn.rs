@@ -194,6 +194,11 @@ id128!(
     InstanceId
 );
 
+impl InstanceId {
+    /// The instance that seals all blocks of a standalone log.
+    pub(crate) const STANDALONE: Self = Self(0);
+}
+
 /// Running hash of a log up to a block boundary. Equal hashes mean equal logs up to there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]

@@ -22,6 +22,7 @@ mod salvage;
 mod scripted_run;
 mod scrub;
 mod segment_reuse;
+mod standalone_gaps;
 mod support;
 mod sweep;
 mod wal_faults;

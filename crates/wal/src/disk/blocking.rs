@@ -124,20 +124,21 @@ impl BlockingDisk<'_> {
         Ok(())
     }
 
-    /// Makes the names of the files durable by renaming each file away and back. A directory sync
-    /// may have failed after the first rename: the page cache then shows the names, but no later
-    /// sync writes them. A crash in between loses some of the files, the last ones first.
+    /// Makes the names of the last segments durable by renaming each file away and back. A directory
+    /// sync may have failed after the first rename: the page cache then shows the names, but no
+    /// later sync writes them. A power cut in between can lose any of the segments.
     ///
     /// # Errors
     /// The first error.
-    pub(crate) fn persist_names(&mut self, files: &[FileId]) -> Result<(), DiskError> {
-        let scratch = |index: usize| FileId::Prepared(u32::try_from(index).unwrap_or(u32::MAX));
-        for (index, file) in files.iter().enumerate().rev() {
-            self.run(DiskOp::Rename(*file, scratch(index)))?;
+    pub(crate) fn persist_names(&mut self, segments: &[u64]) -> Result<(), DiskError> {
+        // If this is interrupted, the temporary name tells the next recovery to call
+        // `repeat_removal`.
+        for &number in segments.iter().rev() {
+            self.run(DiskOp::Rename(FileId::Segment(number), FileId::RewrittenSegment(number)))?;
         }
 
-        for (index, file) in files.iter().enumerate() {
-            self.run(DiskOp::Rename(scratch(index), *file))?;
+        for &number in segments {
+            self.run(DiskOp::Rename(FileId::RewrittenSegment(number), FileId::Segment(number)))?;
         }
 
         self.run(DiskOp::SyncDir(Dir::Log))?;
@@ -176,6 +177,8 @@ impl BlockingDisk<'_> {
     /// Makes the absence of a segment after the last one durable. A sync writes only names that
     /// have changed, so the name is created first.
     pub(crate) fn repeat_removal(&mut self, number: u64) -> Result<(), DiskError> {
+        // The removed file is emptied first, because a full disk may have no room for a name.
+        self.run(DiskOp::Create(FileId::RewrittenSegment(number)))?;
         self.run(DiskOp::Create(FileId::Segment(number)))?;
         self.remove(FileId::Segment(number))
     }

@@ -47,6 +47,7 @@ pub(super) struct RecoveryPlan {
     pub(super) zero_ranges: Vec<(Lsn, u64)>,
     /// Whether there is a clean-close mark, which must be removed before any change.
     pub(super) remove_clean_mark: bool,
+    pub(super) is_standalone: bool,
 }
 
 impl RecoveryPlan {
@@ -103,9 +104,12 @@ impl RecoveryPlan {
             }
         }
 
-        if !self.relink.is_empty() {
-            let files: Vec<FileId> = self.relink.iter().copied().map(FileId::Segment).collect();
-            disk.persist_names(&files)?;
+        // In a standalone log, a successor proves that a name is durable. Renaming such a segment
+        // away would also make a gap, which counts as corruption there.
+        let proven = if self.is_standalone { self.relink.len().saturating_sub(1) } else { 0 };
+        let unproven = &self.relink[proven..];
+        if !unproven.is_empty() {
+            disk.persist_names(unproven)?;
         }
         Ok(saved)
     }
@@ -126,8 +130,12 @@ impl RecoveryPlan {
             let Some(number) = self.relink.pop_if(|number| *number >= first_empty) else {
                 return done;
             };
-            // Unlike a rename, this needs no space. An empty segment does no harm if it returns.
-            disk.remove(FileId::Segment(number))?;
+            let file = FileId::Segment(number);
+            match disk.remove_last_segment(number) {
+                // Even a rename can need space, which a plain removal does not.
+                Err(DiskError::NoSpace { .. }) if disk.len(file)?.is_some() => disk.remove(file)?,
+                removed => removed?,
+            }
             self.remove.push(number);
         }
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use super::chain::ChainBreak;
 use crate::continuity::LogIdentity;
 use crate::disk::{BlockingDisk, Dir, FileId};
 use crate::error::Error;
@@ -33,6 +34,26 @@ impl CleanMarkState {
         match self {
             Self::Valid(mark) => Some(mark),
             _ => None,
+        }
+    }
+}
+
+/// A segment that is missing or too short, although a later one exists.
+pub(crate) struct LostSegment {
+    pub(crate) file: FileId,
+    /// Position of the first missing byte.
+    pub(crate) lsn: Lsn,
+    pub(crate) cause: ChainBreak,
+}
+
+impl From<LostSegment> for Error {
+    fn from(lost: LostSegment) -> Self {
+        Self::Corrupt {
+            file: lost.file,
+            lsn: lost.lsn,
+            cause: lost.cause.to_string(),
+            durable: lost.lsn,
+            evidence: "or further, because a later segment exists",
         }
     }
 }
@@ -150,6 +171,44 @@ impl LogDirectory {
         };
         let other = self.heads.iter().find(|(_, head)| !is_ours(head));
         other.map(|(number, _)| FileId::Segment(*number))
+    }
+
+    /// Returns the first segment that is missing or too short before another one.
+    ///
+    /// In a standalone log this is always a loss, because a segment gets its name only after its
+    /// predecessor is complete and durable, and loses it before its predecessor does. The batched
+    /// renames of a replica can leave such a gap.
+    pub(crate) fn find_lost_segment(&self, segment_bytes: u64) -> Option<LostSegment> {
+        let successors = self.segments.keys().skip(1);
+        for ((&number, &found), &successor) in self.segments.iter().zip(successors) {
+            // The successor has a higher number, so this cannot overflow.
+            let next = number + 1;
+            let lsn = Lsn(number.saturating_mul(segment_bytes).saturating_add(found));
+
+            if found < segment_bytes {
+                let cause = ChainBreak::Short { found, segment_bytes };
+                return Some(LostSegment { file: FileId::Segment(number), lsn, cause });
+            }
+            if successor != next {
+                let cause = ChainBreak::Missing;
+                return Some(LostSegment { file: FileId::Segment(next), lsn, cause });
+            }
+        }
+
+        None
+    }
+
+    /// As [`Self::find_lost_segment`], for a log in which no segment has a valid head. Recycling
+    /// always leaves such a head, so only a log that starts at LSN 0 can be without one.
+    pub(crate) fn find_lost_first_segment(&self) -> Option<LostSegment> {
+        let segment_bytes = self.segments.values().copied().max()?;
+        let first = self.segments.keys().next()?;
+        let Some(number) = first.checked_sub(1) else {
+            return self.find_lost_segment(segment_bytes);
+        };
+
+        let lsn = Lsn(number.saturating_mul(segment_bytes));
+        Some(LostSegment { file: FileId::Segment(number), lsn, cause: ChainBreak::Missing })
     }
 
     /// Returns a segment that cannot belong to this log, and the reason.

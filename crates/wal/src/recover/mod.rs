@@ -58,6 +58,9 @@ pub struct RecoverOptions {
     pub instance: InstanceId,
     /// Whether only `instance` may have written the log. Another writer's durable LSNs would not
     /// count, so its durable records would look like a torn tail.
+    ///
+    /// The log must have run with [`LogOptions::standalone`](crate::LogOptions::standalone). A
+    /// segment that is missing or too short before another one is then corruption.
     pub is_standalone: bool,
     /// Evidence of what was durable.
     pub evidence: DurabilityEvidence,
@@ -198,8 +201,8 @@ pub fn recover(
     let verdict = scan.decide(disk, &mut bytes, &directory, options)?;
 
     // Everything above only reads. From here on, the directory is changed.
-    remove_obsolete_files(disk, &mut directory, &recycled)?;
-    let mut plan = plan::plan(&verdict, &directory, &bytes);
+    remove_obsolete_files(disk, &mut directory, &recycled, options)?;
+    let mut plan = plan::plan(&verdict, &directory, &bytes, options);
     let saved = plan.apply(disk, &mut bytes)?;
     if !plan.is_empty() {
         let durable_up_to = verdict.durable_floor.min(verdict.end);
@@ -252,6 +255,11 @@ fn identify(
     };
 
     let Some(identity) = known.or(given) else {
+        if options.is_standalone
+            && let Some(lost) = directory.find_lost_first_segment()
+        {
+            return Err(lost.into());
+        }
         return Err(Error::Config {
             setting: "log",
             cause: "no segment names its log, so log, shard and segment size must be given (the \
@@ -330,11 +338,29 @@ fn remove_obsolete_files(
     disk: &mut BlockingDisk<'_>,
     directory: &mut LogDirectory,
     recycled: &[u64],
+    options: &RecoverOptions,
 ) -> Result<(), Error> {
+    // Spare files cannot be trusted after a crash, and the later steps may need their space.
+    let has_crashed = directory.clean_mark.valid().is_none();
+    if has_crashed {
+        let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
+        for number in directory.prepared.extract_if(.., is_spare) {
+            disk.run(DiskOp::Remove(FileId::Prepared(number)))?;
+        }
+    }
+
     // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
     // names may lead to one file, and emptying the rewrite would empty the segment too.
+    let last = directory.segments.keys().next_back().copied().unwrap_or_default();
     for number in &directory.partial_rewrites {
-        if directory.segments.keys().all(|segment| segment < number) {
+        // A standalone log loses its segments one at a time, each durably, so only the one after
+        // the last is in doubt. Creating a later name would make a gap.
+        let is_in_doubt = match number.saturating_sub(last) {
+            0 => false,
+            1 => true,
+            _ => !options.is_standalone,
+        };
+        if is_in_doubt {
             disk.repeat_removal(*number)?;
         }
         disk.run(DiskOp::Remove(FileId::RewrittenSegment(*number)))?;
@@ -344,12 +370,10 @@ fn remove_obsolete_files(
         disk.remove(FileId::Segment(*number))?;
     }
 
-    // Spare files cannot be trusted after a crash, and a rewrite may need their space.
-    if directory.clean_mark.valid().is_none() {
-        let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
-        for number in directory.prepared.extract_if(.., is_spare) {
-            disk.run(DiskOp::Remove(FileId::Prepared(number)))?;
-        }
+    // ORDER: a killed process may have removed the last segment without a sync. That removal is
+    // durable before the new last segment loses its name, or a power cut could leave a gap.
+    if has_crashed && options.is_standalone {
+        disk.run(DiskOp::SyncDir(Dir::Log))?;
     }
 
     Ok(())

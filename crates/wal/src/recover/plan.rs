@@ -2,6 +2,7 @@
 //!
 //! A log that was closed cleanly needs no changes, unless it is being truncated.
 
+use super::RecoverOptions;
 use super::apply_plan::{RecoveryPlan, SegmentRewrite};
 use super::directory::{CleanMarkState, LogDirectory};
 use super::read::LogBytes;
@@ -9,7 +10,12 @@ use super::verdict::Verdict;
 use crate::lsn::{Lsn, PAGE_BYTES};
 
 /// Returns the necessary changes to the files.
-pub(super) fn plan(verdict: &Verdict, directory: &LogDirectory, bytes: &LogBytes) -> RecoveryPlan {
+pub(super) fn plan(
+    verdict: &Verdict,
+    directory: &LogDirectory,
+    bytes: &LogBytes,
+    options: &RecoverOptions,
+) -> RecoveryPlan {
     let has_clean_mark = directory.clean_mark.valid().is_some();
     let is_clean = has_clean_mark && !verdict.is_truncation;
 
@@ -38,6 +44,7 @@ pub(super) fn plan(verdict: &Verdict, directory: &LogDirectory, bytes: &LogBytes
         rewrites: bytes.numbers().filter_map(|number| planner.rewrite(number)).collect(),
         zero_ranges: dirty_padding.to_vec(),
         remove_clean_mark: false,
+        is_standalone: options.is_standalone,
     };
     plan.remove_clean_mark = directory.clean_mark != CleanMarkState::Absent && !plan.is_empty();
     plan

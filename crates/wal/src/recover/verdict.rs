@@ -139,6 +139,12 @@ impl ChainScan {
             ));
         }
 
+        if options.is_standalone
+            && let Some(lost) = directory.find_lost_segment(bytes.segment_bytes())
+        {
+            return Err(lost.into());
+        }
+
         let hash = match truncate_at {
             None => self.chain.hash.unwrap_or_default(),
             Some(truncate_at) => self.check_truncation(

@@ -8,7 +8,7 @@ use crate::continuity::LogIdentity;
 use crate::disk::{BlockingDisk, FileId};
 use crate::error::Error;
 use crate::format::{Block, CleanMark};
-use crate::lsn::{Lsn, PAGE_BYTES};
+use crate::lsn::{InstanceId, Lsn, PAGE_BYTES};
 use crate::recover::{
     Chain, ChainBreak, DurableMark, LogBytes, LogDirectory, Step, TailScan, Watermarks,
     WatermarksByEpoch, cap_at_next_epoch, is_zero, read_block, record_watermarks, scan_tail,
@@ -43,6 +43,21 @@ pub(super) fn check_files(
     }
 }
 
+/// Reports a lost segment of a standalone log, unless its file has a finding already.
+pub(super) fn check_no_gap(
+    report: &mut VerifyReport,
+    directory: &LogDirectory,
+    identity: LogIdentity,
+) {
+    let is_standalone = directory.find_other_writer(InstanceId::STANDALONE).is_none();
+    if is_standalone
+        && let Some(lost) = directory.find_lost_segment(identity.segment_bytes)
+        && report.findings.iter().all(|finding| finding.file != lost.file)
+    {
+        report.add_finding(lost.file, lost.lsn, lost.cause);
+    }
+}
+
 /// Checks a log that nothing identifies: it is all zeros, or its first write was torn.
 pub(super) fn check_unidentified(
     disk: &mut BlockingDisk<'_>,
@@ -50,6 +65,10 @@ pub(super) fn check_unidentified(
     report: &mut VerifyReport,
 ) -> Result<(), Error> {
     const CHUNK_BYTES: u32 = 256 << 10;
+
+    if let Some(lost) = directory.find_lost_first_segment() {
+        report.add_finding(lost.file, lost.lsn, lost.cause);
+    }
 
     for (number, len) in &directory.segments {
         let file = FileId::Segment(*number);

@@ -146,6 +146,7 @@ pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyRepo
         check::check_files(&mut report, &directory, identity);
         let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
         check::check_chain(&mut disk, &mut bytes, &directory, identity, &mut report)?;
+        check::check_no_gap(&mut report, &directory, identity);
     } else {
         check::check_unidentified(&mut disk, &directory, &mut report)?;
     }

@@ -21,9 +21,6 @@ use crate::log::{Log, LogOptions};
 use crate::lsn::{Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash};
 use crate::recover::{RecoverOptions, RecoveredLog, recover};
 
-/// The instance that seals all blocks of a standalone log.
-const INSTANCE: InstanceId = InstanceId(0);
-
 /// A standalone log that is recovered, with its disk and directory lock.
 pub(super) struct OpenedLog {
     pub(super) disk: PlainDisk,
@@ -67,7 +64,7 @@ pub(super) fn open(dir: &Path, options: &WalOptions) -> Result<OpenedLog, Error>
 pub(super) fn recover_options(options: &WalOptions, truncate_at: Option<Lsn>) -> RecoverOptions {
     RecoverOptions {
         shard: Some(options.shard),
-        instance: INSTANCE,
+        instance: InstanceId::STANDALONE,
         is_standalone: true,
         truncate_at,
         ..RecoverOptions::default()
@@ -84,7 +81,7 @@ pub(super) fn start(opened: OpenedLog, options: &WalOptions) -> Result<Arc<Share
     let max_writes_in_flight = disk.method().in_flight;
     let log_options = LogOptions { standalone: true, max_writes_in_flight, ..options.log.clone() };
     let mut log = Log::new(recovered, log_options, OpId(0));
-    log.reopen(INSTANCE)?;
+    log.reopen(InstanceId::STANDALONE)?;
 
     let timer = Timer::new();
     let disk_handle = disk.clone();
@@ -109,7 +106,7 @@ pub(super) fn start(opened: OpenedLog, options: &WalOptions) -> Result<Arc<Share
 fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog, Error> {
     let log = LogId(random()?);
     let epoch = Epoch { number: 1, nonce: random()? };
-    let entry = EpochEntry { epoch, start: Lsn::ZERO, instance: INSTANCE };
+    let entry = EpochEntry { epoch, start: Lsn::ZERO, instance: InstanceId::STANDALONE };
     let shard = options.shard;
     let segment_bytes = options.segment_bytes;
 
@@ -133,7 +130,12 @@ fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog,
         epochs: vec![entry],
     };
 
-    let begin = EpochBegin { epoch, instance: INSTANCE, from: Lsn::ZERO, previous: Epoch::NONE };
+    let begin = EpochBegin {
+        epoch,
+        instance: InstanceId::STANDALONE,
+        from: Lsn::ZERO,
+        previous: Epoch::NONE,
+    };
     let head = Block::segment_head(&head, &seal(Lsn::ZERO, RunningHash::default()));
     let begin = Block::epoch_begin(&begin, &seal(Lsn(PAGE_BYTES), head.hash_after()));
     let end = begin.end();

@@ -35,7 +35,8 @@ use outrigger_wal::{
 
 const LOG: LogId = LogId(0xB0A7);
 const SHARD: ShardId = ShardId(2);
-const HERE: InstanceId = InstanceId(4);
+/// The instance that writes every `Wal`, by which `verify` recognises a standalone log.
+const HERE: InstanceId = InstanceId(0);
 pub(crate) const SEGMENT: u64 = 1 << 20;
 /// More steps than any part of the run needs, to detect a log that hangs.
 const MAX_STEPS: u32 = 20_000;
@@ -93,6 +94,7 @@ fn recover_options(truncate_at: Option<Lsn>) -> RecoverOptions {
         .with_shard(Some(SHARD))
         .with_segment_bytes(Some(SEGMENT))
         .with_instance(HERE)
+        .with_standalone(true)
         .with_truncate_at(truncate_at)
 }
 
