@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
+use outrigger_testkit::eventually;
 use outrigger_wal::{Error, Lsn, Wal};
 
 use crate::inputs_support::{Mount, all, must_finish, options, put, record};
@@ -25,7 +26,7 @@ use crate::wal_support::Story;
 #[test]
 #[ignore = "needs root"]
 fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
-    let place = Mount::of_kib(5 << 10);
+    let place = Mount::of_kib(6 << 10);
     let dir = place.path().join("log");
     let mut options = options();
     options.log.max_pending_bytes = 1 << 20;
@@ -35,7 +36,8 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
     let full = loop {
         match wal.try_append(record(appended, 50_000)) {
             Ok(_) => appended += 1,
-            // Four segments fit, so until they are full a refusal only means that the disk lags.
+            // Four segments fit beside the reserve, so until they are full a refusal only means
+            // that the disk lags.
             Err(Error::Full { .. }) if wal.end() < Lsn(4 << 20) => {
                 let wait = wal.wait_durable(wal.end());
                 must_finish("the disk has space for more", move || wait.blocking().unwrap());
@@ -74,6 +76,42 @@ fn appends_wait_on_a_full_disk_and_resume_when_space_is_freed() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_log_on_a_full_disk_is_reopened_and_recycled_without_help() {
+    for is_closed in [true, false] {
+        let place = Mount::of_kib(5 << 10);
+        let dir = place.path().join("log");
+        let wal = Wal::open(&dir, &options()).unwrap();
+        for n in 0..120 {
+            let _range = wal.append(record(n, 50_000)).unwrap();
+        }
+        eventually("the log has filled its disk", || {
+            wal.disk_full().unwrap().is_some() && wal.durable() >= Lsn(3 << 20)
+        });
+
+        let acked = all(&wal);
+        if is_closed {
+            assert!(wal.close().unwrap_err().is_retryable(), "records were dropped");
+        }
+        drop(wal);
+
+        // This opening writes nothing, and has nothing to drop when it closes.
+        let wal = Wal::open(&dir, &options()).unwrap();
+        assert_eq!(wal.recovered().was_clean, is_closed);
+        assert!(all(&wal).starts_with(&acked));
+        wal.close().unwrap();
+
+        let wal = Wal::open(&dir, &options()).unwrap();
+        must_finish("recycling makes room", move || {
+            for n in 0..200 {
+                wal.recycle_below(wal.durable()).unwrap();
+                put(&wal, &record(n, 50_000));
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
     let place = Mount::of_kib(8 << 10);
     let dir = place.path().join("log");
@@ -84,7 +122,7 @@ fn crashed_log_on_a_full_disk_opens_once_space_is_freed() {
 
     drop(wal);
 
-    // Recovery would use the room of an empty segment.
+    // Recovery would use the room of the reserve, or of an empty segment.
     for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         if fs::read(&path).is_ok_and(|bytes| bytes.iter().all(|byte| *byte == 0)) {
             fs::remove_file(path).unwrap();

@@ -94,8 +94,8 @@ fn torn_tail_of_any_shape_is_truncated_saved_and_reported() {
         let any_left = (keep.since(a) / 4096..7).any(|page| !lost(page));
         assert_eq!(found.torn_tail.is_some(), any_left, "{survived:07b}");
         if let Some(saved) = found.torn_tail {
-            assert_eq!((saved.from, saved.file), (keep, FileId::Saved(keep, 0)));
-            let kept = disk_bytes(&mut disk, saved.file);
+            assert_eq!((saved.from, saved.file), (keep, Some(FileId::Saved(keep, 0))));
+            let kept = disk_bytes(&mut disk, saved.file.unwrap());
             assert_eq!(kept.len() as u64, saved.bytes);
             assert!(kept.len() <= rest);
             assert!(kept.last() != Some(&0));

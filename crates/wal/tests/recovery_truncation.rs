@@ -59,8 +59,8 @@ fn truncation_removes_and_saves_everything_after_it() {
     assert_eq!(found.torn_tail, None);
 
     let saved = found.truncated.expect("three segments were removed");
-    assert_eq!((saved.from, saved.file), (truncate_at, FileId::Saved(truncate_at, 0)));
-    let kept = snapshot(&mut disk)[&saved.file].clone();
+    assert_eq!((saved.from, saved.file), (truncate_at, Some(FileId::Saved(truncate_at, 0))));
+    let kept = snapshot(&mut disk)[&saved.file.unwrap()].clone();
     for block in log.blocks.iter().filter(|block| block.lsn() >= truncate_at) {
         let at = usize::try_from(block.lsn().since(truncate_at)).unwrap();
         assert_eq!(kept[at..at + block.stored().len()], block.stored()[..]);

@@ -86,9 +86,9 @@ fn assert_recovered(story: &Story, disk: &mut SimDisk) -> RecoveredLog {
 fn recycling_needs_only_a_few_files() {
     let mut story = Story::new(1);
     story.roll(48 * SEGMENT, 50_000);
-    // The files are the current segment, the next one, the one at the floor, and one more while
-    // writes wait at a segment boundary.
-    assert!(story.created <= 4, "{} files were created", story.created);
+    // The files are the current segment, the next one, the one at the floor, the reserve, and one
+    // more while writes wait at a segment boundary.
+    assert!(story.created <= 5, "{} files were created", story.created);
     assert!(story.disk.files().len() <= 7, "{:?}", story.disk.files());
     story.crash();
 }

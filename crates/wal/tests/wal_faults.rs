@@ -124,7 +124,8 @@ fn error_while_recycling_a_segment_poisons_the_log() {
 fn full_disk_pauses_writes_between_segments() {
     let mut story = Story::new(1);
     story.settle();
-    // Two segments exist, and there is no space for a third.
+    // Two segments and the reserve exist, and there is no space for a third segment.
+    let files = story.disk.files();
     story.disk.set_capacity(Some(story.disk.used_bytes() + SEGMENT / 2));
     let mut waiting = Lsn::ZERO;
     while waiting < Lsn(2 * SEGMENT + SEGMENT / 4) {
@@ -141,8 +142,7 @@ fn full_disk_pauses_writes_between_segments() {
     while story.log.is_busy() {
         story.step(Duration::from_micros(100));
     }
-    let is_made = |file: &FileId| matches!(file, FileId::Prepared(_));
-    assert!(!story.disk.files().iter().any(is_made));
+    assert_eq!(story.disk.files(), files);
     assert!(story.log.durable() <= Lsn(2 * SEGMENT) && story.log.durable() > Lsn(SEGMENT));
     // Existing blocks can be read meanwhile.
     assert!(story.log.fetch(Lsn::ZERO, 100_000).is_ok());
@@ -153,6 +153,46 @@ fn full_disk_pauses_writes_between_segments() {
     assert!(story.log.durable() >= waiting);
     assert_eq!(story.log.space_fault(), None);
     story.crash();
+}
+
+// R33
+#[test]
+fn a_log_that_has_filled_its_disk_recovers_and_recycles_after_a_crash() {
+    let options = wal_support::recover_options(None).with_standalone(true);
+    let mut unsaved_tails = 0;
+
+    for seed in 0..12 {
+        let mut story = Story::new(seed);
+        story.disk.set_capacity(Some(4 * SEGMENT + seed * 4096));
+        while story.log.space_fault().is_none() {
+            story.put(50_000).unwrap();
+            story.step(Duration::from_micros(100));
+        }
+
+        // Recovery is interrupted too, so that it finds its own leftovers on the disk.
+        let durable = story.log.durable();
+        story.disk.power_cut();
+        story.disk.crash_after(10 + 3 * seed);
+        drop(outrigger_wal::recover(&mut story.disk.reopen(), &options));
+        story.disk.kill();
+
+        story.handle = story.disk.reopen();
+        let recovered = outrigger_wal::recover(&mut story.handle, &options);
+        let recovered = recovered.unwrap_or_else(|error| panic!("seed {seed}: {error}")).unwrap();
+        unsaved_tails += u32::from(recovered.torn_tail.is_some_and(|torn| torn.file.is_none()));
+        story.go_on(recovered, durable);
+
+        while story.log.durable() < Lsn(6 * SEGMENT) {
+            assert!(story.now.0 < 60_000_000, "seed {seed}: the log stays paused");
+            story.delete_below(story.log.durable());
+            if story.log.space_fault().is_none() {
+                story.put(200_000).unwrap();
+            }
+            story.step(Duration::from_millis(5));
+        }
+    }
+
+    assert!(unsaved_tails > 0, "every torn tail had room");
 }
 
 #[test]

@@ -182,7 +182,7 @@ fn torn_tail_is_saved_and_reported_once() {
     let wal = Wal::open(dir.path(), &options()).unwrap();
     let torn = wal.recovered().torn_tail.expect("the last block is torn");
     assert_eq!((torn.from, torn.to), (SECOND_DATA_BLOCK, two.end));
-    let saved = fs::read(dir.path().join("saved").join(torn.file.name())).unwrap();
+    let saved = fs::read(dir.path().join("saved").join(torn.file.unwrap().name())).unwrap();
     assert_eq!(saved.len() as u64, torn.bytes);
     assert_eq!(bodies(&wal), ["one"]);
     put(&wal, b"three");

@@ -66,7 +66,8 @@ pub struct LogOptions {
     /// Idle time after which the primary seals a watermark. Default 50 ms.
     pub idle_time: Duration,
     /// Whether the log has no replicas. A standalone log is idle as soon as everything is durable,
-    /// without a commit LSN from outside. Default `false`.
+    /// without a commit LSN from outside. It also holds one file of the size of a segment in
+    /// reserve, so that it can be recovered on a disk that it has filled. Default `false`.
     pub standalone: bool,
     /// Number of recycled segment files to retain for later segments, beyond the one that is needed
     /// next. Surplus files are deleted. Each file takes the space of a segment, and saves the log
@@ -347,6 +348,12 @@ impl Log {
     #[must_use]
     pub fn is_busy(&self) -> bool {
         !self.in_flight.is_empty() || self.unsynced.is_busy() || !self.segments.is_idle()
+    }
+
+    /// Returns whether the remaining blocks wait for space, and the files end at the durable LSN.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        let is_paused = self.poison.is_none() && self.space_fault().is_some();
+        is_paused && !self.is_busy() && self.unsynced.is_empty()
     }
 
     /// Returns whether every byte up to the end is durable and no write is in flight.

@@ -79,12 +79,15 @@ impl RecoveryPlan {
         let first_empty = self.save.map_or(0, |(_, to)| to.0.div_ceil(bytes.segment_bytes()));
 
         // ORDER: the saved bytes are durable before the originals are removed.
-        let saved = match self.save {
-            Some((from, to)) => {
-                Some(self.with_room(disk, first_empty, |disk| save(disk, bytes, from, to))?)
-            }
-            None => None,
-        };
+        let mut saved = None;
+        if let Some((from, to)) = self.save {
+            let file = match self.with_room(disk, first_empty, |disk| save(disk, bytes, from, to)) {
+                // Only an open log can be recycled, so a standalone log must open without the copy.
+                Err(DiskError::NoSpace { .. }) if self.is_standalone => None,
+                file => Some(file?),
+            };
+            saved = Some(SavedRange { from, to, bytes: to.since(from), file });
+        }
 
         // ORDER: from the last segment down, each durably, so that a crash never leaves a gap.
         for number in to_remove.into_iter().rev() {
@@ -93,14 +96,33 @@ impl RecoveryPlan {
 
         let zero_ranges = std::mem::take(&mut self.zero_ranges);
         for segment in self.rewrites.clone().into_iter().rev() {
+            // An empty segment may have made room for an earlier step.
+            if self.remove.contains(&segment.number) {
+                continue;
+            }
+
             let is_durable = match segment.unless_on_device {
                 Some((from, to)) => is_on_device(disk, bytes, from, to),
                 None => false,
             };
-            if !is_durable {
-                self.with_room(disk, first_empty, |disk| {
-                    rewrite(disk, bytes, segment, &zero_ranges)
-                })?;
+            if is_durable {
+                continue;
+            }
+
+            let mut step =
+                |disk: &mut BlockingDisk<'_>| rewrite(disk, bytes, segment, &zero_ranges);
+            match (self.with_room(disk, first_empty, &mut step), &mut saved) {
+                (Err(DiskError::NoSpace { .. }), Some(saved)) if self.is_standalone => {
+                    remove_copies(disk, saved.from)?;
+                    saved.file = None;
+                    step(disk)?;
+                }
+                (rewritten, _) => rewritten?,
+            }
+
+            // An empty segment that has made room for its own rewrite must not take it again.
+            if self.remove.contains(&segment.number) {
+                disk.remove_last_segment(segment.number)?;
             }
         }
 
@@ -147,7 +169,7 @@ fn save(
     bytes: &mut LogBytes,
     from: Lsn,
     to: Lsn,
-) -> Result<SavedRange, DiskError> {
+) -> Result<FileId, DiskError> {
     let (ours, _) = disk.list(Dir::Saved)?;
     let taken = ours.iter().filter_map(|file| match file {
         FileId::Saved(at, serial) if *at == from => Some(*serial),
@@ -165,7 +187,18 @@ fn save(
         }
         return Err(fault);
     }
-    Ok(SavedRange { from, to, bytes: to.since(from), file })
+    Ok(file)
+}
+
+/// Deletes the files with bytes from `from` on, including those of an interrupted recovery.
+fn remove_copies(disk: &mut BlockingDisk<'_>, from: Lsn) -> Result<(), DiskError> {
+    let (ours, _) = disk.list(Dir::Saved)?;
+    for file in ours {
+        if matches!(file, FileId::Saved(at, _) if at == from) {
+            disk.remove(file)?;
+        }
+    }
+    Ok(())
 }
 
 fn copy_log_range(

@@ -4,8 +4,8 @@
 //! Guarantees (`docs/design/recovery.md` has the table of all cases):
 //! - Bytes that were acknowledged as durable are never truncated. If they are corrupt, recovery
 //!   returns [`Error::Corrupt`] and changes nothing.
-//! - All other bytes that do not belong to the chain of blocks are saved to a separate file and
-//!   removed, so that they never reappear.
+//! - All other bytes that do not belong to the chain of blocks are removed, so that they never
+//!   reappear. [`SavedRange`] says where a copy of them is.
 //! - The accepted log is durable when [`recover`] returns, whatever the page cache showed.
 //! - A repeated recovery reaches the same end, even if it was interrupted at any step.
 //!
@@ -98,7 +98,7 @@ impl RecoverOptions {
     }
 }
 
-/// A range of the log whose bytes were saved to a separate file.
+/// A range that was removed from the log, and the file in which its bytes were saved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SavedRange {
     /// Start of the range in the log.
@@ -107,8 +107,9 @@ pub struct SavedRange {
     pub to: Lsn,
     /// Length, in bytes.
     pub bytes: u64,
-    /// File that holds the bytes now.
-    pub file: FileId,
+    /// File that holds the bytes now. A replica always has one. A standalone log has none if its
+    /// disk had no room for it.
+    pub file: Option<FileId>,
 }
 
 /// A recovered log. All of it is durable.
@@ -340,7 +341,8 @@ fn remove_obsolete_files(
     recycled: &[u64],
     options: &RecoverOptions,
 ) -> Result<(), Error> {
-    // Spare files cannot be trusted after a crash, and the later steps may need their space.
+    // Spare files cannot be trusted after a crash, and the later steps may need their space. A
+    // standalone log keeps one in reserve for that.
     let has_crashed = directory.clean_mark.valid().is_none();
     if has_crashed {
         let is_spare = |number: &mut u32| FileId::Prepared(*number) != FileId::UNSYNCED_NAMES;
@@ -419,12 +421,19 @@ fn log_saved_range(saved: &Option<SavedRange>, verdict: &Verdict) {
         return;
     };
 
-    if verdict.is_truncation {
-        tracing::info!(%from, %to, %file, "truncated the log; the removed bytes were saved");
-    } else {
-        tracing::warn!(
+    match (verdict.is_truncation, file) {
+        (true, Some(file)) => {
+            tracing::info!(%from, %to, %file, "truncated the log; the removed bytes were saved");
+        }
+        (true, None) => tracing::info!(%from, %to, "truncated the log"),
+        (false, Some(file)) => tracing::warn!(
             %from, %to, %file,
             "truncated an incomplete write at the end of the log; its bytes were saved"
-        );
+        ),
+        (false, None) => tracing::warn!(
+            %from, %to,
+            "truncated an incomplete write at the end of the log; the disk has no room to save \
+             its bytes"
+        ),
     }
 }

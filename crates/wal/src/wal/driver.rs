@@ -39,6 +39,8 @@ pub(super) struct Core {
     pub(super) disk: PlainDisk,
     /// Held as long as anything may be written.
     pub(super) lock: DirLock,
+    /// End of the blocks that the opening has added, which hold no records.
+    opened_end: Lsn,
     metrics: WalMetrics,
     retries: Retries,
     completions: Vec<(OpId, Result<DiskOutput, DiskError>)>,
@@ -66,6 +68,7 @@ pub(super) struct Shared {
 impl Core {
     pub(super) fn new(log: Log, disk: PlainDisk, lock: DirLock) -> Self {
         Self {
+            opened_end: log.appender().end(),
             metrics: WalMetrics::new(disk.method()),
             log,
             disk,
@@ -188,10 +191,30 @@ impl Core {
         }
     }
 
-    /// Writes the clean-close mark. No operation may be in flight.
-    pub(super) fn mark_clean(&mut self) -> Result<(), DiskError> {
-        let mark =
-            CleanMark { log: self.log.id(), end: self.log.end(), hash: self.log.hash() }.encode();
+    /// Writes what the disk has room for, and then the clean-close mark.
+    ///
+    /// # Errors
+    /// As [`Core::flush`], but a full disk is an error only if records are dropped.
+    pub(super) fn close(&mut self, timer: &Timer) -> Result<(), Error> {
+        let flushed = self.flush(timer);
+        if flushed.is_err() && !self.log.is_out_of_space() {
+            return flushed;
+        }
+
+        match self.mark_clean() {
+            // Every record is safe without the mark, and the next opening recovers the log.
+            Ok(()) | Err(DiskError::NoSpace { .. }) => {}
+            Err(fault) => return Err(fault.into()),
+        }
+
+        let has_dropped_records = self.log.records_end() > self.log.durable().max(self.opened_end);
+        if has_dropped_records { flushed } else { Ok(()) }
+    }
+
+    /// Writes the clean-close mark. Nothing may have been written after the durable LSN.
+    fn mark_clean(&mut self) -> Result<(), DiskError> {
+        let end = self.log.durable();
+        let mark = CleanMark { log: self.log.id(), end, hash: self.log.durable_hash() }.encode();
 
         // After a power cut, there is either no mark or this one.
         self.disk.blocking().replace(

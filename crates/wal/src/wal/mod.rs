@@ -108,6 +108,10 @@ impl fmt::Debug for Wal {
 impl Wal {
     /// Opens the log in this directory for appending, and recovers it first if necessary.
     ///
+    /// A log that has filled its disk opens too, so that [`Wal::recycle_below`] can free space. For
+    /// this, the log holds one file of the size of a segment in reserve. It needs room for at least
+    /// three segments in all.
+    ///
     /// # Errors
     /// - [`Error::NoLog`]: the directory holds no log, and [`WalOptions::create`] is not set.
     /// - [`Error::Locked`]: the log is already open.
@@ -467,15 +471,16 @@ impl Wal {
     ///
     /// # Errors
     /// [`Error::Closed`] if the log was already closed; [`Error::Poisoned`]; disk errors. The log
-    /// is closed in any case, and after an error the next opening recovers it.
+    /// is closed in any case, and the next opening recovers it if necessary.
+    ///
+    /// A full disk is an error only if records were still waiting for space. They are dropped.
     pub fn close(&self) -> Result<(), Error> {
         self.handle.scrub_thread.stop();
         let Some(mut core) = self.shared().take_core() else { return Err(Error::Closed) };
         self.handle.segment_cache.evict_below(Lsn(u64::MAX));
 
-        let flushed = core.flush(self.shared().timer());
+        let closed = core.close(self.shared().timer());
         self.shared().durable.advance(core.log.durable());
-        let closed = flushed.and_then(|()| Ok(core.mark_clean()?));
         self.shared().shut_down(core, closed.clone().err().unwrap_or(Error::Closed));
         closed
     }

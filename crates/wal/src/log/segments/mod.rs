@@ -8,6 +8,9 @@
 //!   leaves no gap, except within a batch.
 //! - A full disk shows here, never in the middle of a record, and is retried. Any other error
 //!   poisons the log.
+//! - A standalone log holds one spare file in *reserve*, and gets no new segment without it.
+//!   Recovery deletes that file when it needs room, so a log that has filled its disk can be opened,
+//!   which is the only way to recycle it.
 //!
 //! A replica that fills small segments quickly prepares and recycles them in *batches*, with one
 //! directory fsync per batch. After a power cut, any subset of a batch's renames may have survived.
@@ -55,6 +58,9 @@ pub(crate) struct Segments {
     retired: BTreeSet<u64>,
     /// Complete files that belong to no segment, by the number in their `Prepared` name.
     spares: BTreeSet<u32>,
+    keeps_reserve: bool,
+    /// A complete file that never becomes a segment.
+    reserve: Option<u32>,
     /// No number is used twice, because a deleted file may reappear after a power cut.
     next_spare: u32,
     /// Segments that the log needs: from the one of the next write to the one after its end. These
@@ -78,7 +84,10 @@ impl Segments {
         spares: impl IntoIterator<Item = u32>,
         options: &LogOptions,
     ) -> Self {
-        let spares: BTreeSet<u32> = spares.into_iter().collect();
+        let mut spares: BTreeSet<u32> = spares.into_iter().collect();
+        let next_spare = spares.last().map_or(0, |last| last.wrapping_add(1));
+        let reserve = if options.standalone { spares.pop_first() } else { None };
+
         Self {
             log,
             segment_bytes,
@@ -88,8 +97,10 @@ impl Segments {
             unwritten: Unwritten::default(),
             ready: ready.into_iter().collect(),
             retired: BTreeSet::new(),
-            next_spare: spares.last().map_or(0, |last| last.wrapping_add(1)),
             spares,
+            keeps_reserve: options.standalone,
+            reserve,
+            next_spare,
             needed: None,
             change: None,
             retry_change_at: None,
@@ -103,6 +114,7 @@ impl Segments {
         if let (Some(retired), Some(first)) = (self.retired.last(), self.ready.first()) {
             assert!(retired < first, "segment {retired} is recycled, but {first} is still in use");
         }
+        assert!(!self.lacks_reserve() || self.spares.is_empty(), "a spare is not held in reserve");
     }
 
     pub(crate) const fn set_max_spares(&mut self, max_spares: usize) {
@@ -253,14 +265,35 @@ impl Segments {
         wanted.filter(|segment| !self.ready.contains(segment))
     }
 
-    /// Returns the first missing segment for which no existing file can be reused.
+    const fn lacks_reserve(&self) -> bool {
+        self.keeps_reserve && self.reserve.is_none()
+    }
+
+    /// Returns the first segment that needs a file beyond those that can be reused. The reserve is
+    /// needed already for the segment of the next write, so it is allocated at once.
     fn segment_to_create(&self) -> Option<u64> {
-        self.missing(2).nth(self.spares.len() + self.retired.len())
+        let files = self.spares.len() + self.retired.len();
+        match files.checked_sub(usize::from(self.lacks_reserve())) {
+            Some(reusable) => self.missing(2).nth(reusable),
+            None => self.needed.as_ref().map(|needed| *needed.start()),
+        }
+    }
+
+    fn add_spare(&mut self, spare: u32) {
+        if !self.lacks_reserve() {
+            self.spares.insert(spare);
+            return;
+        }
+
+        self.reserve = Some(spare);
+        if self.missing(0).next().is_none() {
+            self.fault = None;
+        }
     }
 
     /// Reports a full disk, unless it only prevents work ahead.
     fn on_no_space(&mut self, fault: DiskError) {
-        if self.missing(0).next().is_some() {
+        if self.lacks_reserve() || self.missing(0).next().is_some() {
             self.warn_once(&fault);
             self.fault = Some(fault);
         } else {
@@ -309,7 +342,8 @@ impl Segments {
 
     fn add_recycling(&mut self, limit: usize, segment_ops: &mut Vec<SegmentOp>) {
         // A file that is needed now does not count as a spare.
-        let wanted_files = self.max_spares.saturating_add(self.missing(2).count());
+        let needed_files = self.missing(2).count() + usize::from(self.lacks_reserve());
+        let wanted_files = self.max_spares.saturating_add(needed_files);
         let retired: Vec<u64> = self.retired.iter().copied().take(limit).collect();
 
         for (files, segment) in (self.spares.len()..).zip(retired) {
@@ -334,7 +368,7 @@ impl Segments {
                 }
                 SegmentOp::Recycle { segment, spare } => {
                     self.retired.remove(&segment);
-                    self.spares.insert(spare);
+                    self.add_spare(spare);
                 }
                 SegmentOp::Remove(segment) => {
                     self.retired.remove(&segment);
@@ -385,7 +419,7 @@ impl Segments {
         match preallocation.complete(result)? {
             PreallocationProgress::InProgress => {}
             PreallocationProgress::Complete { spare, zeroed_bytes } => {
-                self.spares.insert(spare);
+                self.add_spare(spare);
                 self.unwritten.add(spare, zeroed_bytes..self.segment_bytes);
                 self.preallocation = None;
             }
