@@ -160,6 +160,16 @@ pub enum Error {
         /// Expected item: `record` or `block`.
         what: &'static str,
     },
+    /// The truncation point lies among the records of one block, or after the end of the log.
+    #[error("cannot truncate the log at {to}: {}", describe_nearest(*before, *after))]
+    CannotTruncate {
+        /// Requested truncation point.
+        to: Lsn,
+        /// Nearest earlier position that works; `None` if the records before `to` are committed.
+        before: Option<Lsn>,
+        /// Nearest later position that works; `None` if `to` is after the end of the log.
+        after: Option<Lsn>,
+    },
     /// The truncation would remove committed records.
     #[error("cannot truncate the log at {to}: it is committed up to {commit}")]
     BelowCommit {
@@ -208,6 +218,15 @@ pub enum Error {
         /// Process id as ` (1234)`, or empty if unknown.
         holder: String,
     },
+}
+
+fn describe_nearest(before: Option<Lsn>, after: Option<Lsn>) -> String {
+    let cause = match after {
+        Some(_) => "that would split records that were written together",
+        None => "the log ends before that",
+    };
+    let nearest: Vec<String> = before.iter().chain(&after).map(Lsn::to_string).collect();
+    format!("{cause}; truncate it at {}", nearest.join(" or "))
 }
 
 impl From<Error> for std::io::Error {

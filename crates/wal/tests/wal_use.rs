@@ -15,7 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use outrigger_wal::format::RecordFlag;
-use outrigger_wal::{Error, Lsn, LsnRange, Wal, WalOptions};
+use outrigger_wal::{Compress, Error, Lsn, LsnRange, Wal, WalOptions};
 use proptest::prelude::*;
 
 use crate::inputs_support::{all, must_finish, record};
@@ -129,10 +129,7 @@ fn reader_resumes_at_the_end_of_any_record() {
         assert_eq!(next.map(|record| record.lsn), places.get(n + 1).map(|at| at.start));
     }
 
-    // The end of the last record of a block is a place to read from, but none to truncate at.
     let last = wal.append_durable(b"last").unwrap().end;
-    assert_eq!(wal.truncate(last).unwrap_err(), Error::NotABoundary { lsn: last, what: "block" });
-
     assert!(wal.recycle_below(last).unwrap() > Lsn::ZERO);
     let mut reader = wal.reader(last).unwrap();
     put(&wal, b"later");
@@ -339,17 +336,11 @@ fn truncated_log_continues_from_the_truncation_point() {
     }
     let to = boundaries[9];
     let end = wal.durable();
-    let inside = Lsn(to.0 - 4096);
-    assert_eq!(
-        wal.truncate(inside).unwrap_err(),
-        Error::NotABoundary { lsn: inside, what: "record" }
-    );
     let beyond = Lsn(end.0 + 4096);
     assert_eq!(
         wal.truncate(beyond).unwrap_err(),
-        Error::NotABoundary { lsn: beyond, what: "block" }
+        Error::CannotTruncate { to: beyond, before: Some(end), after: None }
     );
-    assert!(matches!(wal.truncate(Lsn(0)), Err(Error::Recycled { .. })));
 
     let waiting = wal.wait_durable(end.saturating_add(1));
     let truncated = wal.truncate(to).unwrap();
@@ -367,6 +358,79 @@ fn truncated_log_continues_from_the_truncation_point() {
     }
     assert_eq!(&reader.next().unwrap().unwrap().body[..], b"new");
     assert_eq!(reader.next().unwrap(), None);
+}
+
+fn first_bytes(wal: &Wal) -> Vec<u8> {
+    let mut reader = wal.reader(wal.start_lsn().unwrap()).unwrap();
+    reader.durable().map(|record| record.unwrap().body[0]).collect()
+}
+
+#[test]
+fn the_log_is_truncated_wherever_no_block_has_to_be_split_and_keeps_no_copies() {
+    for compress in [Compress::Off, Compress::On] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = options();
+        options.log.compress = compress;
+        let wal = Wal::open(dir.path(), &options).unwrap();
+
+        let first = wal.append_durable([1; 10]).unwrap();
+        let batch = wal.append_batch(&[[2; 9000], [3; 9000]]).unwrap();
+        wal.wait_durable(batch).blocking().unwrap();
+        let lone = wal.append_durable([4; 10]).unwrap();
+        let unsynced = wal.append([5; 10]).unwrap();
+
+        let wal = wal.truncate(unsynced.start).unwrap();
+        assert_eq!(first_bytes(&wal), [1, 2, 3, 4]);
+        let wal = wal.truncate(lone.end).unwrap();
+        assert_eq!(first_bytes(&wal), [1, 2, 3, 4]);
+        let wal = wal.truncate(lone.start).unwrap();
+        assert_eq!(first_bytes(&wal), [1, 2, 3]);
+
+        let between = wal.reader(batch.start).unwrap().next().unwrap().unwrap().end;
+        for to in [batch.start.saturating_add(1), between, Lsn(batch.end.0 - 1)] {
+            let nearest =
+                Error::CannotTruncate { to, before: Some(batch.start), after: Some(batch.end) };
+            assert_eq!(wal.truncate(to).unwrap_err(), nearest);
+        }
+
+        let wal = wal.truncate(batch.end).unwrap();
+        assert_eq!(first_bytes(&wal), [1, 2, 3]);
+        let wal = wal.truncate(first.end).unwrap();
+        assert_eq!(first_bytes(&wal), [1]);
+        let wal = wal.truncate(Lsn::ZERO).unwrap();
+        assert!(first_bytes(&wal).is_empty());
+
+        // The start of a recycled log works like LSN 0.
+        while wal.durable() < Lsn(1 << 20).saturating_add(1) {
+            put(&wal, &[6; 200_000]);
+        }
+        let start = wal.recycle_below(wal.durable()).unwrap();
+        assert!(matches!(wal.truncate(Lsn(start.0 - 1)), Err(Error::Recycled { .. })));
+        let wal = wal.truncate(start).unwrap();
+        put(&wal, &[7]);
+        drop(wal);
+
+        assert_eq!(first_bytes(&Wal::open(dir.path(), &options).unwrap()), [7]);
+        assert_eq!(std::fs::read_dir(dir.path().join("saved")).unwrap().count(), 0);
+    }
+}
+
+#[test]
+fn the_log_is_truncated_at_a_record_that_starts_at_the_commit_lsn() {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = Wal::open(dir.path(), &options()).unwrap();
+    let first = wal.append_durable([1; 10]).unwrap();
+    let second = wal.append_durable([2; 10]).unwrap();
+
+    wal.set_commit(first.end);
+    let inside = first.start.saturating_add(1);
+    let nearest = Error::CannotTruncate { to: inside, before: None, after: Some(first.end) };
+    assert_eq!(wal.truncate(inside).unwrap_err(), nearest);
+    assert!(matches!(wal.truncate(first.start), Err(Error::BelowCommit { .. })));
+
+    wal.set_commit(second.start);
+    put(&wal, b"carries the commit LSN");
+    assert_eq!(first_bytes(&wal.truncate(second.start).unwrap()), [1]);
 }
 
 #[test]

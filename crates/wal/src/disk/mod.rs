@@ -60,8 +60,8 @@ pub struct OpId(pub u64);
 pub enum Dir {
     /// The log: segments, prepared segments, and the clean-close mark.
     Log,
-    /// `saved/` below the log's directory: bytes that recovery or a truncation removed from the
-    /// log.
+    /// `saved/` below the log's directory: bytes that recovery, or a replica's truncation,
+    /// removed from the log.
     Saved,
     /// Files of the instance that are not log: the control file, and the state and chunks of a
     /// rebuild.

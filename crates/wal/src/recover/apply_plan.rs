@@ -35,8 +35,10 @@ pub(super) struct SegmentRewrite {
 /// Changes to the files of a log.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(super) struct RecoveryPlan {
-    /// Range whose bytes are saved to a separate file.
+    /// Range whose bytes are removed and reported.
     pub(super) save: Option<(Lsn, Lsn)>,
+    /// Whether those bytes are saved to a separate file.
+    pub(super) keeps_copy: bool,
     /// Segments to delete, ascending.
     pub(super) remove: Vec<u64>,
     /// Empty segments to keep, ascending. Their names are made durable again.
@@ -79,14 +81,16 @@ impl RecoveryPlan {
         let first_empty = self.save.map_or(0, |(_, to)| to.0.div_ceil(bytes.segment_bytes()));
 
         // ORDER: the saved bytes are durable before the originals are removed.
-        let mut saved = None;
-        if let Some((from, to)) = self.save {
-            let file = match self.with_room(disk, first_empty, |disk| save(disk, bytes, from, to)) {
+        let mut saved =
+            self.save.map(|(from, to)| SavedRange { from, to, bytes: to.since(from), file: None });
+        if self.keeps_copy
+            && let Some(SavedRange { from, to, file, .. }) = &mut saved
+        {
+            match self.with_room(disk, first_empty, |disk| save(disk, bytes, *from, *to)) {
                 // Only an open log can be recycled, so a standalone log must open without the copy.
-                Err(DiskError::NoSpace { .. }) if self.is_standalone => None,
-                file => Some(file?),
-            };
-            saved = Some(SavedRange { from, to, bytes: to.since(from), file });
+                Err(DiskError::NoSpace { .. }) if self.is_standalone => {}
+                copy => *file = Some(copy?),
+            }
         }
 
         // ORDER: from the last segment down, each durably, so that a crash never leaves a gap.

@@ -107,8 +107,8 @@ pub struct SavedRange {
     pub to: Lsn,
     /// Length, in bytes.
     pub bytes: u64,
-    /// File that holds the bytes now. A replica always has one. A standalone log has none if its
-    /// disk had no room for it.
+    /// File that holds the bytes now. A replica always has one. A standalone log has none after a
+    /// truncation that its owner asked for, or if its disk had no room for the file.
     pub file: Option<FileId>,
 }
 

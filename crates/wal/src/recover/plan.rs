@@ -39,6 +39,8 @@ pub(super) fn plan(
 
     let mut plan = RecoveryPlan {
         save: torn_from.is_some().then_some((verdict.end, verdict.tail.torn_to)),
+        // A replica is truncated by its protocol, so an administrator may want the bytes back.
+        keeps_copy: !(options.is_standalone && verdict.is_truncation),
         remove,
         relink,
         rewrites: bytes.numbers().filter_map(|number| planner.rewrite(number)).collect(),

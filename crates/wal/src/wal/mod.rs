@@ -22,6 +22,7 @@ mod segment_cache;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod truncation;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -359,30 +360,36 @@ impl Wal {
     pub fn set_commit(&self, commit: Lsn) {
         self.shared().with_core(|core| {
             if let Some(Core { log, .. }) = core {
-                log.set_commit(commit.min(log.durable()));
+                log.set_commit(truncation::commit_for(commit.min(log.durable())));
             }
         });
     }
 
-    /// Truncates the log at `to`, a durable block boundary, and saves the removed bytes in
-    /// `saved/`.
+    /// Discards the records after `to`, and keeps no copy of them.
     ///
     /// This handle and its clones are closed, because LSNs that they returned after `to` have lost
     /// their meaning. Continue with the returned handle.
     ///
-    /// This costs as much as a recovery, and cannot split a block. To discard single records, as a
-    /// Raft follower does, append a record that says so, and let your readers skip them.
+    /// Records that were written together share a block, and a block is never split. So `to` can be
+    /// any position that does not lie between the start of a block's first record and the end of
+    /// its last one: the start or the end of a record that was synced alone, a [durable
+    /// LSN](Wal::durable), or the [start of the log](Wal::start_lsn). If `to` is not durable yet,
+    /// the call first waits for it, as [`Wal::wait_durable`] does.
+    ///
+    /// This costs as much as a recovery. To discard single records, as a Raft follower does, append
+    /// a record that says so, and let your readers skip them.
     ///
     /// # Errors
-    /// - [`Error::NotABoundary`], [`Error::BelowCommit`], and [`Error::Recycled`] for a position at
-    ///   or before the start of the log: nothing was changed.
-    /// - After any other error the log is closed; open it again. The log was then truncated
+    /// - [`Error::CannotTruncate`], which has the nearest positions that work,
+    ///   [`Error::BelowCommit`], and [`Error::Recycled`] for a position before the start of the log:
+    ///   nothing was changed.
+    /// - After any other error the log may be closed; open it again. The log was then truncated
     ///   completely, not at all, or at a later position.
     ///
     /// # Durability
     /// The truncation is durable when this returns.
     pub fn truncate(&self, to: Lsn) -> Result<Self, Error> {
-        self.check_truncation(to)?;
+        let boundary = truncation::boundary_for(self, to)?;
         self.handle.scrub_thread.stop();
         let Some(mut core) = self.shared().take_core() else { return Err(Error::Closed) };
 
@@ -390,9 +397,13 @@ impl Wal {
 
         // Callers that still wait for a higher LSN wait for records that are being truncated.
         self.shared().durable.fail(Error::Closed);
-        let flushed = core.flush(self.shared().timer());
+        let flushed = match core.flush(self.shared().timer()) {
+            // The blocks that wait for space lie after the truncation point.
+            Err(_) if core.log.is_out_of_space() => Ok(()),
+            flushed => flushed,
+        };
         let truncated = flushed.and_then(|()| {
-            recover(&mut core.disk, &open::recover_options(&self.handle.options, Some(to)))
+            recover(&mut core.disk, &open::recover_options(&self.handle.options, Some(boundary)))
         });
 
         match truncated {
@@ -413,25 +424,6 @@ impl Wal {
                 Err(error)
             }
         }
-    }
-
-    fn check_truncation(&self, to: Lsn) -> Result<(), Error> {
-        let (start, commit, durable) = self.shared().with_core(|core| {
-            let log = &core.ok_or(Error::Closed)?.log;
-            Ok::<_, Error>((log.start(), log.commit(), log.durable()))
-        })?;
-
-        // The first block of a log must stay, because it identifies the log.
-        if to <= start {
-            return Err(Error::Recycled { lsn: to, start });
-        }
-        if to < commit {
-            return Err(Error::BelowCommit { to, commit });
-        }
-        if to > durable || !Reader::new(self.clone(), to)?.is_at_boundary() {
-            return Err(Error::NotABoundary { lsn: to, what: "block" });
-        }
-        Ok(())
     }
 
     /// Recycles the segments that lie completely below `floor`, and returns the new start of the

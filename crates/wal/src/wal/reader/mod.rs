@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::format::{Block, COMPRESSION_NONE, Frame, Frames, Kind, Record, RecordFlag, RecordRef};
 use crate::lsn::Lsn;
 use source::BlockSource;
-pub(super) use source::read_at;
+pub(super) use source::{block_containing, read_at};
 
 /// Reads records one by one, and keeps its log open.
 ///
@@ -166,11 +166,6 @@ impl Reader {
             }
             self.source.wal.wait_durable(self.wait_target()).blocking()?;
         }
-    }
-
-    /// Returns whether the reader was created for a block boundary and has read nothing yet.
-    pub(super) const fn is_at_boundary(&self) -> bool {
-        self.seek.is_none() && self.open.is_none()
     }
 
     fn wait_target(&self) -> Lsn {

@@ -272,6 +272,25 @@ impl BlockSource {
     }
 }
 
+/// Returns the block whose extent contains `lsn`, which lies before the durable LSN.
+pub(in crate::wal) fn block_containing(wal: &Wal, lsn: Lsn) -> Result<Block, Error> {
+    let from = wal.shared().with_core(|core| {
+        let log = &core.ok_or(Error::Closed)?.log;
+        if lsn < log.start() {
+            return Err(Error::Recycled { lsn, start: log.start() });
+        }
+        Ok(log.boundary_before(lsn).unwrap_or(log.start()))
+    })?;
+
+    let mut source = BlockSource::new(wal.clone(), from);
+    while let Some(NextBlock { block, .. }) = source.next(wal.durable())? {
+        if block.end() > lsn {
+            return Ok(block);
+        }
+    }
+    Err(source.corrupt(source.at, "a durable block cannot be read".to_owned()))
+}
+
 /// Fills the buffer, unless the file ends first. Returns the number of bytes that were read.
 pub(in crate::wal) fn read_at(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     let mut filled = 0;
