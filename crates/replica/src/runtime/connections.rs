@@ -113,16 +113,8 @@ impl Connections {
         let stopped = Arc::clone(&stop);
 
         let (timer_start, timer_started) = oneshot::channel();
-        let unpark_target = Arc::clone(&shared_cell);
         let work = move || {
-            let mut builder = tokio::runtime::Builder::new_current_thread();
-            builder.enable_all().on_thread_unpark(move || {
-                if let Some(shared) = unpark_target.get().and_then(Weak::upgrade) {
-                    shared.poll_disk();
-                }
-            });
-
-            let runtime = match builder.build() {
+            let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
                 Err(error) => {
                     startup_sender.send(Err(error.to_string())).ok();

@@ -68,10 +68,10 @@ pub(crate) trait Platform {
     fn has_dsync(&self) -> bool;
 
     /// Makes one vectored write that is durable when it returns. Where there is no such call, this
-    /// writes nothing and fails with `NOSYS` or `OPNOTSUPP`.
+    /// writes nothing and fails with an error for which [`is_refused`] holds.
     fn write_dsync(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno>;
 
-    /// Creates a queue with room for this many writes.
+    /// Creates a queue with room for this many writes, which belongs to the calling thread.
     fn write_queue(&self, entries: u32) -> io::Result<Box<dyn WriteQueue>>;
 
     /// Returns when no write from the [`WriteQueue`] of a dead process is on its way to the file.
@@ -92,7 +92,7 @@ pub(crate) trait Platform {
     fn populate(&self, file: &File, map: &Mmap, from: usize, bytes: usize) -> io::Result<()>;
 
     /// Reserves space in a file, and extends the file. Where there is no such call, this fails with
-    /// `NOSYS` or `OPNOTSUPP`.
+    /// an error for which [`is_refused`] holds.
     fn allocate(&self, file: &File, at: u64, len: u64) -> Result<(), Errno>;
 
     /// Asks for huge pages behind a buffer that starts at such a page.
@@ -106,33 +106,25 @@ pub(crate) trait Platform {
 }
 
 /// A queue in the kernel for writes, for which no thread blocks: an io_uring.
+///
+/// It belongs to the thread that created it. Other threads may call only [`WriteQueue::wake`].
 pub(crate) trait WriteQueue: Send + Sync {
-    /// Submits a write. The caller holds the lock that makes it the only submitter. If this
-    /// succeeds, the caller keeps the file open, and `iovecs` and their memory unchanged, until the
-    /// completion with `user_data` has arrived.
+    /// Adds a write, which the next [`WriteQueue::submit`] or [`WriteQueue::wait`] starts. The
+    /// caller keeps the file open, and `iovecs` and their memory unchanged, until the completion
+    /// with `user_data` has arrived.
+    fn push(&self, descriptor: i32, iovecs: &[IoVec], at: u64, dsync: bool, user_data: u64);
+
+    /// Starts the pushed writes. The next [`WriteQueue::wait`] reports a failure.
+    fn submit(&self);
+
+    /// Starts the pushed writes, and waits for a completion. It may return without one.
     ///
     /// # Errors
-    /// The queue accepts no entry now, and the write has not started.
-    fn write(
-        &self,
-        descriptor: i32,
-        iovecs: &[IoVec],
-        at: u64,
-        dsync: bool,
-        user_data: u64,
-    ) -> io::Result<()>;
+    /// The queue has stopped working for good. Its writes may or may not land.
+    fn wait(&self, into: &mut Vec<CompletionEntry>) -> Result<(), Errno>;
 
-    /// Makes [`WriteQueue::wait`] return. The caller must be the only submitter.
-    ///
-    /// # Errors
-    /// The queue accepts no entry now.
-    fn wake(&self, user_data: u64) -> io::Result<()>;
-
-    /// Reaps the completions that are available.
-    fn reap(&self, into: &mut Vec<CompletionEntry>);
-
-    /// Waits for at least one completion, unless other threads reap them all.
-    fn wait(&self, into: &mut Vec<CompletionEntry>) -> io::Result<()>;
+    /// Makes the current or the next [`WriteQueue::wait`] return.
+    fn wake(&self);
 }
 
 /// A memory range in the kernel's layout (`struct iovec`).
@@ -149,10 +141,11 @@ pub(crate) struct CompletionEntry {
     /// Value that the entry was submitted with.
     pub(crate) user_data: u64,
     /// Number of bytes written.
-    pub(crate) result: io::Result<u32>,
+    pub(crate) result: Result<u32, Errno>,
 }
 
-/// Whether repeating the same call or entry of a [`WriteQueue`] can succeed.
-pub(crate) fn is_interrupted(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::INTR | Errno::AGAIN | Errno::BUSY))
+/// Returns whether the kernel, the file system or a seccomp filter does not offer a call, so that
+/// its fallback should be used. The call has then changed nothing.
+pub(crate) const fn is_refused(errno: Errno) -> bool {
+    matches!(errno, Errno::NOSYS | Errno::OPNOTSUPP | Errno::INVAL | Errno::PERM)
 }

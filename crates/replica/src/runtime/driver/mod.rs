@@ -164,8 +164,6 @@ pub(super) struct Shared {
     /// Lock on the directory. The apply thread holds it too, because it may outlive the last
     /// handle.
     lock: Mutex<Option<Arc<DirLock>>>,
-    /// Second handle to the core's disk, for use without the lock.
-    disk: PlainDisk,
 }
 
 impl DriverState {
@@ -207,7 +205,6 @@ impl Shared {
         metrics: ReplicaMetrics,
     ) -> Self {
         let status = status_of(&state.core);
-        let disk = state.disk.clone();
         Self {
             identity,
             metrics,
@@ -233,7 +230,6 @@ impl Shared {
             alarm: Alarm::default(),
             corruption: CorruptionState::default(),
             lock: Mutex::new(Some(lock)),
-            disk,
         }
     }
 
@@ -243,12 +239,6 @@ impl Shared {
 
     pub(super) fn now(&self) -> Micros {
         Micros::from_elapsed(self.started_at.elapsed())
-    }
-
-    /// Collects completed writes. The network thread may have been woken for one that it had
-    /// submitted itself.
-    pub(super) fn poll_disk(&self) {
-        self.disk.poll_completions();
     }
 
     pub(super) fn push(self: &Arc<Self>, event: Input) {

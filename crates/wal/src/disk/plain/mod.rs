@@ -152,15 +152,6 @@ impl PlainDisk {
         self.owner.pool.set_on_done(Some(hook));
     }
 
-    /// Delivers completions that the io_uring's thread has not picked up yet, on the calling thread
-    /// and without waiting. A thread that submits writes and is awake anyway saves a thread switch
-    /// by this.
-    pub fn poll_completions(&self) {
-        if let Some(ring) = &self.owner.ring {
-            ring.poll_completions();
-        }
-    }
-
     /// Performs an operation on the calling thread. Its completion is reaped like any other, but
     /// the hook is not called.
     pub fn run_inline(&self, op: OpId, io: &DiskOp) {

@@ -297,10 +297,9 @@ fn ring_writes_survive_the_end_of_their_thread() {
     assert_eq!(done.iter().find(|(_, result)| result.is_err()), None);
 }
 
-/// The ring's thread or any polling thread reaps a completion. A thread that reaps the last one
-/// during a close must not leave the ring's thread waiting for it.
+/// At a close, some writes are in flight and others still wait for the ring's thread.
 #[test]
-fn ring_writes_complete_once_under_concurrent_polling_and_close() {
+fn ring_writes_complete_once_when_the_disk_closes() {
     const WRITES: u64 = 60;
 
     for round in 0..40 {
@@ -311,32 +310,17 @@ fn ring_writes_complete_once_under_concurrent_polling_and_close() {
         disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
 
         let page = Bytes::from(vec![7; 4096]);
-        let is_over = AtomicBool::new(false);
+        for at in 0..WRITES {
+            let parts = vec![page.clone()];
+            let write = DiskOp::Write { file: SEGMENT, at: at * 4096, parts, dsync: true };
+            disk.submit(OpId(at), write);
+        }
+
         let mut done = Vec::new();
-        std::thread::scope(|scope| {
-            let others = disk.clone();
-            let is_over = &is_over;
-            scope.spawn(move || {
-                while !is_over.load(Ordering::SeqCst) {
-                    others.poll_completions();
-                }
-            });
-
-            for at in 0..WRITES {
-                let parts = vec![page.clone()];
-                disk.submit(
-                    OpId(at),
-                    DiskOp::Write { file: SEGMENT, at: at * 4096, parts, dsync: true },
-                );
-            }
-
-            if round % 2 == 0 {
-                disk.reap(None, &mut done);
-            }
-
-            disk.close();
-            is_over.store(true, Ordering::SeqCst);
-        });
+        if round % 2 == 0 {
+            disk.reap(Some(Duration::MAX), &mut done);
+        }
+        disk.close();
 
         disk.reap(None, &mut done);
         let mut answered: Vec<_> = done.iter().map(|(op, _)| op.0).collect();

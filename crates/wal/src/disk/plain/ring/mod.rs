@@ -1,43 +1,55 @@
 //! Writes through an io_uring, for files opened with direct I/O.
 //!
+//! Only the ring's own thread uses the io_uring, and all other threads queue their writes for it.
+//! The kernel finishes a write on the thread that submitted it. It interrupts that thread's system
+//! call to do so, or waits if the call cannot be interrupted. Neither may happen to a thread of the
+//! embedder.
+//!
 //! A write owns its buffers, iovecs and file until its completion has arrived. Short writes
-//! continue where they stopped. Each write completes exactly once, also when the ring is closed.
-//! The pool's threads perform all other operations, and the writes that the ring cannot do.
+//! continue where they stopped. Each write completes exactly once, also when the ring is closed or
+//! has stopped working. The pool's threads perform all other operations, and the writes that the
+//! ring cannot do.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle, ThreadId};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 
 use super::pool::{Completion, Pool};
 use crate::disk::{DiskOp, DiskOutput, OpId};
-use crate::platform::{CompletionEntry, WriteQueue, is_interrupted, platform};
+use crate::platform::{CompletionEntry, WriteQueue, is_refused, platform};
 
 mod ring_write;
 
 use ring_write::RingWrite;
 
-/// Capacity of the ring in writes; further ones go to the pool.
-const ENTRIES: u32 = 32;
-/// `user_data` of the entry that wakes the ring's thread on close.
-const WAKE: u64 = u64::MAX;
+/// Number of writes that the kernel holds at most; further ones wait.
+const MAX_IN_FLIGHT: u32 = 32;
 
-/// An io_uring and the thread that waits for its completions.
+/// An io_uring, and the thread that submits its writes and waits for them.
 pub(super) struct Ring {
     uring: Box<dyn WriteQueue>,
     pool: Arc<Pool>,
     writes: Mutex<RingWrites>,
+    /// Wakes the ring's thread while no write is in flight. It does not sleep in the io_uring then,
+    /// because the kernel would report that time as I/O wait.
+    queued: Condvar,
+    thread_id: ThreadId,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
 struct RingWrites {
-    slots: Vec<Option<Box<RingWrite>>>,
+    waiting: VecDeque<Box<RingWrite>>,
+    /// The writes that the kernel holds, by the `user_data` of their entries.
+    in_flight: BTreeMap<u64, Box<RingWrite>>,
+    next_user_data: u64,
+    /// Whether the ring's thread is in [`WriteQueue::wait`], and nobody has woken it yet.
+    needs_wake: bool,
     closed: bool,
-    /// Whether the ring's thread has exited.
-    thread_exited: bool,
 }
 
 impl Ring {
@@ -46,19 +58,32 @@ impl Ring {
     /// # Errors
     /// The error of the operating system: io_uring can be forbidden or unsupported.
     pub(super) fn start(pool: &Arc<Pool>) -> io::Result<Arc<Self>> {
-        let ring = Arc::new(Self {
-            uring: platform().write_queue(ENTRIES)?,
-            pool: Arc::clone(pool),
-            writes: Mutex::default(),
-            thread: Mutex::default(),
-        });
+        let pool = Arc::clone(pool);
+        let (report, started) = mpsc::channel();
+        let thread = thread::Builder::new().name("outrigger-ring".to_owned()).spawn(move || {
+            match Self::on_this_thread(pool) {
+                Ok(ring) => {
+                    report.send(Ok(Arc::clone(&ring))).ok();
+                    ring.work();
+                }
+                Err(error) => drop(report.send(Err(error))),
+            }
+        })?;
 
-        let shared = Arc::clone(&ring);
-        let thread = thread::Builder::new()
-            .name("outrigger-ring".to_owned())
-            .spawn(move || shared.work())?;
+        let ring = started.recv().map_err(io::Error::other)??;
         *ring.thread.lock() = Some(thread);
         Ok(ring)
+    }
+
+    fn on_this_thread(pool: Arc<Pool>) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            uring: platform().write_queue(MAX_IN_FLIGHT)?,
+            pool,
+            writes: Mutex::default(),
+            queued: Condvar::new(),
+            thread_id: thread::current().id(),
+            thread: Mutex::default(),
+        }))
     }
 
     /// Starts an operation, on the ring or on the pool's threads.
@@ -71,12 +96,36 @@ impl Ring {
         }
 
         match RingWrite::new(op, io, self.pool.files()) {
-            Ok(write) => self.start_write(write),
+            Ok(write) => self.enqueue(write),
             Err(io) => self.pool.submit(op, io),
         }
     }
 
-    fn start_write(&self, write: Box<RingWrite>) {
+    /// Closes the ring and waits for the writes in flight. The pool's threads take all others.
+    pub(super) fn close(&self) {
+        self.stop();
+
+        let thread = self.thread.lock().take();
+        if let Some(thread) = thread
+            && !self.is_own_thread()
+        {
+            drop(thread.join());
+        }
+    }
+
+    fn stop(&self) {
+        let mut writes = self.writes.lock();
+        writes.closed = true;
+        let waiting = std::mem::take(&mut writes.waiting);
+        drop(writes);
+
+        self.queued.notify_one();
+        for write in waiting {
+            self.give_to_pool(*write);
+        }
+    }
+
+    fn enqueue(&self, write: Box<RingWrite>) {
         let mut writes = self.writes.lock();
         if writes.closed {
             drop(writes);
@@ -84,32 +133,22 @@ impl Ring {
             self.give_to_pool(*write);
             return;
         }
+        writes.waiting.push_back(write);
 
-        let free = writes.slots.iter().position(Option::is_none);
-        let slot = free.unwrap_or(writes.slots.len());
-        if slot >= ENTRIES as usize {
+        if self.is_own_thread() {
+            // The hook may run for a while yet, and the disk should work meanwhile.
+            writes.move_waiting_to(&*self.uring);
             drop(writes);
-            self.give_to_pool(*write);
+            self.uring.submit();
             return;
         }
 
-        if free.is_none() {
-            writes.slots.push(None);
-        }
-
-        let Some(entry) = writes.slots.get_mut(slot) else { return };
-        let write = entry.insert(write);
-
-        // Under the lock: the ring allows one submitter at a time.
-        let submitted = write.submit(&*self.uring, slot as u64);
-        if submitted.is_ok() {
-            return;
-        }
-
-        let rejected = entry.take();
+        let needs_wake = std::mem::take(&mut writes.needs_wake);
         drop(writes);
-        if let Some(write) = rejected {
-            self.give_to_pool(*write);
+        if needs_wake {
+            self.uring.wake();
+        } else {
+            self.queued.notify_one();
         }
     }
 
@@ -118,127 +157,59 @@ impl Ring {
         self.pool.submit(op, io);
     }
 
-    /// Closes the ring and waits for the writes in flight. The pool's threads take later writes.
-    pub(super) fn close(&self) {
-        {
-            let mut writes = self.writes.lock();
-            if !writes.closed {
-                writes.closed = true;
-                // If the ring accepts no entry, it is full of writes, and their completions wake
-                // the thread.
-                drop(self.uring.wake(WAKE));
-            }
-        }
-
-        let thread = self.thread.lock().take();
-        if let Some(thread) = thread
-            && thread.thread().id() != thread::current().id()
-        {
-            drop(thread.join());
-        }
-    }
-
-    /// Handles available completions on the calling thread. The kernel completes a write in the
-    /// context of the submitting thread, which can then continue before the ring's own thread is
-    /// awake.
-    pub(super) fn poll_completions(&self) {
-        let mut completions = Vec::new();
-        let mut done = Vec::new();
-        self.uring.reap(&mut completions);
-
-        if completions.is_empty() {
-            return;
-        }
-
-        for completion in completions {
-            self.handle_completion(completion, &mut done);
-        }
-
-        // ORDER: before the hook. The hook may close the disk and wait for the ring's thread, and
-        // that thread may be waiting for a completion that was reaped here.
-        let writes = self.writes.lock();
-        if writes.closed && !writes.thread_exited {
-            drop(self.uring.wake(WAKE));
-        }
-
-        drop(writes);
-        if !done.is_empty() {
-            self.pool.complete_all(&mut done);
-        }
+    fn is_own_thread(&self) -> bool {
+        thread::current().id() == self.thread_id
     }
 
     fn work(&self) {
-        let _guard = ThreadEndGuard(self);
+        let _guard = StopOnPanic(self);
         let mut completions = Vec::new();
         let mut done = Vec::new();
-        loop {
-            if let Err(error) = self.uring.wait(&mut completions) {
-                // The kernel no longer knows the ring, so the state of the writes in flight is
-                // unknown.
-                tracing::error!(
-                    %error,
-                    "waiting for io_uring failed; all writes in flight fail, and threads take over"
-                );
-                self.fail_all_in_flight(&error);
-                return;
-            }
+
+        while self.wait_for_writes() {
+            let waited = self.uring.wait(&mut completions);
+            self.writes.lock().needs_wake = false;
 
             for completion in completions.drain(..) {
                 self.handle_completion(completion, &mut done);
             }
-            if !done.is_empty() {
-                self.pool.complete_all(&mut done);
+            if let Err(error) = waited {
+                let error = io::Error::other(format!("io_uring has stopped working: {error}"));
+                self.fail_all_in_flight(&error, &mut done);
             }
+            self.pool.complete_all(&mut done);
+        }
+    }
 
-            let writes = self.writes.lock();
-            if writes.closed && writes.slots.iter().all(Option::is_none) {
-                return;
+    /// Sleeps until the io_uring has a write to wait for. Returns `false` if there will be none.
+    fn wait_for_writes(&self) -> bool {
+        let mut writes = self.writes.lock();
+        loop {
+            writes.move_waiting_to(&*self.uring);
+            if !writes.in_flight.is_empty() {
+                writes.needs_wake = true;
+                return true;
             }
+            if writes.closed {
+                return false;
+            }
+            self.queued.wait(&mut writes);
         }
     }
 
     fn handle_completion(&self, completion: CompletionEntry, done: &mut Vec<Completion>) {
-        if completion.user_data == WAKE {
-            return;
-        }
-
-        let mut writes = self.writes.lock();
-        let slot = usize::try_from(completion.user_data).unwrap_or(usize::MAX);
-        let Some(entry) = writes.slots.get_mut(slot) else { return };
-        let Some(mut write) = entry.take() else { return };
+        let write = self.writes.lock().in_flight.remove(&completion.user_data);
+        let Some(mut write) = write else { return };
 
         match completion.result {
-            Ok(0) => {
-                drop(writes);
-                let error = io::Error::from(io::ErrorKind::WriteZero);
-                done.push(self.failed(*write, &error));
-            }
+            Ok(0) => done.push(self.failed(*write, &io::ErrorKind::WriteZero.into())),
             Ok(wrote) if write.advance(wrote) => {
-                drop(writes);
                 let (op, _) = write.into_op(self.pool.files());
                 done.push((op, Ok(DiskOutput::Done)));
             }
-
-            // The rest of a short write, or an interrupted one.
-            Ok(_) => self.resubmit(entry, write, slot),
-            Err(error) if is_interrupted(&error) => self.resubmit(entry, write, slot),
-            Err(error) => {
-                drop(writes);
-                if is_refusal(&error) {
-                    self.give_to_pool(*write);
-                } else {
-                    done.push(self.failed(*write, &error));
-                }
-            }
-        }
-    }
-
-    fn resubmit(&self, entry: &mut Option<Box<RingWrite>>, write: Box<RingWrite>, slot: usize) {
-        let write = entry.insert(write);
-        if write.submit(&*self.uring, slot as u64).is_err()
-            && let Some(write) = entry.take()
-        {
-            self.give_to_pool(*write);
+            Ok(_) => self.enqueue(write),
+            Err(errno) if has_not_begun(errno) => self.give_to_pool(*write),
+            Err(errno) => done.push(self.failed(*write, &errno.into())),
         }
     }
 
@@ -248,44 +219,52 @@ impl Ring {
         (op, Err(self.pool.files().disk_error(file, "write", error)))
     }
 
-    fn fail_all_in_flight(&self, error: &io::Error) {
-        let mut writes = self.writes.lock();
-        writes.closed = true;
-        let lost: Vec<_> = writes.slots.iter_mut().filter_map(Option::take).collect();
-        drop(writes);
-
-        let mut done = Vec::new();
-        for write in lost {
+    /// Fails the writes whose completions nobody will see. A thread must not repeat them, because
+    /// they may still land later.
+    fn fail_all_in_flight(&self, error: &io::Error, done: &mut Vec<Completion>) {
+        let lost = std::mem::take(&mut self.writes.lock().in_flight);
+        for write in lost.into_values() {
             let fault = self.pool.files().disk_error(write.file(), "write", error);
             done.push((write.op(), Err(fault)));
             // Leaked on purpose: the kernel may still read the buffers.
             std::mem::forget(write);
         }
-        self.pool.complete_all(&mut done);
     }
 }
 
-/// Whether the write was rejected before it began, so that a thread can do it instead.
-///
-/// `ECANCELED` and `EFAULT` say nothing about the write or the disk. The kernel performs a write in
-/// the context of the thread that submitted it. It cancels the write if signals keep it from
-/// starting a worker for that thread, and reports a bad address if the thread has exited.
-fn is_refusal(error: &io::Error) -> bool {
-    let code = error.raw_os_error();
-    [Errno::INVAL, Errno::OPNOTSUPP, Errno::NOSYS, Errno::CANCELED, Errno::FAULT]
-        .iter()
-        .any(|errno| code == Some(errno.raw_os_error()))
+impl RingWrites {
+    fn move_waiting_to(&mut self, uring: &dyn WriteQueue) {
+        while self.in_flight.len() < MAX_IN_FLIGHT as usize
+            && let Some(write) = self.waiting.pop_front()
+        {
+            let user_data = self.next_user_data;
+            self.next_user_data += 1;
+            self.in_flight.entry(user_data).or_insert(write).push_to(uring, user_data);
+        }
+    }
 }
 
-/// Runs when the ring's thread exits. If a hook panicked on it, this fails the writes in flight,
-/// and the pool's threads take later writes.
-struct ThreadEndGuard<'a>(&'a Ring);
+/// Whether the kernel gave a write back untouched, so that a thread can do it instead.
+///
+/// The kernel cancels a write if it cannot start a worker for it, as under a flood of signals.
+fn has_not_begun(errno: Errno) -> bool {
+    is_refused(errno) || matches!(errno, Errno::CANCELED | Errno::INTR | Errno::AGAIN)
+}
 
-impl Drop for ThreadEndGuard<'_> {
+/// If a hook panics on the ring's thread, this fails the writes in flight, and the pool's threads
+/// take later writes.
+struct StopOnPanic<'a>(&'a Ring);
+
+impl Drop for StopOnPanic<'_> {
     fn drop(&mut self) {
-        if thread::panicking() {
-            self.0.fail_all_in_flight(&io::Error::other("the io_uring thread panicked"));
+        if !thread::panicking() {
+            return;
         }
-        self.0.writes.lock().thread_exited = true;
+
+        let Self(ring) = self;
+        let mut done = Vec::new();
+        ring.stop();
+        ring.fail_all_in_flight(&io::Error::other("the io_uring thread panicked"), &mut done);
+        ring.pool.complete_all(&mut done);
     }
 }

@@ -1,7 +1,5 @@
 //! An in-flight io_uring write, which owns all the memory that the kernel reads for it.
 
-use std::io;
-
 use bytes::Bytes;
 
 use crate::disk::plain::aligned::{AlignedBuffer, covers_pages};
@@ -108,11 +106,11 @@ impl RingWrite {
         self.file
     }
 
-    /// Submits the unwritten part. If this succeeds, the write must be neither advanced nor dropped
-    /// before its completion has arrived.
-    pub(super) fn submit(&self, queue: &dyn WriteQueue, user_data: u64) -> io::Result<()> {
+    /// Adds the unwritten part to the queue. The write must be neither advanced nor dropped before
+    /// its completion has arrived.
+    pub(super) fn push_to(&self, queue: &dyn WriteQueue, user_data: u64) {
         let at = self.at.saturating_add(self.remaining.done_bytes);
-        queue.write(self.descriptor, self.remaining.iovecs(), at, self.dsync, user_data)
+        queue.push(self.descriptor, self.remaining.iovecs(), at, self.dsync, user_data);
     }
 
     /// Advances by `wrote` bytes, and returns whether the write is complete.

@@ -1,0 +1,164 @@
+//! A log in somebody else's process, which has its own system calls, seccomp filters and working
+//! directory.
+//!
+//! The kernel completes an io_uring write on the thread that submitted it. When callers submitted,
+//! their next system call failed with `EINTR`, or held up the commits of all other threads.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use outrigger_wal::disk::{Backend, MethodConstraints};
+use outrigger_wal::{Error, Wal, WalOptions};
+use tempfile::TempDir;
+
+use crate::inputs_support::{all, must_finish, options, put, record};
+
+const LARGE_RECORD_BYTES: usize = 200_000;
+
+/// Returns a directory on a real disk, because a file system in memory may lack direct I/O.
+fn disk_dir() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+fn options_with(backend: Backend) -> WalOptions {
+    let mut options = options();
+    options.disk = MethodConstraints::default().with_backend(Some(backend));
+    options
+}
+
+/// Runs the calling test again in a new process, where `test` may change the whole process.
+fn in_own_process(test: impl FnOnce() + Send + 'static) {
+    const IS_CHILD: &str = "OUTRIGGER_TEST_IS_CHILD";
+
+    if std::env::var_os(IS_CHILD).is_some() {
+        return must_finish("the test", test);
+    }
+
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", thread::current().name().unwrap(), "--nocapture"]);
+    let output = command.env(IS_CHILD, "1").env_remove("OUTRIGGER_WAL_BACKEND").output().unwrap();
+
+    let has_passed = String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
+    assert!(has_passed, "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Reads from a socket while another thread runs `meanwhile`. The kernel never restarts a read that
+/// has a timeout, so any interruption is an error.
+fn read_during(meanwhile: impl FnOnce() + Send) -> std::io::Result<usize> {
+    let (mut near, mut far) = UnixStream::pair().unwrap();
+    near.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            meanwhile();
+            far.write_all(b"x").unwrap();
+        });
+        near.read(&mut [0])
+    })
+}
+
+#[test]
+fn a_write_interrupts_no_system_call_of_the_thread_that_started_it() {
+    // Another test's child process would interrupt the read when it exits.
+    in_own_process(|| {
+        let dir = disk_dir();
+        let wal = Wal::open(dir.path(), &options_with(Backend::IoUring)).unwrap();
+
+        for n in 0..40 {
+            let bytes = if n % 2 == 0 { 100 } else { LARGE_RECORD_BYTES };
+            let wait = wal.wait_durable(wal.append(record(n, bytes)).unwrap());
+            read_during(|| assert!(wait.blocking().is_ok())).unwrap();
+        }
+    });
+}
+
+#[cfg(target_os = "linux")]
+mod seccomp {
+    use outrigger_wal::disk::WriteMethod;
+
+    use super::*;
+
+    /// Makes a system call fail with `errno`, on all threads of this process.
+    fn refuse(call: libc::c_long, errno: i32) {
+        let instruction = |code: u32, skip_if_false, k| libc::sock_filter {
+            code: code.try_into().unwrap(),
+            jt: 0,
+            jf: skip_if_false,
+            k,
+        };
+        let mut filter = [
+            // The number of the call is the first word of the filter's input.
+            instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, call.try_into().unwrap()),
+            instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | errno.cast_unsigned()),
+            instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+        ];
+        let program = libc::sock_fprog { len: 4, filter: filter.as_mut_ptr() };
+
+        rustix::thread::set_no_new_privs(true).unwrap();
+        #[expect(unsafe_code, reason = "rustix has no wrapper for seccomp")]
+        // SAFETY: the program and its instructions outlive the call, which copies them.
+        let installed = unsafe {
+            libc::syscall(
+                libc::SYS_seccomp,
+                libc::SECCOMP_SET_MODE_FILTER,
+                libc::SECCOMP_FILTER_FLAG_TSYNC,
+                &raw const program,
+            )
+        };
+        assert_eq!(installed, 0);
+    }
+
+    /// Fills more than one segment, drops the log as in a crash, and reads it back. Returns the
+    /// backend that wrote it.
+    fn write_and_recover(options: &WalOptions) -> Backend {
+        let dir = disk_dir();
+        let wal = Wal::open(dir.path(), options).unwrap();
+        let backend = wal.write_method().backend;
+
+        let records: Vec<_> = (0..8).map(|n| record(n, LARGE_RECORD_BYTES)).collect();
+        for record in &records {
+            put(&wal, record);
+        }
+        drop(wal);
+
+        assert!(all(&Wal::open(dir.path(), options).unwrap()) == records);
+        backend
+    }
+
+    #[test]
+    fn a_ring_that_stops_working_fails_the_log_instead_of_hanging_it() {
+        in_own_process(|| {
+            let dir = disk_dir();
+            let wal = Wal::open(dir.path(), &options_with(Backend::IoUring)).unwrap();
+            put(&wal, &record(0, LARGE_RECORD_BYTES));
+            refuse(libc::SYS_io_uring_enter, libc::EPERM);
+
+            // Unlike `append_durable`, `wait_durable` never performs the write itself.
+            let appended = wal.append(record(1, LARGE_RECORD_BYTES)).unwrap();
+            let waited = wal.wait_durable(appended).blocking();
+            let closed = wal.close();
+
+            if wal.write_method() == WriteMethod::RING {
+                assert!(matches!(waited, Err(Error::Poisoned { .. })), "{waited:?}");
+                assert!(closed.unwrap_err().to_string().contains("io_uring"));
+            } else {
+                closed.unwrap();
+            }
+
+            let wal = Wal::open(dir.path(), &options()).unwrap();
+            assert!(all(&wal)[0] == record(0, LARGE_RECORD_BYTES));
+        });
+    }
+
+    #[test]
+    fn threads_write_if_a_ring_can_be_created_but_not_used() {
+        in_own_process(|| {
+            refuse(libc::SYS_io_uring_enter, libc::EPERM);
+            assert_eq!(write_and_recover(&options_with(Backend::IoUring)), Backend::Plain);
+        });
+    }
+}
