@@ -77,7 +77,7 @@ fn a_write_interrupts_no_system_call_of_the_thread_that_started_it() {
 
 #[cfg(target_os = "linux")]
 mod seccomp {
-    use outrigger_wal::disk::WriteMethod;
+    use outrigger_wal::disk::{WriteMethod, choose_method};
 
     use super::*;
 
@@ -159,6 +159,42 @@ mod seccomp {
         in_own_process(|| {
             refuse(libc::SYS_io_uring_enter, libc::EPERM);
             assert_eq!(write_and_recover(&options_with(Backend::IoUring)), Backend::Plain);
+        });
+    }
+
+    #[test]
+    fn a_log_that_runs_without_fallocate_also_opens_after_a_crash() {
+        in_own_process(|| {
+            // The filter that was installed last decides.
+            for errno in [libc::EPERM, libc::EINVAL, libc::EOPNOTSUPP, libc::ENOSYS] {
+                refuse(libc::SYS_fallocate, errno);
+                let backend = write_and_recover(&options());
+                assert_eq!(backend, Backend::Plain, "recovery could not wait for a ring's writes");
+            }
+        });
+    }
+
+    #[test]
+    fn buffered_writes_are_chosen_only_where_direct_ones_are_refused() {
+        in_own_process(|| {
+            let dir = disk_dir();
+            let choose = || choose_method(dir.path(), MethodConstraints::default());
+            let usual = choose();
+
+            refuse(libc::SYS_pwrite64, libc::ENOSPC);
+            assert_eq!(choose(), usual);
+            refuse(libc::SYS_pwrite64, libc::EINVAL);
+            assert_eq!(choose(), WriteMethod::BUFFERED);
+        });
+    }
+
+    #[test]
+    fn a_log_runs_without_pwritev2() {
+        in_own_process(|| {
+            for errno in [libc::ENOSYS, libc::EPERM] {
+                refuse(libc::SYS_pwritev2, errno);
+                write_and_recover(&options_with(Backend::Plain));
+            }
         });
     }
 }

@@ -9,13 +9,13 @@ use std::path::Path;
 
 use super::FileId;
 use super::method::{Backend, UnknownBackend, WriteMethod};
-use super::probe::supports_direct_io;
+use super::probe::{can_wait_for_orphaned_writes, supports_direct_io};
 
 /// Environment variable with the method for all logs that set no backend: `io_uring`, `plain`, or
 /// `buffered`, which is `plain` without direct I/O.
 pub(crate) const BACKEND_VARIABLE: &str = "OUTRIGGER_WAL_BACKEND";
 
-/// The file on which direct I/O is tried. Recovery removes it if a crash leaves it behind.
+/// The file on which the methods are tried. Recovery removes it if a crash leaves it behind.
 const SCRATCH_FILE: FileId = FileId::Prepared(u32::MAX - 32);
 
 /// Settings that override the default method for durable writes.
@@ -23,7 +23,7 @@ const SCRATCH_FILE: FileId = FileId::Prepared(u32::MAX - 32);
 #[non_exhaustive]
 pub struct MethodConstraints {
     /// Backend that submits the writes. Default: `OUTRIGGER_WAL_BACKEND`, or else an io_uring if
-    /// writes are direct.
+    /// writes are direct and `fallocate` works.
     pub backend: Option<Backend>,
     /// Whether writes bypass the page cache (`O_DIRECT`). Default: if the file system allows it.
     pub direct: Option<bool>,
@@ -69,11 +69,16 @@ impl MethodConstraints {
 /// If the kernel refuses an io_uring later, the disk falls back to threads by itself.
 #[must_use]
 pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod {
-    let direct = match constraints.direct {
-        Some(direct) => direct,
-        None => supports_direct_io(&dir.join(SCRATCH_FILE.name())),
+    let scratch = dir.join(SCRATCH_FILE.name());
+    let direct = constraints.direct.unwrap_or_else(|| supports_direct_io(&scratch));
+    let default = if !direct {
+        WriteMethod::BUFFERED
+    } else if can_wait_for_orphaned_writes(&scratch) {
+        WriteMethod::RING
+    } else {
+        // A ring's writes outlive a killed process, and could overwrite what the next one commits.
+        WriteMethod::DIRECT
     };
-    let default = if direct { WriteMethod::RING } else { WriteMethod::BUFFERED };
 
     WriteMethod {
         backend: constraints.backend.unwrap_or(default.backend),
@@ -95,12 +100,6 @@ mod tests {
 
         let is_direct = Probe::open(dir.path()).unwrap().is_direct();
         assert_eq!(method, if is_direct { WriteMethod::RING } else { WriteMethod::BUFFERED });
-    }
-
-    #[test]
-    fn buffered_writes_are_chosen_where_direct_ones_fail() {
-        let missing = Path::new("/no/such/directory");
-        assert_eq!(choose_method(missing, MethodConstraints::default()), WriteMethod::BUFFERED);
     }
 
     #[test]

@@ -5,15 +5,16 @@
 //! page cache and syncs.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::OFlags;
 
 use super::plain::no_follow;
+use super::private::create_private;
 use crate::lsn::PAGE;
-use crate::platform::platform;
+use crate::platform::{is_direct_io_refused, is_refused, platform};
 
 /// Name of the probe's file. [`super::DiskOp::List`] does not report it as a foreign file.
 pub const PROBE_NAME: &str = "probe";
@@ -35,9 +36,7 @@ impl Probe {
         match Self::open_with(&path, platform().direct_io().unwrap_or(OFlags::empty())) {
             // No `O_DIRECT` here: some file systems report that at the open, others at the first
             // write.
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                Self::open_with(&path, OFlags::empty())
-            }
+            Err(error) if is_direct_io_refused(&error) => Self::open_with(&path, OFlags::empty()),
             opened => opened,
         }
     }
@@ -82,14 +81,23 @@ impl Probe {
     }
 }
 
-/// Returns whether a direct write to a new file at this path succeeds, and removes the file.
+/// Tries a direct write to a new file at this path, and removes the file. Only a refusal counts, so
+/// that a log which opens on a full disk does not stay slow afterwards.
 pub(super) fn supports_direct_io(scratch: &Path) -> bool {
     let Some(direct) = platform().direct_io() else { return false };
 
-    let is_supported = Probe::open_with(scratch, direct).is_ok();
+    let tried = Probe::open_with(scratch, direct);
     // The file does not exist if the probe could not even create it.
     std::fs::remove_file(scratch).ok();
-    is_supported
+    !tried.is_err_and(|error| is_direct_io_refused(&error))
+}
+
+/// Tries the wait for the writes of a killed process on a new file at this path, and removes the
+/// file.
+pub(super) fn can_wait_for_orphaned_writes(scratch: &Path) -> bool {
+    let tried = create_private(scratch).map(|file| platform().wait_for_orphaned_writes(&file));
+    std::fs::remove_file(scratch).ok();
+    !matches!(tried, Ok(Err(errno)) if is_refused(errno))
 }
 
 #[cfg(test)]
@@ -127,7 +135,7 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Probe::open(&dir.path().join("no")).unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(Probe::open(&dir.path().join("no")).unwrap_err().kind(), io::ErrorKind::NotFound);
 
         // A symbolic link is not followed: the probe would overwrite another file.
         let other_file = dir.path().join("aside");

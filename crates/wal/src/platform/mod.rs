@@ -149,3 +149,9 @@ pub(crate) struct CompletionEntry {
 pub(crate) const fn is_refused(errno: Errno) -> bool {
     matches!(errno, Errno::NOSYS | Errno::OPNOTSUPP | Errno::INVAL | Errno::PERM)
 }
+
+/// Returns whether an open, read or write with [`Platform::direct_io`] should go through the page
+/// cache instead, because the file system has no direct I/O or needs another alignment.
+pub(crate) fn is_direct_io_refused(error: &io::Error) -> bool {
+    Errno::from_io_error(error).is_some_and(is_refused)
+}

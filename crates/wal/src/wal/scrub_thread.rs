@@ -5,7 +5,7 @@
 //! the log. The thread exits with its log.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
@@ -20,7 +20,7 @@ use super::reader::read_at;
 use crate::buffer_pool::BufferPool;
 use crate::disk::{DiskError, FileId};
 use crate::lsn::{LogId, Lsn, Micros};
-use crate::platform::platform;
+use crate::platform::{is_direct_io_refused, platform};
 use crate::scrub::{CorruptRange, Scrub, ScrubStep};
 
 /// A running scrub.
@@ -165,7 +165,7 @@ impl ScrubWorker {
         let direct = platform().direct_io().unwrap_or(OFlags::empty());
         let filled = match self.read_into(&mut buffer, file, at, direct) {
             // This file system does not support reads past the page cache.
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            Err(error) if is_direct_io_refused(&error) => {
                 self.read_into(&mut buffer, file, at, OFlags::empty())?
             }
             read => read?,

@@ -16,7 +16,7 @@ use rustix::fs::{
     Advice, AtFlags, CWD, FallocateFlags, OFlags, StatxAttributes, StatxFlags, fadvise, fallocate,
     fstatfs, statx,
 };
-use rustix::io::{Errno, ReadWriteFlags, pwritev2};
+use rustix::io::{Errno, ReadWriteFlags, pwritev, pwritev2};
 use rustix::thread::futex;
 
 use super::{Platform, WriteQueue};
@@ -36,7 +36,7 @@ impl Platform for Linux {
     }
 
     fn write(&self, file: &File, slices: &[IoSlice<'_>], at: u64) -> Result<usize, Errno> {
-        pwritev2(file, slices, at, ReadWriteFlags::empty())
+        pwritev(file, slices, at)
     }
 
     fn has_dsync(&self) -> bool {

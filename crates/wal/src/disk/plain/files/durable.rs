@@ -7,9 +7,10 @@
 //! report their own errors.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,7 +23,7 @@ use crate::disk::method::SyncMode;
 use crate::disk::plain::aligned::{AlignedBuffer, are_page_aligned, covers_pages};
 use crate::disk::{DiskError, FileId};
 use crate::lsn::PAGE_BYTES;
-use crate::platform::platform;
+use crate::platform::{is_direct_io_refused, platform};
 
 impl Handle {
     pub(super) fn new(file: File) -> Self {
@@ -90,7 +91,7 @@ impl Files {
             Ok(()) => Ok(true),
             // Rejected before anything was written: the device needs an alignment that is not known
             // here.
-            Err(error) if error.kind() == ErrorKind::InvalidInput => Ok(false),
+            Err(error) if is_direct_io_refused(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -105,7 +106,11 @@ impl Files {
         let idle = handle.dsync_files.lock().pop();
         let dsync_file = match idle {
             Some(dsync_file) => dsync_file,
-            None => self.reopen(file, OFlags::empty())?,
+            None => {
+                let path = self.path(file)?;
+                reopen(&path, OFlags::empty())
+                    .map_err(|error| DiskError::of_open(&path, "write", &error))?
+            }
         };
         let written =
             write::write_all(&dsync_file, at, &slices(parts), Some(self.method.sync_mode));
@@ -139,17 +144,18 @@ impl Files {
         }
 
         let Some(direct) = platform().direct_io() else { return Ok(None) };
-        let opened = match self.reopen(file, direct) {
+        let path = self.path(file)?;
+        let opened = match reopen(&path, direct) {
             Ok(opened) => Some(opened),
-            // A refusal says nothing about the file system, so it is not remembered.
-            Err(fault @ DiskError::Refused { .. }) => return Err(fault),
-            Err(error) => {
+            Err(error) if is_direct_io_refused(&error) => {
                 tracing::debug!(
                     %file, %error,
                     "cannot open the file for direct I/O; writing through the page cache"
                 );
                 None
             }
+            // This says nothing about the file system, so it is not remembered.
+            Err(error) => return Err(DiskError::of_open(&path, "write", &error)),
         };
         Ok(handle.direct.get_or_init(|| opened).as_ref())
     }
@@ -181,15 +187,9 @@ impl Files {
             self.aligned_buffers.recycle(aligned);
         }
     }
+}
 
-    fn reopen(&self, file: FileId, extra_flags: OFlags) -> Result<File, DiskError> {
-        let path = self.path(file)?;
-        let flags = OFlags::NOFOLLOW | extra_flags;
-        OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(flags.bits().cast_signed())
-            .open(&path)
-            .map_err(|error| DiskError::of_open(&path, "write", &error))
-    }
+fn reopen(path: &Path, extra_flags: OFlags) -> io::Result<File> {
+    let flags = OFlags::NOFOLLOW | extra_flags;
+    OpenOptions::new().read(true).write(true).custom_flags(flags.bits().cast_signed()).open(path)
 }

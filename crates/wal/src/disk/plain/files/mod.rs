@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::retry_on_intr;
 
 use super::PlainOptions;
 use super::directory::{OpenDirectory, make_dir};
@@ -25,7 +25,7 @@ use crate::disk::plain::aligned::AlignedBuffers;
 use crate::disk::probe::PROBE_NAME;
 use crate::disk::volume::{SAVED_NAME, is_volume_entry};
 use crate::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId};
-use crate::platform::platform;
+use crate::platform::{is_refused, platform};
 
 mod durable;
 mod handles;
@@ -368,8 +368,7 @@ fn allocate(file: &File, at: u64, len: u64) -> io::Result<()> {
     end_of_write(at, len)?;
     match retry_on_intr(|| platform().allocate(file, at, len)) {
         // A sparse file would not do, because a full disk would then show in the middle of a record.
-        // Some file systems and seccomp filters refuse the call with `INVAL` or `PERM`.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::PERM) => zero(file, at, len),
+        Err(errno) if is_refused(errno) => zero(file, at, len),
         result => Ok(result?),
     }
 }

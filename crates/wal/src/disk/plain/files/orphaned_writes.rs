@@ -3,15 +3,16 @@
 //! When a process is killed, the kernel neither cancels nor waits for io_uring direct writes that
 //! have already reached the device. Such a write can land after the directory lock was released,
 //! and overwrite data of the next process. Blocking writes do not have this problem, because they
-//! complete before their process exits.
+//! complete before their process exits. So where this wait is refused, a log writes with threads
+//! by default.
 
 use std::io;
 
-use rustix::io::Errno;
+use rustix::io::retry_on_intr;
 
 use super::Files;
 use crate::disk::{DiskError, FileId};
-use crate::platform::platform;
+use crate::platform::{is_refused, platform};
 
 impl Files {
     /// Returns when no direct write of a dead process is on its way to the file.
@@ -20,9 +21,9 @@ impl Files {
         file: FileId,
     ) -> Result<(), DiskError> {
         self.with_file(file, "wait for earlier writes", |handle| {
-            match platform().wait_for_orphaned_writes(&handle.file) {
+            match retry_on_intr(|| platform().wait_for_orphaned_writes(&handle.file)) {
                 Ok(()) => Ok(()),
-                Err(error @ (Errno::OPNOTSUPP | Errno::NOSYS)) => {
+                Err(error) if is_refused(error) => {
                     tracing::debug!(
                         %file, %error,
                         "this file system cannot wait for writes of an earlier process"

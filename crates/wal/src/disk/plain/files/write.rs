@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rustix::io::Errno;
 
 use crate::disk::method::SyncMode;
-use crate::platform::{evict, platform};
+use crate::platform::{evict, is_refused, platform};
 
 /// Largest number of buffers in one system call (`IOV_MAX`).
 const MAX_SLICES: usize = 1024;
@@ -36,7 +36,7 @@ pub(super) fn write_all(
 
     match written {
         // File systems and kernels without `RWF_DSYNC` report that before they write anything.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) if dsync => {
+        Err(errno) if dsync && is_refused(errno) => {
             write_all(file, at, parts, Some(SyncMode::Fdatasync))
         }
         Ok(()) if sync_mode == Some(SyncMode::Fdatasync) => file.sync_data(),
