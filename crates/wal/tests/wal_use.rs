@@ -574,3 +574,29 @@ fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
     assert_eq!(salvaged, 3);
     assert!(files() == before);
 }
+
+/// 250 records of 100 bytes once kept 500 MB of the log's buffers alive.
+#[test]
+fn a_record_from_a_reader_shares_no_memory_with_the_log() {
+    for options in [options(), options_without_memory_tail()] {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = Wal::open(dir.path(), &options).unwrap();
+        for n in 0..12 {
+            let batch = [record(n, 100), record(n, 100_000)];
+            wal.wait_durable(wal.append_batch(&batch).unwrap()).blocking().unwrap();
+        }
+
+        let mut log = Wal::read_only(dir.path()).unwrap();
+        let mut kept = Vec::new();
+        kept.extend(wal.reader(Lsn::ZERO).unwrap().durable().map(Result::unwrap));
+        kept.extend(log.records(Lsn::ZERO).unwrap().map(Result::unwrap));
+        log.salvage(|record| kept.push(record)).unwrap();
+        assert_eq!(kept.len(), 3 * 24);
+
+        for record in kept {
+            let bytes = record.body.len();
+            let capacity = record.body.try_into_mut().ok().map(|body| body.capacity());
+            assert_eq!(capacity, Some(bytes));
+        }
+    }
+}

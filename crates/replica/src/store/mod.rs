@@ -56,6 +56,12 @@ pub trait StateStore: Send + Sync {
     /// Applies records in LSN order. The caller leaves out void records and never splits a batch.
     /// Readers see the whole run when this returns.
     ///
+    /// # Memory
+    /// The records are not copied for this call. Each body is a slice of the buffer in which its
+    /// block was built, received or read, which has 4 MiB on a busy primary. A clone of the record,
+    /// or any slice of its body, keeps that whole buffer in memory. Copy the bytes that you keep
+    /// after the call, with `record.body.to_vec()` or `Bytes::copy_from_slice(&record.body)`.
+    ///
     /// # Errors
     /// Fails if the run breaks the contract (then nothing is applied), if a record cannot be
     /// decoded, or if the store's disk fails.

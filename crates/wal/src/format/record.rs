@@ -45,6 +45,11 @@ pub struct Record {
     /// Flag of the record; callers skip [`RecordFlag::Void`].
     pub flag: RecordFlag,
     /// The appended bytes.
+    ///
+    /// A [`Reader`](crate::Reader) and a [`ReadOnlyWal`](crate::ReadOnlyWal) return a copy, which
+    /// takes only its own size. The body that a store is given to apply is instead a slice of a
+    /// buffer of several MiB, and it keeps all of that buffer in memory. So does every clone or
+    /// slice of it. A store that keeps bytes should copy them, as with `body.to_vec()`.
     pub body: Bytes,
 }
 

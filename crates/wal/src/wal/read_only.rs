@@ -3,6 +3,8 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use bytes::Bytes;
+
 use crate::disk::plain::{PlainDisk, PlainOptions};
 use crate::error::Error;
 use crate::format::{Block, Record, RecordFlag};
@@ -101,7 +103,8 @@ impl std::fmt::Debug for ReadOnlyWal {
     }
 }
 
-/// Returns the records of a block, without voids.
+/// Returns the records of a block, without voids. They are copies, because the block is part of a
+/// larger buffer, which a kept record would retain.
 fn decode(block: &Block) -> Result<Vec<Record>, Error> {
     // The checksums are valid, so the block was written that way.
     let foreign = |cause| Error::Foreign { name: format!("the block at {}", block.lsn()), cause };
@@ -110,7 +113,7 @@ fn decode(block: &Block) -> Result<Vec<Record>, Error> {
     for record in block.records().map_err(|error| foreign(error.to_string()))? {
         let record = record.map_err(|error| foreign(error.to_string()))?;
         if record.flag != RecordFlag::Void {
-            records.push(record);
+            records.push(Record { body: Bytes::copy_from_slice(&record.body), ..record });
         }
     }
     Ok(records)

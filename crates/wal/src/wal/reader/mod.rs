@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::Wal;
 use crate::error::Error;
-use crate::format::{Block, COMPRESSION_NONE, Frame, Frames, Kind, Record, RecordFlag, RecordRef};
+use crate::format::{Block, Frame, Frames, Kind, Record, RecordFlag, RecordRef};
 use crate::lsn::Lsn;
 use source::BlockSource;
 pub(super) use source::{block_containing, read_at};
@@ -21,7 +21,7 @@ pub(super) use source::{block_containing, read_at};
 /// Reads records one by one, and keeps its log open.
 ///
 /// [`Reader::next_ref`] returns a borrowed record, which is the fastest way through a log.
-/// [`Reader::next`] returns an owned one.
+/// [`Reader::next`] returns a copy, which takes only its own size in memory.
 ///
 /// Records that the log still has in memory cost no disk read. Older records are read through
 /// memory mappings of their segments. [`Wal::recycle_below`] retains such a segment until the
@@ -37,11 +37,10 @@ pub struct Reader {
 /// A block whose records are being read.
 struct OpenBlock {
     lsn: Lsn,
+    /// Part of a large buffer or of a mapping. No slice of it leaves the reader, because a kept
+    /// record would retain the whole buffer, or keep the segment from being recycled.
     plain: Bytes,
     frames: Frames,
-    /// Whether the payload lies in a mapping. It then never leaves the reader, because a forgotten
-    /// record would retain its segment forever.
-    is_mapped: bool,
 }
 
 impl fmt::Debug for Reader {
@@ -90,13 +89,12 @@ impl Reader {
         reason = "not an iterator: `None` does not mean the end"
     )]
     pub fn next(&mut self) -> Result<Option<Record>, Error> {
-        let Some(Frame { lsn, end, flag, body }) = self.advance()? else { return Ok(None) };
-        let body = self.open.as_mut().map(|open| open.owned().slice(body)).unwrap_or_default();
-        Ok(Some(Record { lsn, end, flag, body }))
+        let Some(RecordRef { lsn, end, flag, body }) = self.next_ref()? else { return Ok(None) };
+        Ok(Some(Record { lsn, end, flag, body: Bytes::copy_from_slice(body) }))
     }
 
-    /// As [`Reader::next`], but borrows the record until the next call. This saves a copy and a
-    /// reference count for each record.
+    /// As [`Reader::next`], but borrows the record until the next call. This saves an allocation
+    /// and a copy for each record.
     ///
     /// ```
     /// # use outrigger_wal::{Wal, WalOptions};
@@ -249,32 +247,18 @@ impl Reader {
     /// Opens the next block if it is durable. Returns `false` if not.
     fn next_block(&mut self, durable: Lsn) -> Result<bool, Error> {
         self.open = None;
-        let Some(next) = self.source.next(durable)? else { return Ok(false) };
-        self.open = self.open_block(&next.block, next.is_mapped)?;
+        let Some(block) = self.source.next(durable)? else { return Ok(false) };
+        self.open = self.open_block(&block)?;
         Ok(true)
     }
 
-    fn open_block(&self, block: &Block, is_mapped: bool) -> Result<Option<OpenBlock>, Error> {
+    fn open_block(&self, block: &Block) -> Result<Option<OpenBlock>, Error> {
         if block.kind() != Kind::Data {
             return Ok(None);
         }
 
         let plain =
             block.plain().map_err(|error| self.source.corrupt(block.lsn(), error.to_string()))?;
-
-        // A decompressed payload has its own memory.
-        let is_mapped = is_mapped && block.header().compression == COMPRESSION_NONE;
-        Ok(Some(OpenBlock { lsn: block.lsn(), plain, frames: block.frames(), is_mapped }))
-    }
-}
-
-impl OpenBlock {
-    /// Returns the payload in memory that may leave the reader.
-    fn owned(&mut self) -> &Bytes {
-        if self.is_mapped {
-            self.plain = Bytes::copy_from_slice(&self.plain);
-            self.is_mapped = false;
-        }
-        &self.plain
+        Ok(Some(OpenBlock { lsn: block.lsn(), plain, frames: block.frames() }))
     }
 }

@@ -48,20 +48,13 @@ struct Window {
     until: Lsn,
 }
 
-/// A block that a source hands to its reader.
-pub(super) struct NextBlock {
-    pub(super) block: Block,
-    /// Whether its bytes lie in the mapping of a segment.
-    pub(super) is_mapped: bool,
-}
-
 impl BlockSource {
     pub(super) const fn new(wal: Wal, at: Lsn) -> Self {
         Self { wal, at, blocks: VecDeque::new(), window: None, ahead: Lsn::ZERO, file: None }
     }
 
-    /// Returns the next block if it is durable, and whether its bytes lie in a mapping.
-    pub(super) fn next(&mut self, durable: Lsn) -> Result<Option<NextBlock>, Error> {
+    /// Returns the next block if it is durable. Its bytes may lie in a mapping.
+    pub(super) fn next(&mut self, durable: Lsn) -> Result<Option<Block>, Error> {
         // A reader that waits at the end of the log must not retain a segment.
         self.window.take_if(|window| window.segment.end() <= self.at);
         if self.at >= durable {
@@ -75,7 +68,7 @@ impl BlockSource {
             };
             if let Some(block) = mapped {
                 self.at = block.end();
-                return Ok(Some(NextBlock { block, is_mapped: true }));
+                return Ok(Some(block));
             }
         }
 
@@ -85,7 +78,7 @@ impl BlockSource {
         let Some(block) = self.blocks.pop_front() else { return Ok(None) };
 
         self.at = block.end();
-        Ok(Some(NextBlock { block, is_mapped: false }))
+        Ok(Some(block))
     }
 
     pub(super) fn corrupt(&self, lsn: Lsn, cause: String) -> Error {
@@ -283,7 +276,7 @@ pub(in crate::wal) fn block_containing(wal: &Wal, lsn: Lsn) -> Result<Block, Err
     })?;
 
     let mut source = BlockSource::new(wal.clone(), from);
-    while let Some(NextBlock { block, .. }) = source.next(wal.durable())? {
+    while let Some(block) = source.next(wal.durable())? {
         if block.end() > lsn {
             return Ok(block);
         }
