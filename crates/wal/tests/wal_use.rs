@@ -575,6 +575,41 @@ fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
     assert!(files() == before);
 }
 
+/// An export once returned 2 of 200 records, and looked complete.
+#[test]
+fn a_read_only_log_reports_that_recycling_has_overtaken_it() {
+    // Without spare segments the old files are deleted, and with them they are overwritten.
+    for spare_segments in [0, 8] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = options();
+        options.log.spare_segments = spare_segments;
+        let wal = Wal::open(dir.path(), &options).unwrap();
+        let fill = || {
+            for n in 0..30 {
+                put(&wal, &record(n, 100_000));
+            }
+        };
+        let overtake = || {
+            fill();
+            wal.recycle_below(wal.durable()).unwrap();
+            fill();
+            fill();
+        };
+        fill();
+
+        let mut log = Wal::read_only(dir.path()).unwrap();
+        let mut records = log.records(Lsn::ZERO).unwrap();
+        records.next().unwrap().unwrap();
+        overtake();
+        let last = records.last().unwrap().map(|record| record.lsn);
+        assert!(matches!(last, Err(Error::Recycled { .. })), "{last:?}");
+
+        let mut overtake = Some(overtake);
+        let salvaged = log.salvage(|_| overtake.take().map_or((), |overtake| overtake()));
+        assert!(matches!(salvaged, Err(Error::Recycled { .. })), "{salvaged:?}");
+    }
+}
+
 /// 250 records of 100 bytes once kept 500 MB of the log's buffers alive.
 #[test]
 fn a_record_from_a_reader_shares_no_memory_with_the_log() {

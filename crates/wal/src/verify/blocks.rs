@@ -1,11 +1,12 @@
 //! Iterator over the blocks of a log, as they are on disk.
 //!
 //! The iterator is read-only. Each block that it returns is verified, and continues the previous
-//! block.
+//! block. The log's owner may be running, and may recycle the blocks that come next. The iterator
+//! then ends with an error, because the log does not end there.
 
 use std::iter::FusedIterator;
 
-use crate::disk::{BlockingDisk, Disk, DiskExt};
+use crate::disk::{BlockingDisk, Dir, Disk, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::Block;
 use crate::lsn::Lsn;
@@ -67,7 +68,12 @@ impl Blocks<'_> {
         };
 
         loop {
-            match chain.step(&mut self.disk, bytes)? {
+            let step = chain.step(&mut self.disk, bytes);
+            if !matches!(step, Ok(Step::Block(_))) {
+                check_not_recycled(&mut self.disk, bytes.segment_bytes(), chain.at)?;
+            }
+
+            match step? {
                 Step::Block(block) if block.end() <= self.from => {}
                 Step::Block(block) => return Ok(Some(block)),
                 Step::End(reason) => {
@@ -102,3 +108,20 @@ impl Iterator for Blocks<'_> {
 }
 
 impl FusedIterator for Blocks<'_> {}
+
+/// Fails if the log now starts after `lsn`. A segment loses its name before its file is written
+/// again, so this finds every recycling that can have spoiled an earlier read.
+fn check_not_recycled(
+    disk: &mut BlockingDisk<'_>,
+    segment_bytes: u64,
+    lsn: Lsn,
+) -> Result<(), Error> {
+    let (files, _) = disk.list(Dir::Log)?;
+    let Some(FileId::Segment(first)) = files.first() else { return Ok(()) };
+
+    let start = Lsn(first.saturating_mul(segment_bytes));
+    if lsn < start {
+        return Err(Error::Recycled { lsn, start });
+    }
+    Ok(())
+}

@@ -5,12 +5,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 
+use crate::disk::FileId;
 use crate::disk::plain::{PlainDisk, PlainOptions};
 use crate::error::Error;
 use crate::format::{Block, Record, RecordFlag};
 use crate::lsn::Lsn;
 use crate::salvage::{SalvageReport, salvage};
-use crate::verify::{VerifyOptions, VerifyReport, scan_blocks, verify};
+use crate::verify::{Finding, VerifyOptions, VerifyReport, scan_blocks, verify};
 
 /// The files of a log, also of a replica's, and also while another process writes them.
 ///
@@ -51,8 +52,9 @@ impl ReadOnlyWal {
     /// Returns the records that start at `from` or later, up to the first invalid block.
     ///
     /// # Errors
-    /// [`Error::Recycled`] if the log starts after `from`. If the log was closed cleanly, an
-    /// invalid block ends the iterator with [`Error::Corrupt`].
+    /// [`Error::Recycled`] if the log starts after `from`. The iterator ends with that error if the
+    /// owner recycles records before they are read. If the log was closed cleanly, an invalid block
+    /// ends the iterator with [`Error::Corrupt`].
     pub fn records(
         &mut self,
         from: Lsn,
@@ -68,15 +70,22 @@ impl ReadOnlyWal {
     /// Checks every stored byte. A log that is being written may show false findings.
     ///
     /// # Errors
-    /// There is no log, it has a newer format, or the disk fails.
+    /// There is no log, it has a newer format, or the disk fails. [`Error::Recycled`] if the owner
+    /// recycles segments before they are checked.
     pub fn verify(&mut self) -> Result<VerifyReport, Error> {
-        verify(&mut self.disk, &VerifyOptions::default())
+        let report = verify(&mut self.disk, &VerifyOptions::default())?;
+
+        let in_segments = |finding: &&Finding| matches!(finding.file, FileId::Segment(_));
+        let breaks = report.findings.iter().filter(in_segments).map(|finding| finding.lsn);
+        self.check_not_overtaken(report.start, breaks.fold(report.end, Lsn::min))?;
+        Ok(report)
     }
 
     /// Passes every readable record of a corrupt log to `take`. The report names the gaps.
     ///
     /// # Errors
     /// There is no log, its files cannot be listed, or a valid block cannot be decoded.
+    /// [`Error::Recycled`] if the owner recycles records before they are read.
     pub fn salvage(&mut self, mut take: impl FnMut(Record)) -> Result<SalvageReport, Error> {
         let mut failure = None;
         let report = salvage(&mut self.disk, &mut |_, block| match decode(block) {
@@ -90,10 +99,25 @@ impl ReadOnlyWal {
             }
         });
 
-        match failure {
-            Some(error) => Err(error),
-            None => report,
+        if let Some(error) = failure {
+            return Err(error);
         }
+
+        let report = report?;
+        let end = report.runs().last().map_or(report.start, |run| run.to);
+        self.check_not_overtaken(report.start, report.gaps().next().map_or(end, |gap| gap.from))?;
+        Ok(report)
+    }
+
+    /// Fails if a pass over the log that began at `began` may have found nothing valid at `lsn`
+    /// only because the owner has recycled that position since.
+    fn check_not_overtaken(&mut self, began: Lsn, lsn: Lsn) -> Result<(), Error> {
+        // The files may be too corrupt to tell, and the report of the pass says more about them.
+        let start = self.start_lsn().unwrap_or(began);
+        if began < start && lsn < start {
+            return Err(Error::Recycled { lsn, start });
+        }
+        Ok(())
     }
 }
 
