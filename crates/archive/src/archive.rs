@@ -131,6 +131,8 @@ impl Archive {
     /// Returns the archive in a store of your own.
     #[must_use]
     pub fn new(objects: Arc<dyn Objects>, key_file: Option<PathBuf>) -> Self {
+        // The file is read again for each object, and the working directory may change meanwhile.
+        let key_file = key_file.map(|path| std::path::absolute(&path).unwrap_or(path));
         Self { objects, key_file, disabled: None, is_interrupted: Arc::default() }
     }
 

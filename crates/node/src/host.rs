@@ -74,6 +74,7 @@ impl LockedReplica {
     /// It is in use, holds no replica, or was used by a newer release.
     pub fn lock(dir: &Path, settings: ReplicaSettings) -> Result<Self, Error> {
         let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
+        let dir = &lock.dir().to_owned();
         release::check_release(dir)?;
         let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
         release::record_release(dir);

@@ -1,6 +1,6 @@
 //! Helpers that start threads and Tokio runtimes, and convert a replica's startup errors.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use outrigger_replica::ReplicaError;
@@ -33,6 +33,12 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
         error @ (ReplicaError::Locked(_) | ReplicaError::Volume(_)) => error.into(),
         error => Error::at(path, error),
     }
+}
+
+/// Resolves a path that is used for as long as a node runs, because the process may change its
+/// working directory meanwhile.
+pub(crate) fn absolute(path: &Path) -> Result<PathBuf, Error> {
+    std::path::absolute(path).map_err(|cause| Error::file("cannot be resolved", path, cause))
 }
 
 /// Returns a single-threaded tokio runtime.

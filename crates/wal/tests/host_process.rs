@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use outrigger_wal::disk::{Backend, MethodConstraints};
-use outrigger_wal::{Error, Wal, WalOptions};
+use outrigger_wal::{Error, Lsn, Wal, WalOptions};
 use tempfile::TempDir;
 
 use crate::inputs_support::{all, must_finish, options, put, record};
@@ -72,6 +72,35 @@ fn a_write_interrupts_no_system_call_of_the_thread_that_started_it() {
             let wait = wal.wait_durable(wal.append(record(n, bytes)).unwrap());
             read_during(|| assert!(wait.blocking().is_ok())).unwrap();
         }
+    });
+}
+
+#[test]
+fn an_open_log_does_not_depend_on_the_working_directory() {
+    in_own_process(|| {
+        let dir = disk_dir();
+        std::env::set_current_dir(dir.path()).unwrap();
+        let wal = Wal::open("log", &options()).unwrap();
+        let mut files = Wal::read_only("log").unwrap();
+        std::env::set_current_dir("/").unwrap();
+
+        let records: Vec<_> = (0..20).map(|n| record(n, LARGE_RECORD_BYTES)).collect();
+        for record in &records {
+            put(&wal, record);
+        }
+
+        // A truncation opens the log again, with nothing in memory.
+        let wal = wal.truncate(wal.durable()).unwrap();
+        assert!(all(&wal) == records);
+        assert_eq!(files.records(Lsn::ZERO).unwrap().map(Result::unwrap).count(), records.len());
+
+        let mut reader = wal.reader(Lsn::ZERO).unwrap();
+        reader.next().unwrap();
+        let start = wal.recycle_below(wal.durable()).unwrap();
+        assert_eq!(start, Lsn::ZERO, "a mapped segment was recycled");
+
+        wal.close().unwrap();
+        assert!(files.verify().unwrap().is_sound());
     });
 }
 

@@ -5,6 +5,7 @@
 //! still need the node to vote, and an administrator may ask for its status. So neither voting nor
 //! reporting depends on the replica.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use outrigger_net::rpc::RpcTarget;
@@ -28,6 +29,9 @@ use crate::node_core::{NodeStatus, Outlook};
 
 pub(crate) struct LocalNode {
     pub(crate) config: NodeConfig,
+    /// The absolute path of `config.import`. That field stays as it was given, because the peers
+    /// compare it.
+    pub(crate) import: Option<PathBuf>,
     pub(crate) instance: InstanceId,
     pub(crate) build: BuildId,
     pub(crate) inbox: Inbox,
@@ -56,6 +60,7 @@ impl LocalNode {
             certificates: Certificates::load(config.tls.as_deref(), kind)?,
             write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
             build: BuildId::new(config.build.as_deref()),
+            import: config.import.as_deref().map(crate::process::absolute).transpose()?,
             config,
             instance,
             vote: LocalVote::new(vote, inbox.clone()),

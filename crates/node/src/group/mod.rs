@@ -176,8 +176,9 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// As [`Node::open`].
-    pub fn open_with_blocking(config: NodeConfig, options: S::Options) -> Result<Self, Error> {
+    pub fn open_with_blocking(mut config: NodeConfig, options: S::Options) -> Result<Self, Error> {
         config.check()?;
+        config.data_dir = crate::process::absolute(&config.data_dir)?;
         if !S::HAS_COMMANDS && config.sync_level != outrigger_replica::SyncLevel::Durable {
             let message =
                 "`sync_level` does not apply to an engine, which waits for its own commits";

@@ -107,7 +107,7 @@ struct CertificateRenewer {
 
 impl CertificateRenewer {
     fn load(dir: &Path, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
-        let directory = IdentityDirectory::new(dir);
+        let directory = IdentityDirectory::new(&crate::process::absolute(dir)?);
         // ORDER: the stamps are taken before the files are read, so that the next check notices a
         // concurrent change.
         let stamp = directory.stamp();

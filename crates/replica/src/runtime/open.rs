@@ -194,7 +194,7 @@ pub(super) fn open(
     config_store: Arc<dyn ConfigStore>,
     service: ClientService,
 ) -> Result<Arc<Shared>, ReplicaError> {
-    let data_dir = options.data_dir.clone();
+    let data_dir = lock.dir().to_owned();
     check_not_rebuilding(&data_dir)?;
 
     options.core.store_runs_ahead = store.runs_ahead();

@@ -76,6 +76,7 @@ impl DirLock {
     /// lock file cannot be used.
     pub fn acquire(dir: &Path) -> Result<Self, LockError> {
         let failed = |cause| LockError::Failed { dir: dir.display().to_string(), cause };
+        let dir = &std::path::absolute(dir).map_err(failed)?;
         let directory = File::open(dir).map_err(failed)?;
         let mut file = OpenOptions::new()
             .read(true)
@@ -111,7 +112,8 @@ impl DirLock {
         Ok(Self { dir: dir.to_owned(), directory, file })
     }
 
-    /// Returns the locked directory.
+    /// Returns the locked directory as an absolute path. Whoever holds the lock should use this
+    /// path, because the process may change its working directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir

@@ -135,7 +135,10 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_written_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Probe::open(&dir.path().join("no")).unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(
+            Probe::open(&dir.path().join("no")).unwrap_err().kind(),
+            io::ErrorKind::NotFound
+        );
 
         // A symbolic link is not followed: the probe would overwrite another file.
         let other_file = dir.path().join("aside");

@@ -107,7 +107,8 @@ impl fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens the log in this directory for appending, and recovers it first if necessary.
+    /// Opens the log in this directory for appending, and recovers it first if necessary. A
+    /// relative path is resolved once, so the working directory may change afterwards.
     ///
     /// A log that has filled its disk opens too, so that [`Wal::recycle_below`] can free space. For
     /// this, the log holds one file of the size of a segment in reserve. It needs room for at least
@@ -123,8 +124,7 @@ impl Wal {
     /// # Durability
     /// Everything that can be read is durable when this returns.
     pub fn open(dir: impl AsRef<Path>, options: &WalOptions) -> Result<Self, Error> {
-        let dir = dir.as_ref();
-        Self::start(dir, open::open(dir, options)?, options)
+        Self::start(open::open(dir.as_ref(), options)?, options)
     }
 
     /// Opens the log in this directory for reading, whichever process owns it.
@@ -135,7 +135,8 @@ impl Wal {
         ReadOnlyWal::open(dir.as_ref())
     }
 
-    fn start(dir: &Path, opened: OpenedLog, options: &WalOptions) -> Result<Self, Error> {
+    fn start(opened: OpenedLog, options: &WalOptions) -> Result<Self, Error> {
+        let dir = &opened.lock.dir().to_owned();
         let recovered = opened.recovered.clone();
         let log = recovered.log;
         let segment_bytes = recovered.segment_bytes;
@@ -409,11 +410,7 @@ impl Wal {
         match truncated {
             Ok(Some(recovered)) => {
                 let (disk, lock) = self.shared().release(core);
-                Self::start(
-                    &self.handle.dir,
-                    OpenedLog { disk, lock, recovered },
-                    &self.handle.options,
-                )
+                Self::start(OpenedLog { disk, lock, recovered }, &self.handle.options)
             }
             Ok(None) => {
                 self.shared().shut_down(core, Error::Closed);

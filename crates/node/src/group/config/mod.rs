@@ -38,7 +38,8 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The directory that holds all files of this node.
+    /// The directory that holds all files of this node. If this path, `import` or `tls` is
+    /// relative, it is resolved when the node opens.
     pub data_dir: PathBuf,
     /// The address of this node, `host:port`, exactly as it appears in `peers`.
     pub address: String,

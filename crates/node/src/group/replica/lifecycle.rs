@@ -153,7 +153,8 @@ impl<S: ReplicatedState> Shared<S> {
     async fn stage_first_state(&self) -> Result<(), Error> {
         let config = self.local.config.clone();
         let options = Arc::clone(&self.options);
-        blocking_task(move || match &config.import {
+        let import = self.local.import.clone();
+        blocking_task(move || match &import {
             Some(from) => import::stage::<S>(from, &config.data_dir, &options),
             None => archive::stage(&config, &store_opener::<S>(&options)),
         })
