@@ -55,8 +55,10 @@ fn signals_during_writes_lose_no_record() {
             std::thread::scope(|scope| {
                 for _ in 0..4 {
                     scope.spawn(|| {
-                        for _ in 0..150 {
-                            put(&wal, &record(7, 2_000));
+                        for n in 0..150 {
+                            // Only a large write that no caller performs goes through the ring.
+                            let bytes = if n % 15 == 0 { 70_000 } else { 2_000 };
+                            put(&wal, &record(7, bytes));
                         }
                     });
                 }

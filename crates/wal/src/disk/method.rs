@@ -11,7 +11,8 @@ use std::str::FromStr;
 pub enum Backend {
     /// Threads that block in a vectored write.
     Plain,
-    /// An io_uring for durable writes; threads do everything else.
+    /// An io_uring for writes of more than 64 KiB, and for smaller ones while no thread is free.
+    /// Threads do everything else.
     IoUring,
 }
 

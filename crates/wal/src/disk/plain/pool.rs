@@ -54,6 +54,8 @@ pub(super) struct Pool {
 struct Queue {
     waiting: VecDeque<(OpId, DiskOp)>,
     closed: bool,
+    /// Number of workers that sleep until there is an operation.
+    idle_workers: usize,
     /// Number of callers that are performing an operation inline.
     inline_callers: usize,
 }
@@ -207,6 +209,12 @@ impl Pool {
         if closed { Err(DiskError::Closed) } else { self.execute(io) }
     }
 
+    /// Returns whether one more operation would start at once.
+    pub(super) fn has_idle_worker(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.idle_workers > queue.waiting.len()
+    }
+
     pub(super) const fn files(&self) -> &Files {
         &self.files
     }
@@ -274,7 +282,10 @@ impl Pool {
             if queue.closed {
                 return None;
             }
+
+            queue.idle_workers += 1;
             self.queued.wait(&mut queue);
+            queue.idle_workers -= 1;
         }
     }
 

@@ -297,6 +297,36 @@ fn ring_writes_survive_the_end_of_their_thread() {
     assert_eq!(done.iter().find(|(_, result)| result.is_err()), None);
 }
 
+#[test]
+fn a_small_write_goes_through_the_ring_only_while_no_worker_is_free() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = PlainOptions { method: WriteMethod::RING, threads: 1, ..options(dir.path()) };
+    let mut disk = PlainDisk::open(options).unwrap();
+    disk.blocking().run(DiskOp::Create(SEGMENT)).unwrap();
+    let has_ring = disk.method() == WriteMethod::RING
+        && disk.owner.pool.files().direct_file(SEGMENT).unwrap().is_some();
+
+    // The worker stays in the hook for as long as the gate is locked.
+    let gate = Arc::new(Mutex::new(()));
+    let (completed, is_on_ring) = mpsc::channel();
+    let hook_gate = Arc::clone(&gate);
+    disk.set_on_done(Arc::new(move || {
+        let is_on_ring = std::thread::current().name() == Some("outrigger-ring");
+        completed.send(is_on_ring).unwrap();
+        if !is_on_ring && has_ring {
+            drop(hook_gate.lock());
+        }
+    }));
+
+    let _locked = gate.lock();
+    eventually("the worker is idle", || disk.owner.pool.has_idle_worker());
+    for (op, bytes, needs_ring) in [(0, 1 << 20, true), (1, 4096, false), (2, 4096, true)] {
+        let parts = vec![Bytes::from(vec![7; bytes])];
+        disk.submit(OpId(op), DiskOp::Write { file: SEGMENT, at: 0, parts, dsync: true });
+        assert_eq!(is_on_ring.recv().unwrap(), needs_ring && has_ring, "write {op}");
+    }
+}
+
 /// At a close, some writes are in flight and others still wait for the ring's thread.
 #[test]
 fn ring_writes_complete_once_when_the_disk_closes() {

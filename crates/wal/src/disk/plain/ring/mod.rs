@@ -7,14 +7,15 @@
 //!
 //! A write owns its buffers, iovecs and file until its completion has arrived. Short writes
 //! continue where they stopped. Each write completes exactly once, also when the ring is closed or
-//! has stopped working. The pool's threads perform all other operations, and the writes that the
-//! ring cannot do.
+//! has stopped working. The pool's threads perform all other operations, the writes that the ring
+//! cannot do, and small writes unless they are all busy.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle, ThreadId};
 
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 
@@ -28,6 +29,9 @@ use ring_write::RingWrite;
 
 /// Number of writes that the kernel holds at most; further ones wait.
 const MAX_IN_FLIGHT: u32 = 32;
+
+/// Largest write whose time goes into thread switches rather than into the transfer.
+const SMALL_WRITE_BYTES: usize = 64 << 10;
 
 /// An io_uring, and the thread that submits its writes and waits for them.
 pub(super) struct Ring {
@@ -91,6 +95,13 @@ impl Ring {
         #[cfg(test)]
         if self.pool.has_fault_injector() {
             // Fault injection works on the pool's threads only.
+            self.pool.submit(op, io);
+            return;
+        }
+
+        // A thread has to be woken either way. One that blocks in the write is done sooner, because
+        // the kernel finishes a durable write of the ring on yet another thread.
+        if is_small_write(&io) && self.pool.has_idle_worker() {
             self.pool.submit(op, io);
             return;
         }
@@ -242,6 +253,11 @@ impl RingWrites {
             self.in_flight.entry(user_data).or_insert(write).push_to(uring, user_data);
         }
     }
+}
+
+fn is_small_write(io: &DiskOp) -> bool {
+    let DiskOp::Write { parts, .. } = io else { return false };
+    parts.iter().map(Bytes::len).fold(0, usize::saturating_add) <= SMALL_WRITE_BYTES
 }
 
 /// Whether the kernel gave a write back untouched, so that a thread can do it instead.
