@@ -77,7 +77,7 @@ fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome
 
     match written {
         Ok(replaced) => Outcome::Found(replaced),
-        Err(WriteError::NotWritten { .. }) => Outcome::NoEffect,
+        Err(WriteError::NotWritten { .. } | WriteError::Closed { .. }) => Outcome::NoEffect,
         Err(_) => Outcome::InDoubt,
     }
 }

@@ -323,12 +323,16 @@ impl ReplicaHost {
     /// # Errors
     /// Something could not be written. The next start then replays the log.
     pub fn close(&self) -> Result<(), Error> {
+        // ORDER: the epoch ends first, because the threads may be waiting for a transaction that
+        // lasts until then. The archiver's last upload then also has every commit.
+        let drained = self.replica.drain();
+
         // ORDER: the threads that read the log exit before it is closed. The probe exits after
         // that, because otherwise a slow close would be reported as a disk that hangs.
         let (readers, _probe) = self.threads.lock().take().unzip();
         drop(readers);
 
-        match self.replica.close() {
+        match self.replica.close().and(drained) {
             Err(error @ ReplicaError::InDoubt { .. }) => {
                 tracing::warn!(
                     %error,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::make_dir;
+use outrigger_wal::disk::{DirLock, make_dir};
 use serde::{Deserialize, Serialize};
 
 pub use self::store::{EngineStore, StoreRef};
@@ -115,6 +115,10 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
             )));
         }
         Ok(())
+    }
+
+    fn keep_locked(store: &mut EngineStore<S>, lock: Arc<DirLock>) {
+        store.lock = Some(lock);
     }
 
     fn hooks(store: &Arc<EngineStore<S>>) -> Option<Arc<dyn StoreHooks>> {

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use outrigger_replica::{
     FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError, StoreHooks, batches,
 };
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Record;
 use outrigger_wal::{Epoch, Lsn, LsnRange};
 use parking_lot::Mutex;
@@ -30,6 +31,8 @@ pub struct EngineStore<S> {
     applied: AtomicU64,
     checkpointed: AtomicU64,
     pub(super) replies: Replies<()>,
+    /// The last field, so that the directory is unlocked only after the rest is dropped.
+    pub(super) lock: Option<Arc<DirLock>>,
 }
 
 enum Slot<S> {
@@ -84,6 +87,7 @@ impl<S: StateStore> EngineStore<S> {
             checkpointed: store.checkpointed().0.into(),
             slot: Mutex::new(Slot::Open(Instance::new(store, Lsn::ZERO))),
             replies: Replies::new()?,
+            lock: None,
         })
     }
 

@@ -2,12 +2,13 @@
 //! one entry.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use outrigger_replica::{FingerprintJob, PendingCommit, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::write_private;
 use outrigger_wal::format::Record;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -39,6 +40,8 @@ pub(crate) struct Ledger {
     leak: Leak,
     state: Mutex<State>,
     checkpointed: Mutex<Lsn>,
+    /// `verify` waits while this is locked for writing.
+    scrub: Arc<RwLock<()>>,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -53,6 +56,14 @@ impl Ledger {
         Engine::new(move |dir| Ok(Self::open(dir, leak)))
     }
 
+    pub(crate) fn engine_with_scrub(scrub: Arc<RwLock<()>>) -> Engine<Self> {
+        Engine::new(move |dir| {
+            let mut ledger = Self::open(dir, Leak::Nowhere);
+            ledger.scrub = Arc::clone(&scrub);
+            Ok(ledger)
+        })
+    }
+
     pub(crate) fn open(dir: &Path, leak: Leak) -> Self {
         let file = dir.join(FILE);
         let saved = std::fs::read(&file).map(|bytes| postcard::from_bytes(&bytes).unwrap());
@@ -60,7 +71,8 @@ impl Ledger {
         if leak == Leak::ForgottenLsn {
             state.applied = Lsn::ZERO;
         }
-        Self { file, leak, checkpointed: state.applied.into(), state: state.into() }
+        let checkpointed = state.applied.into();
+        Self { file, leak, checkpointed, state: state.into(), scrub: Arc::default() }
     }
 
     pub(crate) fn execute(
@@ -91,6 +103,11 @@ impl Ledger {
 
     pub(crate) fn change_without_append(&self) {
         self.state.lock().entries.push((Lsn(u64::MAX), 0));
+    }
+
+    /// Makes the first entry differ from that of the other replicas.
+    pub(crate) fn garble(&self) {
+        self.state.lock().entries[0].1 ^= 1;
     }
 
     pub(crate) fn entries(&self) -> Vec<u64> {
@@ -157,6 +174,11 @@ impl StateStore for Ledger {
 
         let state = self.state_for(Leak::Snapshot);
         Ok(Snapshot::inline(state.applied, FILE, postcard::to_stdvec(&state).unwrap()))
+    }
+
+    fn verify(&self, _: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        drop(self.scrub.read());
+        Ok(())
     }
 
     fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {

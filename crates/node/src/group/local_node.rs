@@ -47,7 +47,8 @@ pub(crate) struct LocalNode {
     pub(crate) asked_at: Mutex<Instant>,
     certificates: Certificates,
     member: Mutex<Weak<Member>>,
-    lock: Mutex<Option<DirLock>>,
+    /// Shared with the store, which a reader may keep after the node has closed.
+    lock: Mutex<Option<Arc<DirLock>>>,
 }
 
 impl LocalNode {
@@ -70,7 +71,7 @@ impl LocalNode {
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),
-            lock: Mutex::new(Some(lock)),
+            lock: Mutex::new(Some(Arc::new(lock))),
         })
     }
 
@@ -108,7 +109,12 @@ impl LocalNode {
         self.outlook.read().newest_value.iter().flat_map(RegisterValue::members).collect()
     }
 
-    /// Lets another node open the directory.
+    /// Returns a share of the directory's lock, unless the node has closed.
+    pub(crate) fn lock(&self) -> Option<Arc<DirLock>> {
+        self.lock.lock().clone()
+    }
+
+    /// Lets another node open the directory, as soon as the store is dropped too.
     pub(crate) fn unlock(&self) {
         // ORDER: the vote is closed while its directory is still locked.
         self.vote.close();

@@ -55,7 +55,7 @@ use self::storage::directory;
 use crate::ErrorKind;
 use crate::error::Error;
 use crate::handle::{
-    PrimaryGuard, StateHandle, WriteOptions, Written, no_replica, write_with_retries,
+    Owner, PrimaryGuard, StateHandle, WriteOptions, Written, no_replica, write_with_retries,
 };
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::{TaskThread, blocking_task};
@@ -348,14 +348,19 @@ impl<S: ReplicatedState> Node<S> {
     /// Switches over to a mirror if this node is the primary, saves the state, and closes the node.
     /// Writes through other nodes do not fail because of it.
     ///
-    /// This method does not wait for the requests of other handles to this node. Their reads fail
-    /// once the node is closed. Their writes are forwarded to the last primary that the node knew,
-    /// and so may still succeed, or else fail with [`WriteError::NotWritten`] or
-    /// [`WriteError::InDoubt`] within `write_timeout`. To spare your clients those errors, stop
+    /// Requests through other handles to this node fail from then on: reads with
+    /// [`ErrorKind::Closed`], and writes with [`WriteError::Closed`], or with
+    /// [`WriteError::InDoubt`] if they were under way. To spare your clients those errors, stop
     /// accepting requests and let the running ones finish first.
     ///
+    /// On success the store has been dropped, and the directory can be opened again.
+    ///
     /// # Errors
-    /// The state or the log could not be saved. The next start then replays the log.
+    /// - [`ErrorKind::InUse`] if a read or a transaction still holds the store after
+    ///   [`NodeConfig::write_timeout`]. The node is closed, but its directory stays locked until the
+    ///   store is dropped.
+    /// - Any other error if the state or the log could not be saved. The next start then replays
+    ///   the log.
     pub async fn shutdown(self) -> Result<(), Error> {
         // The response is ignored, because the node closes even if no mirror could take over.
         let inbox = &self.shared.local.inbox;
@@ -397,16 +402,17 @@ impl<S: ReplicatedState> Shared<S> {
                 && only_in.is_none_or(|only| only == epoch)
             {
                 let own = Write { command, name, forwarded: None };
-                return Some(
-                    running.write(epoch, own, required_version, deadline, execution).await,
-                );
+                return Ok(running.write(epoch, own, required_version, deadline, execution).await);
             }
             if only_in.is_some() {
-                return None;
+                return Err(WriteError::EpochEnded);
+            }
+            if let Err(error) = self.check_open() {
+                return Err(WriteError::Closed { reason: error.to_string() });
             }
 
             // Boxed, because this large future would otherwise be part of every write.
-            Some(Box::pin(self.forward_write(name, required_version, command, deadline)).await)
+            Ok(Box::pin(self.forward_write(name, required_version, command, deadline)).await)
         })
         .await
     }

@@ -100,10 +100,10 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
 
             let attempt = || async move {
                 if replica.serving_epoch() != Some(epoch) {
-                    return None;
+                    return Err(WriteError::EpochEnded);
                 }
                 let wait = Wait { level: SyncLevel::Durable, deadline, execution };
-                Some(write::<S>(replica, store, epoch, own, wait).await)
+                Ok(write::<S>(replica, store, epoch, own, wait).await)
             };
             write_with_retries(name, deadline, attempt).await
         })

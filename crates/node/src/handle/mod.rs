@@ -106,8 +106,8 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
     /// Fails if waiting would not make a read at this level possible.
     fn check_can_read(&self, level: ReadLevel) -> Result<(), Error>;
 
-    /// Returns whether the owner's status has followed the replica into this epoch. Only then does
-    /// [`until`](Self::until) notice the end of the epoch.
+    /// Returns whether the owner's status has followed the replica into this epoch. Whoever gets a
+    /// guard expects the status to show a primary.
     fn shows_primary(&self, epoch: Epoch) -> bool;
 
     /// Waits until `is_done`, which is asked at each change of the status, or until the owner stops.

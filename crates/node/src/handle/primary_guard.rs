@@ -1,9 +1,15 @@
 //! `PrimaryGuard`, which ties work to one epoch of a primary, so that a deposed primary cannot
 //! commit it.
+//!
+//! A guard asks only its replica whether the epoch has ended, and so do reads. A node gives up its
+//! replica a moment before that replica stops serving. If the guard asked the node, it could refuse
+//! an append while a read still trusted the epoch, and returned the change that was never logged.
+
+use std::sync::{Arc, Weak};
 
 use outrigger_wal::{ClusterId, Epoch};
 
-use super::{StateHandle, WriteOptions, Written};
+use super::{OpenState, StateHandle, WriteOptions, Written};
 use crate::state_machine::ReplicatedState;
 use crate::{Error, WriteError};
 
@@ -16,13 +22,15 @@ use crate::{Error, WriteError};
 /// Like a clone of its node, a guard keeps the node open. Dropping it changes no role.
 pub struct PrimaryGuard<S: ReplicatedState> {
     pub(super) handle: StateHandle<S>,
+    /// Weak, because a rebuild waits for the holders of the store.
+    pub(super) state: Weak<OpenState<S>>,
     pub(crate) epoch: Epoch,
     group: ClusterId,
 }
 
 impl<S: ReplicatedState> Clone for PrimaryGuard<S> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), epoch: self.epoch, group: self.group }
+        Self { handle: self.handle.clone(), state: Weak::clone(&self.state), ..*self }
     }
 }
 
@@ -58,7 +66,10 @@ impl<S: ReplicatedState> StateHandle<S> {
         let state = self.owner.open_state()?;
         let epoch = state.replica.serving_epoch()?;
         let group = state.replica.identity().cluster;
-        self.owner.shows_primary(epoch).then(|| PrimaryGuard { handle: self.clone(), epoch, group })
+        if !self.owner.shows_primary(epoch) {
+            return None;
+        }
+        Some(PrimaryGuard { handle: self.clone(), state: Arc::downgrade(&state), epoch, group })
     }
 }
 
@@ -84,9 +95,10 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     /// # Cancel safety
     /// Dropping the future only ends the wait.
     pub async fn ended(&self) {
-        let owner = &self.handle.owner;
-        let serving_epoch = || owner.open_state()?.replica.serving_epoch();
-        owner.until(&|| owner.check_open().is_err() || serving_epoch() != Some(self.epoch)).await;
+        let Some(replica) = self.state.upgrade().map(|state| state.replica.clone()) else { return };
+
+        // An error means that the replica has stopped, which ends the epoch too.
+        replica.until_role(|status| status.serving_epoch != Some(self.epoch)).await.ok();
     }
 
     /// Ends this epoch, unless it has ended already. Writes that are not committed yet are then in
@@ -99,7 +111,7 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
     ///
     /// It waits for neither a disk nor the store.
     pub fn step_down(&self) {
-        if let Some(state) = self.handle.owner.open_state() {
+        if let Some(state) = self.state.upgrade() {
             state.replica.abandon_epoch(self.epoch);
         }
     }

@@ -81,7 +81,7 @@ impl<S: StateStore + 'static> PrimaryGuard<Engine<S>> {
     }
 
     pub(crate) fn store_and_replica(&self) -> Result<(StoreRef<S>, Replica), WriteError> {
-        let state = self.handle.owner.open_state().ok_or(WriteError::EpochEnded)?;
+        let state = self.state.upgrade().ok_or(WriteError::EpochEnded)?;
         let replica = &state.replica;
         let store = state.store.for_primary(self.epoch, || replica.serving_epoch());
         Ok((store.ok_or(WriteError::EpochEnded)?, replica.clone()))

@@ -9,8 +9,8 @@ use super::{RETRY_INTERVAL, Written};
 use crate::state_machine::WriteName;
 use crate::state_machine::write::{Attempt, WriteError};
 
-/// `attempt` returns `None` if the write is bound to an epoch that has ended.
-pub(crate) async fn write_with_retries<R, F: Future<Output = Option<Attempt<R>>>>(
+/// `attempt` returns an error if no further attempt can be made, as when the node has closed.
+pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, WriteError>>>(
     name: Option<WriteName>,
     deadline: Instant,
     attempt: impl Fn() -> F,
@@ -18,12 +18,13 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Option<Attempt<R>>>
     let mut may_be_written = false;
     loop {
         let attempt = match attempt().await {
-            Some(attempt) => attempt,
-            None if may_be_written => {
+            Ok(attempt) => attempt,
+            Err(error) if !may_be_written => return Err(error),
+            Err(WriteError::Closed { reason }) => return Err(WriteError::InDoubt { reason }),
+            Err(_) => {
                 let reason = "the epoch of its guard has ended".to_owned();
                 return Err(WriteError::InDoubt { reason });
             }
-            None => return Err(WriteError::EpochEnded),
         };
 
         let reason = match attempt {

@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError, StoreHooks};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -128,6 +129,10 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn import(from: &Path, dir: &Path, at: Lsn, options: &Self::Options) -> Result<(), StoreError>;
 
+    /// Makes the store hold a share of its directory's lock until it is dropped.
+    #[doc(hidden)]
+    fn keep_locked(store: &mut Self::Store, lock: Arc<DirLock>);
+
     /// Returns the hooks of an engine's store.
     #[doc(hidden)]
     fn hooks(_: &Arc<Self::Store>) -> Option<Arc<dyn StoreHooks>> {
@@ -189,6 +194,10 @@ impl<S: StateMachine> ReplicatedState for S {
         MachineStore::<S>::import(from, dir, at)
     }
 
+    fn keep_locked(store: &mut MachineStore<S>, lock: Arc<DirLock>) {
+        store.lock = Some(lock);
+    }
+
     fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {
         Some(Arc::clone(store))
     }
@@ -220,6 +229,10 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
 
     fn import(from: &Path, dir: &Path, at: Lsn, options: &M::Options) -> Result<(), StoreError> {
         OnDiskStore::<M>::import(from, dir, at, options)
+    }
+
+    fn keep_locked(store: &mut OnDiskStore<M>, lock: Arc<DirLock>) {
+        store.lock = Some(lock);
     }
 
     fn reader(store: &Arc<Self::Store>, _: &Replica) -> Option<Self::Reader> {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::make_dir;
+use outrigger_wal::disk::{DirLock, make_dir};
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -144,6 +144,8 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     checkpointing: Mutex<()>,
     upkeep: Upkeep,
     pub(super) replies: Replies<M::Reply>,
+    /// The last field, so that the directory is unlocked only after the rest is dropped.
+    pub(super) lock: Option<Arc<DirLock>>,
 }
 
 struct Live {
@@ -206,6 +208,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             checkpointing: Mutex::default(),
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
+            lock: None,
         })
     }
 

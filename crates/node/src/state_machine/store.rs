@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Record;
 use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,8 @@ pub struct MachineStore<S: StateMachine> {
     clones: CloneThread,
     pub(super) upkeep: Upkeep,
     pub(super) replies: Replies<S::Reply>,
+    /// The last field, so that the directory is unlocked only after the rest is dropped.
+    pub(super) lock: Option<Arc<DirLock>>,
 }
 
 /// The latest snapshot. The thread that applies commands reads its numbers, so they have no lock.
@@ -118,6 +121,7 @@ impl<S: StateMachine> MachineStore<S> {
             clones: CloneThread::start()?,
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
+            lock: None,
         })
     }
 

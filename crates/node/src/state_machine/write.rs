@@ -32,7 +32,8 @@ pub enum WriteError {
     /// not help. Read the state to learn the outcome.
     ///
     /// Usually this is a named write that 256 later writes of its client session have overtaken.
-    /// The error also occurs if a forwarded write has a reply of more than 1,000,000 bytes.
+    /// The error also occurs if a reply of more than 1,000,000 bytes has to reach a node that does
+    /// not apply the command itself in time, such as a witness.
     #[error("the write may have taken effect, but its reply is lost: {reason}")]
     ReplyLost {
         /// Why the reply cannot be returned.
@@ -82,6 +83,13 @@ pub enum WriteError {
     /// write can be repeated after a pause.
     #[error("nothing was written: too many writes are waiting already")]
     Overloaded,
+    /// This node has failed or was shut down. Nothing was written, and this node will never accept
+    /// the write.
+    #[error("nothing was written: {reason}")]
+    Closed {
+        /// Why the node has stopped.
+        reason: String,
+    },
     /// The epoch of a `PrimaryGuard` is over. Nothing was written.
     #[error("nothing was written: the epoch of this guard has ended")]
     EpochEnded,

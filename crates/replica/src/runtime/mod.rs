@@ -145,7 +145,8 @@ pub struct Status {
     pub mirrors_in_sync: usize,
     /// Whether a mirror has caught up, in its log and its store, since its primary last connected.
     pub has_caught_up: bool,
-    /// The epoch in which this replica serves, if it does.
+    /// The epoch in which this replica takes records, if it does. Once an epoch is gone from here,
+    /// it never returns.
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.
     pub fitness: Fitness,
@@ -432,7 +433,7 @@ impl Replica {
         records: &[&[u8]],
     ) -> Result<PendingCommit, ReplicaError> {
         self.shared.corruption.check_writable()?;
-        let handle = match self.shared.serving_handle() {
+        let handle = match self.shared.serving_handle().filter(|_| !self.shared.is_drained()) {
             Some(handle) if epoch.is_none_or(|epoch| epoch == handle.epoch) => handle,
             _ => return Err(self.not_serving_error()),
         };
@@ -476,6 +477,10 @@ impl Replica {
     /// a restart. Once this has returned, the epoch takes no more records, and those that are not
     /// committed are in doubt. It waits for neither a disk nor the store.
     pub fn abandon_epoch(&self, epoch: Epoch) {
+        if self.serving_epoch() != Some(epoch) {
+            return;
+        }
+
         self.shared.push(Input::AbandonEpoch(epoch));
         self.shared.wait_until(Duration::MAX, |status| status.serving_epoch != Some(epoch));
     }
@@ -692,8 +697,20 @@ impl Replica {
         self.shared.spawn(future);
     }
 
-    /// Shuts the replica down in order: it refuses new records, commits those before them, makes a
-    /// checkpoint of the store, and marks the log as cleanly closed.
+    /// Stops serving for good: refuses new records, and commits those before them. The log and the
+    /// store can still be read until the replica is [closed](Self::close).
+    ///
+    /// Call this before you wait for a thread that uses the store, because that thread may itself
+    /// be waiting for a transaction that lasts as long as its epoch.
+    ///
+    /// # Errors
+    /// [`ReplicaError::InDoubt`] if the last records were not committed within 2 s.
+    pub fn drain(&self) -> Result<(), ReplicaError> {
+        self.shared.drain()
+    }
+
+    /// Shuts the replica down in order: it [drains](Self::drain), makes a checkpoint of the store,
+    /// and marks the log as cleanly closed.
     ///
     /// # Errors
     /// - [`ReplicaError::InDoubt`] if the last records were not committed within 2 s. The replica

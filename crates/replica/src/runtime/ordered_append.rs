@@ -50,6 +50,11 @@ impl Replica {
     /// Returns another handle to records that were appended in `epoch`, or `None` if this replica
     /// no longer serves in it.
     pub fn pending_commit(&self, epoch: Epoch, range: LsnRange) -> Option<PendingCommit> {
+        // Whoever has been refused an append in this epoch has asked the same question.
+        if self.serving_epoch() != Some(epoch) {
+            return None;
+        }
+
         let handle = self.shared.serving_handle().filter(|handle| handle.epoch == epoch)?;
         Some(PendingCommit::new(handle, range))
     }

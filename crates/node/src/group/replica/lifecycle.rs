@@ -16,7 +16,7 @@ use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLe
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::running::Running;
 use crate::error::{Error, ErrorKind};
@@ -121,7 +121,7 @@ impl<S: ReplicatedState> Shared<S> {
     async fn execute(self: Arc<Self>, job: FileJob) -> Option<Result<(), Error>> {
         let shared = Arc::clone(&self);
         let result = match job {
-            FileJob::Shut(_) => blocking_task(move || shared.shut()).await,
+            FileJob::Shut(_) => self.shut().await,
             FileJob::Withdraw => blocking_task(move || shared.withdraw()).await,
             FileJob::DiscardVote => blocking_task(move || shared.discard_vote()).await,
             FileJob::CloseReplica { outvoted_at } => self.close_replica(outvoted_at).await,
@@ -337,11 +337,22 @@ impl<S: ReplicatedState> Shared<S> {
         self.withdraw()
     }
 
-    /// Closes everything, and unlocks the directory even if closing fails.
-    fn shut(&self) -> Result<(), Error> {
-        let closed = self.withdraw();
+    /// Closes everything even if a part fails, and waits until the directory is unlocked.
+    async fn shut(self: Arc<Self>) -> Result<(), Error> {
+        let shared = Arc::clone(&self);
+        let closed = blocking_task(move || shared.withdraw()).await;
+
+        let lock = self.local.lock();
         self.local.unlock();
-        closed
+
+        // The wait is limited, because the caller itself may be the one who holds the store.
+        let config = &self.local.config;
+        let unlocked = timeout(config.write_timeout, release(lock)).await.map_err(|_| {
+            let cause = "the node has closed, but a read or a transaction still uses its store";
+            Error::path(&config.data_dir, cause, "the directory stays locked until that has ended")
+                .with_kind(ErrorKind::InUse)
+        });
+        closed.and(unlocked)
     }
 
     /// Listens for requests in place of the replica, unless the port is already open.
@@ -417,12 +428,13 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
     }
 }
 
-/// Closes a store once its last reader is done, because many databases cannot be opened twice.
-async fn release<T: Send + Sync + 'static>(store: Option<Arc<T>>) {
-    while store.as_ref().is_some_and(|store| Arc::strong_count(store) > 1) {
+/// Drops a store, or the lock that it shares, once its last reader is done. Many databases cannot
+/// be opened twice.
+async fn release<T: Send + Sync + 'static>(shared: Option<Arc<T>>) {
+    while shared.as_ref().is_some_and(|shared| Arc::strong_count(shared) > 1) {
         sleep(RELEASE_INTERVAL).await;
     }
-    blocking_task(move || drop(store)).await;
+    blocking_task(move || drop(shared)).await;
 }
 
 pub(crate) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {

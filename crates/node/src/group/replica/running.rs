@@ -19,7 +19,7 @@ use crate::group::local_node::LocalNode;
 use crate::group::rpc::forwarded_write::Forwarding;
 use crate::group::rpc::protocol::NodeResponse;
 use crate::group::rpc::requests::{NodeRequests, NodeService};
-use crate::handle::OpenState;
+use crate::handle::{OpenState, no_replica};
 use crate::host::LockedReplica;
 use crate::node_core::StateMismatch;
 use crate::state_machine::encoding::encode_message;
@@ -44,7 +44,9 @@ impl<S: ReplicatedState> Running<S> {
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
         let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
-        let store = Arc::new(Self::open_store(&locked.store_dir(), options)?);
+        let mut store = Self::open_store(&locked.store_dir(), options)?;
+        S::keep_locked(&mut store, local.lock().ok_or_else(no_replica)?);
+        let store = Arc::new(store);
 
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
         locked.check_store(&*store);
@@ -161,7 +163,7 @@ fn response_of<R: Serialize>(attempt: Attempt<R>) -> NodeResponse {
                 NodeResponse::Written(reply.into(), token.into())
             }
             Ok(reply) => NodeResponse::ReplyLost(format!(
-                "its reply has {} bytes, so only the primary can return it",
+                "its reply has {} bytes, so only a node that applies the command can return it",
                 reply.len()
             )),
             Err(error) => NodeResponse::ReplyLost(error.to_string()),

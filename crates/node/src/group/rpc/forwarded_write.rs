@@ -6,6 +6,8 @@
 //! - The replica applies a record with that id, which yields the reply.
 //! - The replica applies the start of a later epoch. The write can then never appear, so it is safe
 //!   to retry.
+//!
+//! The node also takes the reply from its own replica if the primary's does not fit into a message.
 
 use bytes::Bytes;
 use outrigger_replica::{ReadToken, Replica, SyncLevel};
@@ -25,6 +27,7 @@ use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
 pub(crate) struct Forwarding {
     pub(crate) reply: ReplyId,
     /// The primary refuses the write in any later epoch, because the sender may have retried it.
+    /// It is `u64::MAX` if the sender does not rely on its log for the outcome.
     pub(crate) last_epoch: u64,
 }
 
@@ -32,7 +35,8 @@ pub(crate) struct Forwarding {
 struct LogWatch<R> {
     replica: Replica,
     ticket: ReplyTicket<R>,
-    last_epoch: u64,
+    /// `None` if the log only supplies the reply of a write that the primary has confirmed.
+    last_epoch: Option<u64>,
 }
 
 impl<S: ReplicatedState> Shared<S> {
@@ -44,8 +48,7 @@ impl<S: ReplicatedState> Shared<S> {
         command: &[u8],
         deadline: Instant,
     ) -> Attempt<S::Reply> {
-        // A named write is safe to retry at once, which is faster than waiting for its outcome.
-        let watch = if name.is_none() { self.watch_log() } else { None };
+        let watch = self.watch_log(name);
         let forwarding = watch.as_ref().map(LogWatch::forwarding);
         let command = Bytes::copy_from_slice(command);
         let request = NodeRequest::Write { name, required_version, forwarding, command };
@@ -57,7 +60,8 @@ impl<S: ReplicatedState> Shared<S> {
         // faster and cheaper.
         let mut status = self.local.status.subscribe();
         let learned = async {
-            status.wait_for(|status| status.epoch > watch.last_epoch).await.ok()?;
+            let last_epoch = watch.last_epoch?;
+            status.wait_for(|status| status.epoch > last_epoch).await.ok()?;
             watch.outcome().await
         };
         let attempt = tokio::select! {
@@ -65,35 +69,41 @@ impl<S: ReplicatedState> Shared<S> {
             answer = answer => attempt_of(answer),
             Some(outcome) = learned => return outcome,
         };
-        if !matches!(attempt, Attempt::InDoubt(_)) {
+
+        let may_log_know_more = match attempt {
+            Attempt::ReplyLost(_) => true,
+            Attempt::InDoubt(_) => watch.last_epoch.is_some(),
+            _ => false,
+        };
+        if !may_log_know_more {
             return attempt;
         }
 
-        // The primary has left the write in doubt, but the log may still settle it.
         let learned = timeout_at(deadline, watch.outcome()).await;
         learned.ok().flatten().unwrap_or(attempt)
     }
 
-    /// Prepares to find a write in the local log. Returns `None` if this node receives no log, or
-    /// if the sync level demands more than a commit, which the local log cannot prove.
-    fn watch_log(&self) -> Option<LogWatch<S::Reply>> {
+    /// Prepares to find a write in the local log. Returns `None` if this node receives no log.
+    fn watch_log(&self, name: Option<WriteName>) -> Option<LogWatch<S::Reply>> {
         let running = self.running()?;
         let config = self.local.shard_config()?;
-        let gets_log = config.replica(self.local.instance).is_some();
-        if !gets_log || self.local.config.sync_level != SyncLevel::Durable {
-            return None;
-        }
+        config.replica(self.local.instance)?;
+
+        // A named write is safe to retry at once, which is faster than waiting for its outcome.
+        // And the local log cannot prove a sync level that demands more than a commit.
+        let settles_outcome = name.is_none() && self.local.config.sync_level == SyncLevel::Durable;
 
         // A replica may follow a new epoch long before it hears of it from the voters.
         let replica = running.member.replica().clone();
-        let last_epoch = config.epoch.number.max(replica.status().epoch.number);
+        let last_epoch =
+            settles_outcome.then(|| config.epoch.number.max(replica.status().epoch.number));
         Some(LogWatch { replica, ticket: S::replies(&running.store).reserve(None), last_epoch })
     }
 }
 
 impl<R> LogWatch<R> {
-    const fn forwarding(&self) -> Forwarding {
-        Forwarding { reply: self.ticket.id(), last_epoch: self.last_epoch }
+    fn forwarding(&self) -> Forwarding {
+        Forwarding { reply: self.ticket.id(), last_epoch: self.last_epoch.unwrap_or(u64::MAX) }
     }
 
     /// Waits until the log shows the outcome. Returns `None` if the replica closes first.
@@ -112,7 +122,9 @@ impl<R> LogWatch<R> {
                     None => Attempt::ReplyLost("its epoch is no longer known".to_owned()),
                 });
             }
-            if self.replica.epoch_at(applied).is_some_and(|epoch| epoch.number > self.last_epoch) {
+            if let Some(last_epoch) = self.last_epoch
+                && self.replica.epoch_at(applied).is_some_and(|epoch| epoch.number > last_epoch)
+            {
                 return Some(Attempt::NotWritten("it was lost in a failover".to_owned()));
             }
         }

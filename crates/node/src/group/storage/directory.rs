@@ -3,8 +3,9 @@
 //! The vote is what makes a node part of a group, so it is created first. If a crash leaves a vote
 //! without a replica, the next start creates the replica.
 //!
-//! There are two locks. The node holds the lock of `vote/` for as long as it is open. The lock of
-//! the data directory itself is held by the replica, or by a rebuild while the replica is closed.
+//! There are two locks. The lock of `vote/` is held for as long as the node is open or its store
+//! exists. The lock of the data directory itself is held by the replica, or by a rebuild while the
+//! replica is closed.
 
 use std::path::{Path, PathBuf};
 

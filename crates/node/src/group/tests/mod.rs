@@ -3,6 +3,7 @@
 mod api;
 #[cfg(feature = "archive")]
 mod archive;
+mod closing;
 #[cfg(feature = "tls")]
 mod distance;
 mod footprint;
@@ -23,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-use outrigger_replica::ReadLevel;
+use outrigger_replica::{ReadLevel, SyncLevel};
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
@@ -266,7 +267,7 @@ async fn writes_in_flight_during_a_shutdown_report_their_true_outcome() {
             while node.status().borrow().readiness != crate::Readiness::Stopped {
                 match node.write(add(key)).await {
                     Ok(count) => acknowledged = count,
-                    Err(WriteError::NotWritten { .. }) => break,
+                    Err(WriteError::NotWritten { .. } | WriteError::Closed { .. }) => break,
                     Err(WriteError::InDoubt { .. }) => {
                         return (key, acknowledged..=acknowledged + 1);
                     }
@@ -691,7 +692,7 @@ fn the_options_of_a_file_reach_the_engine_and_threads_need_no_runtime() {
             (config.settings.slot_max_bytes, config.tcp.keepalive.as_millis()),
             (64 << 30, 7_000)
         );
-        let weak = config.clone().with_sync_level(outrigger_replica::SyncLevel::Local);
+        let weak = config.clone().with_sync_level(SyncLevel::Local);
         assert!(Node::<Counters>::open_blocking(weak).is_err());
         Node::<Counters>::open_blocking(config.with_takeover(Duration::from_millis(60_000)))
             .unwrap()
@@ -773,5 +774,38 @@ async fn a_new_group_restores_itself_from_the_archive_of_a_lost_one() {
         assert_eq!(second.write_once(7, 1, add("a")).await, Ok(1), "a named write stays done");
         assert_eq!(second.write(add("a")).await, Ok(count + 1));
         tokio::try_join!(second.shutdown(), third.shutdown()).unwrap();
+    }
+}
+
+/// A state whose reply has as many bytes as its command says.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Echo;
+
+impl StateMachine for Echo {
+    type Command = usize;
+    type Reply = String;
+
+    fn apply(&mut self, bytes: usize) -> String {
+        "x".repeat(bytes)
+    }
+}
+
+#[tokio::test]
+async fn a_mirror_returns_the_reply_of_a_forwarded_write_whatever_its_size() {
+    const BYTES: usize = 1_100_000;
+
+    for level in [SyncLevel::Durable, SyncLevel::Applied] {
+        let group = Group::new(3);
+        let config = |at| state::without_failover(&group, at).with_replicas(2);
+        let nodes = state::open_all::<Echo>(|at| (config(at).with_sync_level(level), ())).await;
+
+        let mirror = &nodes[1];
+        assert_eq!(mirror.write(BYTES).await.map(|reply| reply.len()), Ok(BYTES));
+        for _attempt in 0..2 {
+            assert_eq!(mirror.write_once(1, 1, BYTES).await.map(|reply| reply.len()), Ok(BYTES));
+        }
+
+        let on_witness = nodes[2].write(BYTES).await.map(|reply| reply.len());
+        assert!(matches!(on_witness, Err(WriteError::ReplyLost { .. })), "{on_witness:?}");
     }
 }

@@ -151,6 +151,10 @@ impl ReplicatedState for Gated {
         OnDisk::<Accounts>::import(from, dir, at, &())
     }
 
+    fn keep_locked(store: &mut Self::Store, lock: Arc<outrigger_wal::disk::DirLock>) {
+        OnDisk::<Accounts>::keep_locked(store, lock);
+    }
+
     fn reader(store: &Arc<Self::Store>, _: &outrigger_replica::Replica) -> Option<Self::Reader> {
         Some(Arc::clone(store))
     }

@@ -141,6 +141,8 @@ pub(super) struct Shared {
     pub(super) epoch_changes: Arc<Watermark>,
     epoch_handle: Mutex<Option<Arc<EpochHandle>>>,
     is_serving: AtomicBool,
+    /// Whether the replica has refused new records for good, because it is about to close.
+    is_drained: AtomicBool,
     status: Mutex<Status>,
     changed: Condvar,
     /// The same signal for tasks.
@@ -215,6 +217,7 @@ impl Shared {
             epoch_changes: Arc::default(),
             epoch_handle: Mutex::new(None),
             is_serving: AtomicBool::new(false),
+            is_drained: AtomicBool::new(false),
             status: Mutex::new(status),
             changed: Condvar::new(),
             changes: watch::Sender::new(()),
@@ -392,7 +395,9 @@ impl Shared {
         let update = std::mem::take(&mut state.status_update);
         let has_new_role = {
             let mut status = self.status.lock();
-            let fresh = status_of(&state.core);
+            let mut fresh = status_of(&state.core);
+            fresh.serving_epoch.take_if(|_| self.is_drained());
+
             // The oldest wait for the disk lasts until the end of the log at its start is durable.
             // Then the next one starts, if more was appended.
             state.unsynced = match state.unsynced {
@@ -467,6 +472,10 @@ impl Shared {
         self.epoch_handle.lock().clone()
     }
 
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::SeqCst)
+    }
+
     pub(super) fn status(&self) -> Status {
         let taken_at = self.now();
         let ticks = self.ticks.load(Ordering::Relaxed);
@@ -534,8 +543,23 @@ impl Shared {
         result.and(applied).and(drained)
     }
 
+    /// Implements [`Replica::drain`](super::Replica::drain).
+    pub(super) fn drain(self: &Arc<Self>) -> Result<(), ReplicaError> {
+        if self.is_drained() {
+            return Ok(());
+        }
+        let committed = self.commit_last_records();
+
+        // ORDER: the flag comes first, so that no step publishes the epoch again.
+        self.is_drained.store(true, Ordering::SeqCst);
+        self.status.lock().serving_epoch = None;
+        self.notify_status();
+        self.role_changes.send(()).ok();
+        committed
+    }
+
     /// Refuses new records, and waits until those before them are committed.
-    fn drain(self: &Arc<Self>) -> Result<(), ReplicaError> {
+    fn commit_last_records(self: &Arc<Self>) -> Result<(), ReplicaError> {
         let Some(handle) = self.serving_handle() else { return Ok(()) };
         let to = self.with_state(|state| {
             state.core.log().freeze();
