@@ -7,11 +7,12 @@
 use std::io::{self, BufRead, ErrorKind, Read, Write};
 
 use outrigger_replica::StoreError;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::fingerprint::fingerprint;
 use super::large_map::abridged;
+use super::unknown_fields::{self, UnknownFields};
 
 /// Encodes a command or a reply.
 pub(crate) fn encode_message(message: &impl Serialize) -> postcard::Result<Vec<u8>> {
@@ -88,11 +89,41 @@ pub(super) fn encode_state(state: &impl Serialize, to: impl Write) -> Result<Ori
     Ok(Original { fingerprint: fingerprint.map_err(invalid)?, left_out })
 }
 
-/// Decodes a state in which no string is longer than `max_string_bytes`.
+/// Decodes a state in which no string is longer than `max_string_bytes`. It is an error if `T` does
+/// not know a field that has a value.
 pub(super) fn decode_state<T: DeserializeOwned>(
     encoded: impl Read,
     max_string_bytes: u64,
 ) -> Result<T, StateError> {
+    decode(encoded, max_string_bytes).map(|Complete(state)| state)
+}
+
+/// As [`decode_state`], for an earlier version of the state. A program raises its version in order
+/// to drop a field, so unknown fields are skipped.
+pub(super) fn decode_earlier_state<T: DeserializeOwned>(
+    encoded: impl Read,
+    max_string_bytes: u64,
+) -> Result<T, StateError> {
+    decode(encoded, max_string_bytes).map(|Partial(state)| state)
+}
+
+/// The decoder takes only a type, so these two stand for the values of [`UnknownFields`].
+struct Complete<T>(T);
+struct Partial<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Complete<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        unknown_fields::deserialize(deserializer, UnknownFields::Refuse).map(Self)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Partial<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        unknown_fields::deserialize(deserializer, UnknownFields::Skip).map(Self)
+    }
+}
+
+fn decode<T: DeserializeOwned>(encoded: impl Read, max_string_bytes: u64) -> Result<T, StateError> {
     use ciborium::de::Error;
 
     // The decoder refuses a borrowed string that does not fit into its buffer.

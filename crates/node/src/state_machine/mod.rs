@@ -26,6 +26,7 @@ mod snapshot_tests;
 mod store;
 #[cfg(test)]
 mod tests;
+mod unknown_fields;
 mod upkeep;
 pub(crate) mod write;
 

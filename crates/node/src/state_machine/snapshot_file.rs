@@ -30,7 +30,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::encoding::{Original, StateError, decode_state, encode_state, longest_string};
+use super::encoding::{
+    Original, StateError, decode_earlier_state, decode_state, encode_state, longest_string,
+};
 use super::file_snapshot::SnapshotDir;
 
 const FILE: &str = "snapshot";
@@ -82,12 +84,20 @@ impl SnapshotFile {
     pub(super) fn load<T: DeserializeOwned>(&self) -> Result<Option<(Checked, T)>, StoreError> {
         let Some(path) = self.existing()? else { return Ok(None) };
 
-        match read_state(&path, self.state_version, |body, bytes| decode_state(body, bytes))? {
+        let decode = |body: &mut BufReader<Contents>, max_string_bytes, found_version| {
+            if found_version < self.state_version {
+                decode_earlier_state(body, max_string_bytes)
+            } else {
+                decode_state(body, max_string_bytes)
+            }
+        };
+        match read_state(&path, self.state_version, decode)? {
             (checked, Ok(state)) => Ok(Some((checked, state))),
             // The checksum is right, so this is not corruption.
             (_, Err(reason)) => Err(StoreError::other(format_args!(
                 "this program cannot decode the snapshot in {}: {reason}; run the release that \
-                 wrote it, or one whose state can read it",
+                 wrote it, or one whose state can read it; a release that drops a field on purpose \
+                 needs a higher `STATE_VERSION`",
                 self.dir.display()
             ))),
         }
@@ -205,7 +215,7 @@ impl SnapshotFile {
         // The decoded state takes its place in memory.
         drop(state);
 
-        match read_state(path, self.state_version, |body, bytes| {
+        match read_state(path, self.state_version, |body, bytes, _| {
             original.read_back::<T>(body, bytes)
         })? {
             (checked, Ok(())) => Ok(checked),
@@ -267,12 +277,12 @@ impl Write for NewFile {
     }
 }
 
-/// Gives the encoded state and the length of its longest string to `decode`. The inner error is the
-/// reason why an intact file could not be decoded.
+/// Gives the encoded state, the length of its longest string and its version to `decode`. The inner
+/// error is the reason why an intact file could not be decoded.
 fn read_state<T>(
     path: &Path,
     supported: u32,
-    decode: impl FnOnce(&mut BufReader<Contents>, u64) -> Result<T, StateError>,
+    decode: impl FnOnce(&mut BufReader<Contents>, u64, u32) -> Result<T, StateError>,
 ) -> Result<(Checked, Result<T, StateError>), StoreError> {
     // The checksum gets a pass of its own, because the embedder's types may panic on corrupt bytes,
     // or allocate memory for a corrupt length. That pass also sizes the decoder's buffer.
@@ -284,7 +294,7 @@ fn read_state<T>(
     }
 
     let mut reader = Reader::open(path)?;
-    let decoded = match decode(&mut reader.contents, max_string_bytes) {
+    let decoded = match decode(&mut reader.contents, max_string_bytes, found) {
         Ok(state) => Ok(state),
         Err(invalid @ StateError::Invalid(_)) => Err(invalid),
         Err(StateError::Io(cause)) => return Err(read_error(path)(cause)),

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::entry::Stamp;
+use super::snapshot_file::SnapshotFile;
 use super::{MachineStore, StateMachine};
 
 trait Held: Clone + Serialize + DeserializeOwned + Send + Sync + 'static {}
@@ -140,6 +141,84 @@ fn a_new_release_may_swap_fields_and_add_fields_with_defaults() {
 
     let dir = save(Before { balance: 5, limit: 1_000 });
     assert_eq!(load(dir.path()), Ok(After { limit: 1_000, balance: 5, is_frozen: false }));
+}
+
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+struct Known {
+    kept: u8,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Extended<T> {
+    added: T,
+    kept: u8,
+}
+
+fn load_without_field<T: Held>(added: T) -> Result<Known, String> {
+    load(save(Extended { added, kept: 1 }).path()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn an_unknown_field_is_skipped_only_if_it_is_empty_or_zero() {
+    for empty in [json!(null), json!(false), json!(0), json!(0.0), json!(""), json!([]), json!({})]
+    {
+        assert_eq!(load_without_field(empty), Ok(Known { kept: 1 }));
+    }
+    assert_eq!(load_without_field(Bytes::new()), Ok(Known { kept: 1 }));
+
+    let filled = [json!(true), json!(-1), json!(0.5), json!("a"), json!([0]), json!({"a": 0})];
+    let others = [load_without_field(u128::MAX), load_without_field(Bytes::from("\0"))];
+    for loaded in filled.map(load_without_field).into_iter().chain(others) {
+        let error = loaded.unwrap_err();
+        assert!(error.contains("`Known` has no field `added`"), "{error}");
+    }
+}
+
+#[test]
+fn an_unknown_field_is_found_inside_every_kind_of_container() {
+    #[derive(Clone, Debug, Serialize, Deserialize)]
+    #[serde(bound = "T: Held")]
+    enum Nest<T> {
+        Newtype(Option<T>),
+        Tuple(u8, Vec<T>),
+        Struct { by_key: BTreeMap<u8, (T,)> },
+        Large(Large<u8, T>),
+    }
+
+    let extended = || Extended { added: 1, kept: 1 };
+    for nest in [
+        Nest::Newtype(Some(extended())),
+        Nest::Tuple(1, vec![extended()]),
+        Nest::Struct { by_key: [(1, (extended(),))].into() },
+        Nest::Large(numbered([extended()])),
+    ] {
+        let error = load::<Nest<Known>>(save(nest).path()).unwrap_err().to_string();
+        assert!(error.contains("no field `added`"), "{error}");
+    }
+}
+
+#[test]
+fn a_higher_version_may_drop_a_field_but_no_element_of_a_tuple() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |version| SnapshotFile::open(dir.path(), version).unwrap();
+
+    file(1).save(Lsn(1), Extended { added: 5, kept: 1 }).unwrap();
+    assert!(file(1).load::<Known>().is_err());
+    assert_eq!(file(2).load::<Known>().unwrap().unwrap().1, Known { kept: 1 });
+
+    file(1).save(Lsn(1), (1_u8, 2_u8)).unwrap();
+    assert!(file(2).load::<(u8,)>().is_err());
+}
+
+#[test]
+fn the_tag_of_a_struct_is_no_unknown_field() {
+    #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    struct Labelled {
+        kept: u8,
+    }
+
+    assert_eq!(load(save(Labelled { kept: 1 }).path()), Ok(Labelled { kept: 1 }));
 }
 
 /// Checks that a state with `unreadable` gets no snapshot, and that this loses nothing.

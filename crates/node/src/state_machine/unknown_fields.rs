@@ -1,0 +1,346 @@
+//! A deserializer that refuses to skip a part of the state.
+//!
+//! Serde skips a field that a struct does not know, and gives a missing one its default. A program
+//! that reads a snapshot with a renamed field would therefore lose the field without an error.
+//! `#[serde(deny_unknown_fields)]` prevents that, but only for the structs that remember to have
+//! it, and it also refuses a new field that is still empty.
+//!
+//! Serde skips a value through `deserialize_ignored_any`, so [`Checked`] intercepts that call. The
+//! rest of this file only passes the wrapper on to every nested value.
+
+use std::cell::RefCell;
+use std::fmt::{self, Formatter};
+
+use serde::Deserializer;
+use serde::de::{
+    self, Deserialize, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
+};
+
+/// What to do with a field that the type does not know, and whose value is not empty or zero.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum UnknownFields {
+    Refuse,
+    Skip,
+}
+
+/// Deserializes a `T` that does with unknown fields as it is told.
+pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+    unknown_fields: UnknownFields,
+) -> Result<T, D::Error> {
+    let pass = Pass { unknown_fields, latest_name: RefCell::default() };
+    T::deserialize(Checked { inner: deserializer, scope: Scope { pass: &pass, owner: "" } })
+}
+
+/// The state of one pass over the encoded data.
+struct Pass {
+    unknown_fields: UnknownFields,
+    /// A value is skipped right after the name of its field was read.
+    latest_name: RefCell<String>,
+}
+
+#[derive(Clone, Copy)]
+struct Scope<'a> {
+    pass: &'a Pass,
+    /// The name of the innermost struct or enum.
+    owner: &'static str,
+}
+
+impl<'a> Scope<'a> {
+    const fn wrap<T>(self, inner: T) -> Checked<'a, T> {
+        Checked { inner, scope: self }
+    }
+
+    const fn inside(self, owner: &'static str) -> Self {
+        Self { owner, ..self }
+    }
+}
+
+/// Wraps a deserializer, or any of the visitors, seeds and accessors through which it reaches
+/// nested values.
+struct Checked<'a, T> {
+    inner: T,
+    scope: Scope<'a>,
+}
+
+macro_rules! forward_deserialize {
+    ($($method:ident($($argument:ident: $type:ty),*);)*) => {$(
+        fn $method<V: Visitor<'de>>(
+            self,
+            $($argument: $type,)*
+            visitor: V,
+        ) -> Result<V::Value, D::Error> {
+            self.inner.$method($($argument,)* self.scope.wrap(visitor))
+        }
+    )*};
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
+    type Error = D::Error;
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        let Scope { pass, owner } = self.scope;
+        if pass.unknown_fields == UnknownFields::Skip {
+            self.inner.deserialize_ignored_any(IgnoredAny)?;
+        } else if !self.inner.deserialize_any(IsEmpty { owner })? {
+            let name = pass.latest_name.borrow();
+            return Err(de::Error::custom(format_args!(
+                "`{owner}` has no field `{name}`, whose value would be lost"
+            )));
+        }
+        visitor.visit_unit()
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.inner.deserialize_identifier(Name { inner: visitor, pass: self.scope.pass })
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.inner.deserialize_struct(name, fields, self.scope.inside(name).wrap(visitor))
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
+        self.inner.deserialize_enum(name, variants, self.scope.inside(name).wrap(visitor))
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+
+    forward_deserialize! {
+        deserialize_any(); deserialize_bool(); deserialize_char(); deserialize_unit();
+        deserialize_i8(); deserialize_i16(); deserialize_i32(); deserialize_i64();
+        deserialize_u8(); deserialize_u16(); deserialize_u32(); deserialize_u64();
+        deserialize_i128(); deserialize_u128(); deserialize_f32(); deserialize_f64();
+        deserialize_str(); deserialize_string(); deserialize_bytes(); deserialize_byte_buf();
+        deserialize_option(); deserialize_seq(); deserialize_map();
+        deserialize_unit_struct(name: &'static str);
+        deserialize_newtype_struct(name: &'static str);
+        deserialize_tuple(len: usize);
+        deserialize_tuple_struct(name: &'static str, len: usize);
+    }
+}
+
+macro_rules! forward_visit {
+    ($($method:ident($($value:ident: $type:ty)?);)*) => {$(
+        fn $method<E: de::Error>(self, $($value: $type)?) -> Result<V::Value, E> {
+            self.inner.$method($($value)?)
+        }
+    )*};
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, value: D) -> Result<V::Value, D::Error> {
+        self.inner.visit_some(self.scope.wrap(value))
+    }
+
+    fn visit_newtype_struct<D: Deserializer<'de>>(self, value: D) -> Result<V::Value, D::Error> {
+        self.inner.visit_newtype_struct(self.scope.wrap(value))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<V::Value, A::Error> {
+        let value = self.inner.visit_seq(self.scope.wrap(&mut elements))?;
+
+        // The decoder would take the rest of a longer tuple for the values that follow it.
+        match elements.size_hint() {
+            Some(left @ 1..) => Err(de::Error::custom(format_args!(
+                "a tuple or an array in `{}` has {left} more elements than its type",
+                self.scope.owner
+            ))),
+            _ => Ok(value),
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
+        self.inner.visit_map(self.scope.wrap(entries))
+    }
+
+    fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
+        self.inner.visit_enum(self.scope.wrap(variant))
+    }
+
+    forward_visit! {
+        visit_none(); visit_unit(); visit_bool(value: bool); visit_char(value: char);
+        visit_i8(value: i8); visit_i16(value: i16); visit_i32(value: i32); visit_i64(value: i64);
+        visit_u8(value: u8); visit_u16(value: u16); visit_u32(value: u32); visit_u64(value: u64);
+        visit_i128(value: i128); visit_u128(value: u128);
+        visit_f32(value: f32); visit_f64(value: f64);
+        visit_str(value: &str); visit_borrowed_str(value: &'de str); visit_string(value: String);
+        visit_bytes(value: &[u8]); visit_borrowed_bytes(value: &'de [u8]);
+        visit_byte_buf(value: Vec<u8>);
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Checked<'_, S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, value: D) -> Result<S::Value, D::Error> {
+        self.inner.deserialize(self.scope.wrap(value))
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Checked<'_, A> {
+    type Error = A::Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        self.inner.next_element_seed(self.scope.wrap(seed))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.inner.size_hint()
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Checked<'_, A> {
+    type Error = A::Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        self.inner.next_key_seed(self.scope.wrap(seed))
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
+        self.inner.next_value_seed(self.scope.wrap(seed))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.inner.size_hint()
+    }
+}
+
+impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Checked<'a, A> {
+    type Error = A::Error;
+    type Variant = Checked<'a, A::Variant>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Self::Variant), A::Error> {
+        let (name, variant) = self.inner.variant_seed(seed)?;
+        Ok((name, self.scope.wrap(variant)))
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Checked<'_, A> {
+    type Error = A::Error;
+
+    fn unit_variant(self) -> Result<(), A::Error> {
+        self.inner.unit_variant()
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
+        self.inner.newtype_variant_seed(self.scope.wrap(seed))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
+        self.inner.tuple_variant(len, self.scope.wrap(visitor))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, A::Error> {
+        self.inner.struct_variant(fields, self.scope.wrap(visitor))
+    }
+}
+
+/// Remembers the name of a field. The CBOR decoder passes names only as text or as bytes.
+struct Name<'a, V> {
+    inner: V,
+    pass: &'a Pass,
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Name<'_, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(formatter)
+    }
+
+    fn visit_str<E: de::Error>(self, name: &str) -> Result<V::Value, E> {
+        name.clone_into(&mut self.pass.latest_name.borrow_mut());
+        self.inner.visit_str(name)
+    }
+
+    fn visit_bytes<E: de::Error>(self, name: &[u8]) -> Result<V::Value, E> {
+        self.pass.latest_name.replace(String::from_utf8_lossy(name).into_owned());
+        self.inner.visit_bytes(name)
+    }
+}
+
+/// Finds out whether a value is empty or zero. It may stop in the middle of one that is not.
+///
+/// A struct of zeros is not empty, because in CBOR it looks like a map whose keys are the state.
+struct IsEmpty {
+    /// `#[serde(tag = "...")]` on a struct writes the struct's name into a field that it never reads.
+    owner: &'static str,
+}
+
+macro_rules! is_default {
+    ($($method:ident($type:ty);)*) => {$(
+        fn $method<E: de::Error>(self, value: $type) -> Result<bool, E> {
+            Ok(value == <$type>::default())
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for IsEmpty {
+    type Value = bool;
+
+    fn expecting(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        formatter.write_str("any value")
+    }
+
+    fn visit_none<E: de::Error>(self) -> Result<bool, E> {
+        Ok(true)
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<bool, E> {
+        Ok(true)
+    }
+
+    fn visit_str<E: de::Error>(self, value: &str) -> Result<bool, E> {
+        Ok(value.is_empty() || value == self.owner)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<bool, A::Error> {
+        Ok(elements.next_element::<IgnoredAny>()?.is_none())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<bool, A::Error> {
+        Ok(entries.next_key::<IgnoredAny>()?.is_none())
+    }
+
+    /// The CBOR decoder presents a tagged value as an enum.
+    fn visit_enum<A: EnumAccess<'de>>(self, _: A) -> Result<bool, A::Error> {
+        Ok(false)
+    }
+
+    is_default! {
+        visit_bool(bool); visit_f64(f64); visit_bytes(&[u8]);
+        visit_i64(i64); visit_u64(u64); visit_i128(i128); visit_u128(u128);
+    }
+}
