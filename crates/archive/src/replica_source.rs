@@ -126,6 +126,13 @@ impl Source for ReplicaSource {
     }
 
     fn snapshot(&self) -> Result<Snapshot> {
+        // The retention would later delete the sound snapshots in favour of this one.
+        if let Some(reason) = self.replica.status().store_fault.and_then(|it| it.corruption()) {
+            return Err(ArchiveError::Local(format!(
+                "no snapshot is archived, because the store is corrupt: {reason}"
+            )));
+        }
+
         Ok(self.replica.snapshot(&*self.store)?)
     }
 }

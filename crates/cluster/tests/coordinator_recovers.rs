@@ -831,3 +831,28 @@ fn a_corrupt_mirror_keeps_its_files_if_the_primary_turns_out_to_be_corrupt_too()
     assert!(!has_ordered_a_rebuild(&fleet));
     assert!(fleet.running(dbid_of(0, Mirror)));
 }
+
+/// An empty member may copy a corrupt primary, and only the primary knows whether it is empty.
+#[test]
+fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.shrinks = false;
+    let config = fleet.config(0);
+    fleet.change(0, &config, next(&config, |new| new.min_in_sync = MinInSync::Two));
+    let dbid = dbid_of(0, Mirror);
+
+    fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, "it is busy".to_owned()));
+    recover_corrupt_mirror(&mut fleet);
+    fleet.run(Duration::from_secs(3));
+    fleet.fake(0, Mirror).fails = None;
+    fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
+    fleet.fake(0, Primary).store_fault = fleet.fake(0, Mirror).store_fault;
+    fleet.run(Duration::from_secs(3));
+    assert_eq!(fleet.row(dbid).desired_state, FULL);
+
+    let text = "the source refuses the base backup".to_owned();
+    fleet.fake(0, Mirror).process = ProcessState::Exited { cause: ExitCause::Failed, text };
+    fleet.orders.clear();
+    fleet.run(Duration::from_secs(3));
+    assert!(fleet.running(dbid) && !has_ordered_a_rebuild(&fleet));
+}

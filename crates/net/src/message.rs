@@ -211,6 +211,9 @@ pub enum Message {
         /// Whether the replica is a member, or may be one by now. If not, it persists that before
         /// it writes the first block of the stream session.
         in_sync: bool,
+        /// Whether the primary's store is known to be corrupt. A replica with a corrupt store then
+        /// follows it, instead of asking for a base backup.
+        is_store_corrupt: bool,
     },
     /// The replica is ready to receive blocks from `at` on.
     Ready {

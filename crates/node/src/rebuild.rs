@@ -28,6 +28,7 @@ use crate::error::Error;
 use crate::ownership::{self, OWNER_MARKER};
 use crate::process::TaskThread;
 use crate::repair_worker::{OfflineRepair, repair_offline};
+use crate::store_check::is_marked_corrupt;
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,7 +47,7 @@ pub struct RebuildOptions {
     pub repair: bool,
     /// The identity of the replica, for a data directory that does not hold it.
     pub identity: Option<Identity>,
-    /// Whether the old data is kept in `set-aside/`.
+    /// Whether the old data is kept in `set-aside/`. A store that is marked as corrupt always is.
     pub keep_old: bool,
     /// Whether the old data is kept there until the new replica is in sync.
     pub keep_until_in_sync: bool,
@@ -169,7 +170,8 @@ pub(crate) async fn fetch_replica(
     let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
     let mut plan = RebuildPlan::new(identity);
     plan.bytes_per_second = options.bytes_per_second;
-    plan.keep_old = options.keep_old || options.keep_until_in_sync;
+    // A corrupt store may still have the only good copy of what is corrupt elsewhere.
+    plan.keep_old = options.keep_old || options.keep_until_in_sync || is_marked_corrupt(dir);
     plan.is_only_behind = is_only_behind;
 
     let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;

@@ -1,27 +1,33 @@
 //! Checksum verification of the store: a brief check before a mirror opens, and rate-limited
 //! scrubbing while any replica runs.
 //!
-//! A mirror with a corrupt store stops following its primary and has to be rebuilt. A marker file
-//! preserves the finding across restarts. A primary only reports the corruption, so that its node
-//! or coordinator can switch over. The former primary is then handled like any other mirror. A
-//! mirror with a corrupt store can still become primary if no other replica can.
+//! A mirror with a corrupt store has to be rebuilt from a sound primary. A primary only reports the
+//! corruption, so that its node or coordinator can switch over. The former primary is then handled
+//! like any other mirror.
+//!
+//! A marker file preserves the finding across restarts, so that the store is not taken for a sound
+//! one and copied over others. It is not written for a finding of `verify` on a replica that goes
+//! on working, because a later checkpoint may replace the corrupt file, and `verify` would find it
+//! again otherwise.
 //!
 //! The scrubbing thread also retries failed `verify` and `snapshot` calls. Their errors stay in the
 //! replica's status until the same call succeeds, and no other code is certain to repeat the call.
 
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{ControlFile, Replica, StateStore, StoreCall, StoreError};
-use outrigger_wal::disk::write_private;
+use outrigger_replica::{
+    CORRUPTION_MARKER, ControlFile, Replica, StateStore, Status, StoreCall, StoreError, StoreFault,
+};
+use outrigger_wal::disk::create_private;
 
 use crate::error::Error;
 
-/// The name of the marker file. It lies in the store's directory and disappears with it.
-pub(crate) const MARKER_FILE: &str = "outrigger-damaged";
 /// Limit of the check before a mirror opens. Its primary waits longer than that for it.
 const STARTUP_CHECK_LIMIT: Duration = Duration::from_secs(1);
 /// Time between two passes over the store.
@@ -31,9 +37,14 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Time between two looks at the replica's status.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns what is corrupt in the store of the mirror in `dir`, if the marker file or a short check
-/// shows it. Returns `None` for a primary.
+/// Returns what is corrupt in the store of the replica in `dir`, if the marker file or a short
+/// check of a mirror shows it.
 pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<String> {
+    if is_marked_corrupt(dir) {
+        let reason = std::fs::read_to_string(marker_path(dir));
+        return Some(reason.unwrap_or_else(|error| format!("its marker cannot be read: {error}")));
+    }
+
     let control = Replica::read_control(dir);
 
     // A primary is not delayed, because the whole shard waits for it.
@@ -44,14 +55,9 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
         return None;
     }
 
-    let marker = marker_path(dir);
-    if let Ok(text) = std::fs::read_to_string(&marker) {
-        return Some(text);
-    }
-
     let began = Instant::now();
     match StoreError::catch(|| store.verify(&mut |_| began.elapsed() < STARTUP_CHECK_LIMIT)) {
-        Err(error @ StoreError::Corrupt { .. }) => Some(mark_corrupt(&marker, &error)),
+        Err(StoreError::Corrupt { place, what }) => Some(format!("{place}: {what}")),
         Err(error) => {
             tracing::warn!(%error, "the store cannot be verified; starting without this check");
             None
@@ -60,19 +66,21 @@ pub(crate) fn check_before_open(dir: &Path, store: &dyn StateStore) -> Option<St
     }
 }
 
-fn marker_path(dir: &Path) -> PathBuf {
-    dir.join("store").join(MARKER_FILE)
+/// Returns whether the store of the replica in `dir` has the marker file.
+pub(crate) fn is_marked_corrupt(dir: &Path) -> bool {
+    marker_path(dir).exists()
 }
 
-/// Writes the marker file and returns its text.
-fn mark_corrupt(marker: &Path, error: &StoreError) -> String {
-    let text = error.to_string();
-    // Without the marker the corruption is found again.
-    if let Err(error) = write_private(marker, &text) {
-        tracing::warn!(%error, "the marker file of a corrupt store cannot be written; the next \
-                                check finds the corruption again");
-    }
-    text
+fn marker_path(dir: &Path) -> PathBuf {
+    dir.join("store").join(CORRUPTION_MARKER)
+}
+
+/// Writes the marker file durably. One that a crash has left empty marks the store all the same.
+fn write_marker(path: &Path, reason: &str) -> io::Result<()> {
+    let mut file = create_private(path)?;
+    file.write_all(reason.as_bytes())?;
+    file.sync_data()?;
+    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 /// The thread that verifies the store of a running replica. It stops when this is dropped.
@@ -111,6 +119,9 @@ impl StoreCheck {
         };
         let thread = crate::process::spawn_thread("store-check", move || {
             checker.replica.fail_on_panic(|| checker.run());
+
+            // The replica may be closing because of a corruption that was found a moment ago.
+            checker.mark_if_corrupt(&checker.replica.status());
         })?;
         Ok(Self { running: Some(running), thread: Some(thread) })
     }
@@ -143,14 +154,8 @@ impl Checker {
                 }
             }
 
-            // Only a replica that has a primary can be rebuilt. Any other may have to serve, and a
-            // later checkpoint may then replace the corrupt file.
             let status = self.replica.status();
-            if let Some(fault) = status.store_fault.as_ref().filter(|it| it.is_corruption())
-                && status.primary_heard_at.is_some()
-            {
-                return self.replica.mark_store_corrupt(mark_corrupt(&self.marker, &fault.error));
-            }
+            self.mark_if_corrupt(&status);
 
             // A copy that did not fit would fill the disk again, and hold up the log meanwhile.
             let fault = status.store_fault;
@@ -184,6 +189,26 @@ impl Checker {
             if self.stops_within(LOOK_INTERVAL) {
                 return;
             }
+        }
+    }
+
+    fn mark_if_corrupt(&self, status: &Status) {
+        let awaits_rebuild =
+            status.needs_base_backup.as_ref().is_some_and(|need| need.is_store_corrupt);
+        if awaits_rebuild
+            && let Some(reason) = status.store_fault.as_ref().and_then(StoreFault::corruption)
+        {
+            self.replica.report_store_corruption(reason);
+        }
+
+        if let Some(reason) = self.replica.reported_store_corruption()
+            && !self.marker.exists()
+            && let Err(error) = write_marker(&self.marker, &reason)
+        {
+            outrigger_net::limited!(tracing::warn!(
+                %error,
+                "the marker file of a corrupt store cannot be written; trying again"
+            ));
         }
     }
 
@@ -287,16 +312,22 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_mirror_store_stays_marked_until_it_is_replaced() {
+    fn a_mirrors_store_is_checked_at_startup() {
         let dir = instance_dir(1);
         assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
         let text = check_before_open(dir.path(), &FaultyStore(true)).unwrap();
         assert!(text.contains("rotten"), "{text}");
+    }
 
-        // The marker file suffices, even if the check finds nothing.
-        assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), Some(text));
-        std::fs::remove_dir_all(dir.path().join("store")).unwrap();
-        assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
+    #[test]
+    fn a_store_stays_marked_in_any_role_until_it_is_replaced() {
+        for dir in [1, 2].map(instance_dir) {
+            write_marker(&marker_path(dir.path()), "rotten").unwrap();
+            assert_eq!(check_before_open(dir.path(), &FaultyStore(false)).unwrap(), "rotten");
+
+            std::fs::remove_dir_all(dir.path().join("store")).unwrap();
+            assert_eq!(check_before_open(dir.path(), &FaultyStore(false)), None);
+        }
     }
 
     #[test]

@@ -102,9 +102,9 @@ pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
 pub use core::Timer;
 pub use core::{
     Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
-    Fitness, Growth, Holdup, HostFault, Input, Levels, Limit, LinkId, ReplicaCore, RetainReason,
-    Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus, SwitchoverRequest,
-    SyncLevel, slot_time_left,
+    Fitness, Growth, Holdup, HostFault, Input, Levels, Limit, LinkId, OldStore, ReplicaCore,
+    RetainReason, Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus,
+    SwitchoverRequest, SyncLevel, slot_time_left,
 };
 pub use data_part::{DataPart, VolumeError, check_volumes, claim_volumes};
 pub use log_recovery::recover_log;
@@ -128,8 +128,8 @@ pub use store::PairStore;
 pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, is_safe_name};
 pub use store::run::{MAX_LSN, batches};
 pub use store::{
-    FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreCall, StoreError,
-    StoreFault, StoreHooks,
+    CORRUPTION_MARKER, FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreCall,
+    StoreError, StoreFault, StoreHooks,
 };
 pub use transfer::{
     BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,

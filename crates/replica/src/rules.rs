@@ -1,4 +1,4 @@
-//! Switches for the safety rules S0 to S12, which `docs/design/failover.md` describes.
+//! Switches for the safety rules S0 to S13, which `docs/design/failover.md` describes.
 //!
 //! Code that enforces a rule first checks the rule's switch. A test build with the feature
 //! `seeded-bugs` can disable any single rule at run time ([`Rules::without`]), and the simulator
@@ -126,6 +126,8 @@ pub enum Rule {
     S11LayoutFirst,
     /// S12: a store that has run ahead is reopened before it gets anything of a later epoch.
     S12Reopen,
+    /// S13: a store that is known to be corrupt never replaces an existing one.
+    S13SoundSource,
 }
 
 impl Rule {
@@ -187,7 +189,7 @@ impl Rule {
     pub const TAKEOVER: [Self; 3] = [Self::S6Voters, Self::S8OwnEpoch, Self::S8GiveWay];
 
     /// Rules of a node. The simulator of groups leaves them out one by one.
-    pub const NODE: [Self; 2] = [Self::S8FailedVote, Self::S12Reopen];
+    pub const NODE: [Self; 3] = [Self::S8FailedVote, Self::S12Reopen, Self::S13SoundSource];
 
     /// Rules of an expansion. The simulator of clusters leaves them out one by one.
     pub const EXPANSION: [Self; 1] = [Self::S11LayoutFirst];

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupRefused, BlockRange, ChunkRange, OpenParams, RebuildAction, RebuildError, RebuildPlan,
-    RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest, TransferResponse,
-    TransferServer,
+    BackupRefused, BlockRange, CORRUPTION_MARKER, ChunkRange, OldStore, OpenParams, RebuildAction,
+    RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
+    TransferResponse, TransferServer,
 };
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, LogId, Lsn, Micros};
@@ -670,6 +670,7 @@ fn open_request(target: u128) -> TransferRequest {
         cluster: source.cluster,
         shard: source.shard,
         log: source.log,
+        old_store: OldStore::Existing,
     })
 }
 
@@ -866,6 +867,37 @@ fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
         Wire::new(2).run(&mut primary, &mut directory, plan(), unchanged).unwrap();
         assert!(directory.aside_store.is_some(), "interrupted while {step:?}");
     }
+}
+
+#[test]
+fn a_corrupt_source_supplies_only_an_empty_replica_and_marks_the_copy() {
+    let mut primary = filled(20);
+    let mut existing = Directory::replica_of(&mut primary);
+    primary.corruption = Some("a bad row".to_owned());
+
+    let ended = Wire::new(1).run(&mut primary, &mut existing, plan(), unchanged);
+    let Err(RebuildError::Refused(reason)) = ended else { panic!("{ended:?}") };
+    assert!(reason.contains("a bad row"), "{reason}");
+    assert!(!existing.is_unfinished() && primary.held.is_empty());
+
+    let mut empty = Directory::default();
+    Wire::new(2).run(&mut primary, &mut empty, plan(), unchanged).unwrap();
+    assert_eq!(empty.made_files.lock()[CORRUPTION_MARKER], b"a bad row");
+}
+
+#[test]
+fn a_copy_is_not_installed_if_its_source_turns_out_to_be_corrupt_meanwhile() {
+    let mut primary = filled(20);
+    let mut directory = Directory::replica_of(&mut primary);
+    let old = directory.store.clone().unwrap();
+
+    let find_corruption = |_: &mut Wire, primary: &mut Primary, _: &mut RebuildTarget, answer| {
+        primary.corruption = Some("a bad row".to_owned());
+        answer
+    };
+    let ended = Wire::new(1).run(&mut primary, &mut directory, plan(), find_corruption);
+    assert!(matches!(ended, Err(RebuildError::Refused(_))), "{ended:?}");
+    assert!(Arc::ptr_eq(directory.store.as_ref().unwrap(), &old));
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
         }
         true
     });
-    b.mark_store_corrupt("a table is corrupt".to_owned());
+    b.report_store_corruption("a table is corrupt".to_owned());
     assert!(a.wait_until(TIMEOUT, |status| !both_in_sync(status)), "{:?}", a.status());
     assert!(a.append(put("key", "v", 1)).expect("serves").wait().is_committed());
     assert!(b.wait_until(TIMEOUT, |_| told.load(Ordering::SeqCst)), "{:?}", b.status());
@@ -194,7 +194,7 @@ fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
     assert!(a.append(put("key", "v", 1)).expect("serves").wait().is_committed());
 
     a.close().expect("closes");
-    b.mark_store_corrupt("a table is corrupt".to_owned());
+    b.report_store_corruption("a table is corrupt".to_owned());
     register.change(|config| {
         config.primary = InstanceId(2);
         config.epoch = Epoch { number: config.epoch.number + 1, nonce: 2 };

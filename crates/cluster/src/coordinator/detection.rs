@@ -174,10 +174,8 @@ impl Detection {
         self.store_fault(instance).is_some_and(|fault| fault.calls_for_switchover)
     }
 
-    /// Returns whether it is known that no replica can be rebuilt from this instance.
-    pub(super) fn is_unusable_source(&self, instance: InstanceId) -> bool {
-        let is_dead = self.observation(instance).is_some_and(|it| it.health.is_dead());
-        is_dead || self.is_unsound(instance)
+    pub(super) fn is_dead(&self, instance: InstanceId) -> bool {
+        self.observation(instance).is_some_and(|it| it.health.is_dead())
     }
 
     pub(super) fn has_failed_on_full_disk(&self, instance: InstanceId) -> bool {

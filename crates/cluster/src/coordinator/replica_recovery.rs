@@ -144,8 +144,8 @@ impl Coordinator {
     }
 
     /// Returns the changes that end rebuilds. One that has finished must not be repeated at a later
-    /// start. A member's cannot finish if its source is dead or unsound, and the member may be the
-    /// only replica that can take over.
+    /// start. A member's cannot finish if its source is dead or has refused it, and the member may
+    /// be the only replica that can take over.
     fn ended_rebuilds(&self, state: &CatalogState) -> Vec<Change> {
         let mut changes = Vec::new();
         for (&dbid, row) in &state.instances {
@@ -154,11 +154,16 @@ impl Coordinator {
             }
             let Some(config) = self.catalog.config_in(state, row.shard) else { continue };
 
-            let has_process = self.agents.status(dbid, row).is_some_and(|status| {
-                status.run == row.run && matches!(status.process, ProcessState::Running { .. })
-            });
+            let status = self.agents.status(dbid, row).filter(|status| status.run == row.run);
+            let process = status.map(|status| &status.process);
+            let has_process = matches!(process, Some(ProcessState::Running { .. }));
+
+            // An unsound source itself decides whom it supplies, because an empty replica may copy
+            // it (S13).
+            let is_refused = self.detection.is_unsound(config.primary)
+                && matches!(process, Some(ProcessState::Exited { .. }));
             let is_stuck = matches!(row.desired_state, DesiredState::Rebuild(_))
-                && self.detection.is_unusable_source(config.primary);
+                && (is_refused || self.detection.is_dead(config.primary));
 
             if has_process && self.is_reachable(row.shard, row.instance) {
                 changes.push(Change::ConfirmOrder { dbid, run: row.run });
@@ -206,6 +211,14 @@ impl Coordinator {
                 continue;
             }
             let Some(config) = self.catalog.config(row.shard) else { continue };
+
+            // `ended_rebuilds` starts such a member with its old files.
+            let is_refused_member = matches!(row.desired_state, DesiredState::Rebuild(_))
+                && config.is_member(row.instance)
+                && self.detection.is_unsound(config.primary);
+            if is_refused_member {
+                continue;
+            }
 
             let is_source_up = self.is_reachable(row.shard, config.primary);
             let wanted = row.desired_state;

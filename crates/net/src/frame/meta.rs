@@ -160,10 +160,11 @@ pub(crate) fn put_message(out: &mut FieldWriter, message: &Message) {
             });
             out.truncated_text(TEXT, MAX_TEXT_BYTES, text);
         }
-        Message::Start { from, hash, in_sync } => {
+        Message::Start { from, hash, in_sync, is_store_corrupt } => {
             out.u64(from.0);
             out.u128(hash.0);
             out.flag(*in_sync);
+            out.flag(*is_store_corrupt);
         }
         Message::Ready { at } => out.u64(at.0),
         Message::NeedsBaseBackup { text, risk } => {
@@ -280,7 +281,12 @@ fn take_message(kind: u8, reader: &mut FieldReader<'_>) -> Result<Message, Error
                 text: reader.text(TEXT, MAX_TEXT_BYTES)?,
             }
         }
-        4 => Message::Start { from: reader.lsn()?, hash: reader.hash()?, in_sync: reader.flag()? },
+        4 => Message::Start {
+            from: reader.lsn()?,
+            hash: reader.hash()?,
+            in_sync: reader.flag()?,
+            is_store_corrupt: reader.flag()?,
+        },
         5 => Message::Ready { at: reader.lsn()? },
         6 => Message::NeedsBaseBackup {
             risk: take_risk(reader)?,

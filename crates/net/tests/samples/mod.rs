@@ -159,7 +159,12 @@ pub(crate) fn all() -> Vec<(&'static str, Message, Vec<Bytes>)> {
         ),
         plain(
             "start",
-            Message::Start { from: Lsn(4096), hash: RunningHash(u128::MAX), in_sync: true },
+            Message::Start {
+                from: Lsn(4096),
+                hash: RunningHash(u128::MAX),
+                in_sync: true,
+                is_store_corrupt: false,
+            },
         ),
         plain("ready", Message::Ready { at: Lsn(4096) }),
         plain(

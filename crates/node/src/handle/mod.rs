@@ -71,11 +71,14 @@ impl<S: ReplicatedState> StateHandle<S> {
     ///
     /// The effect is that of a failed [`verify`](outrigger_replica::StateStore::verify). The status
     /// shows `reason`. A primary switches over as soon as a mirror is sound, and serves until then.
-    /// A mirror is rebuilt: by itself in a group, and by the next recovery in a cluster.
+    /// A mirror is rebuilt from a sound primary: by itself in a group, and by the next recovery in
+    /// a cluster. Its old store is set aside. While no replica is sound, all keep their stores and
+    /// go on working, but none is ready.
     ///
     /// # Durability
-    /// A replica records the report once it follows a primary, and forgets it if it restarts
-    /// earlier. So report a corruption each time that you meet it.
+    /// The replica records the report within a second, in the file `store/outrigger-damaged`, and
+    /// remembers it until the store is replaced or that file is deleted. A crash before then, or a
+    /// report while the replica is closed, loses it, so report a corruption each time you meet it.
     pub fn report_corruption(&self, reason: impl fmt::Display) {
         if let Some(state) = self.owner.open_state() {
             state.replica.report_store_corruption(reason.to_string());

@@ -131,11 +131,10 @@ pub enum FileJob {
     /// marked, so that it does not open again.
     CloseReplica { outvoted_at: Option<Lsn> },
     /// Replace the files of the closed replica with the state of the primary at these addresses.
-    /// The old files are set aside unless the risk is none.
     FetchState {
         from: Vec<String>,
-        risk: RebuildRisk,
-        /// Otherwise the new replica counts in no election until it has caught up.
+        /// Whether the replica is intact, and only lacks log that was recycled. Otherwise its old
+        /// files are set aside, and the new one counts in no election until it has caught up.
         is_only_behind: bool,
     },
     /// Forget that the state differed from the primary's at this LSN.

@@ -101,9 +101,11 @@ impl NodeCore {
 
         if self.phase.is_stopped() {
             Readiness::Stopped
+        } else if is_corrupt {
+            Readiness::Impaired
         } else if status.waiting.is_some() {
             Readiness::Waiting
-        } else if status.disk_full.is_some() || is_outvoted || is_corrupt {
+        } else if status.disk_full.is_some() || is_outvoted {
             Readiness::Impaired
         } else if status.stale.is_some() {
             Readiness::Stale

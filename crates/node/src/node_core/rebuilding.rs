@@ -12,6 +12,7 @@
 //! without a pause.
 //!
 //! A replica with commits that the primary lacks is not rebuilt, because it may be their last copy.
+//! For the same reason, a primary whose store is corrupt refuses all but empty replicas (S13).
 
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
@@ -340,20 +341,17 @@ impl NodeCore {
         }
 
         let from = source.addresses.clone();
-        let risk = match cause {
+        let is_only_behind = match cause {
             Cause::OtherGeneration => {
                 self.actions.push(Action::Files(FileJob::Admit { from }));
                 return self.show_rebuild();
             }
-            Cause::Behind(need) => need.risk,
-            // The log was not compared with the primary's, and the files are evidence.
-            Cause::Damaged(_) | Cause::Outvoted(_) => RebuildRisk::Unproven,
+            Cause::Behind(need) => need.risk == RebuildRisk::None && !need.is_store_corrupt,
+            Cause::Damaged(_) | Cause::Outvoted(_) => false,
         };
-        let is_only_behind = risk == RebuildRisk::None
-            && matches!(cause, Cause::Behind(need) if !need.is_store_corrupt);
 
         *is_fetching = true;
-        self.actions.push(Action::Files(FileJob::FetchState { from, risk, is_only_behind }));
+        self.actions.push(Action::Files(FileJob::FetchState { from, is_only_behind }));
         self.show_rebuild();
     }
 
@@ -376,6 +374,11 @@ impl NodeCore {
             Cause::OtherGeneration => {
                 "this node compares its log of an earlier generation with a primary's".to_owned()
             }
+            Cause::Damaged(error) if source.is_none() => format!(
+                "this node {activity}, because its own is corrupt ({}); it keeps its files, and if \
+                 no other node has a sound copy, restore a backup",
+                error.cause()
+            ),
             Cause::Damaged(error) => {
                 format!("this node {activity}, because its own is corrupt ({})", error.cause())
             }

@@ -327,6 +327,6 @@ impl NodeCore {
             return Some(Waiting { on: WaitingFor::Commits, reason: reason.to_owned() });
         }
 
-        self.lasting_holdup()
+        self.lasting_holdup().or_else(|| self.lasting_corruption())
     }
 }

@@ -11,7 +11,7 @@ use outrigger_wal::disk::{create_private, is_volume_entry, make_dir, remove_all}
 
 /// The node's own names in the directory of a state.
 const OWN_NAMES: [&str; 4] =
-    [SNAPSHOTS_DIR, NEW_MARKER, crate::store_check::MARKER_FILE, STATE_MISMATCH_FILE];
+    [SNAPSHOTS_DIR, NEW_MARKER, outrigger_replica::CORRUPTION_MARKER, STATE_MISMATCH_FILE];
 /// What comparisons have found. It lies here so that a rebuild replaces it together with the state.
 pub(crate) const STATE_MISMATCH_FILE: &str = "outrigger-state-mismatch";
 const SNAPSHOTS_DIR: &str = "outrigger-snapshots";

@@ -288,6 +288,17 @@ fn a_snapshot_that_has_rotted_is_written_again_for_others() {
     assert_eq!(store.verify(&mut |_| true), Ok(()));
 }
 
+#[test]
+fn a_snapshot_that_has_rotted_is_written_again_if_nothing_replaces_its_store() {
+    let dir = save(5_u64);
+    let store = MachineStore::<Holder<u64>>::open(dir.path()).unwrap();
+    std::fs::write(dir.path().join("snapshot"), [7; 100]).unwrap();
+
+    assert!(matches!(store.verify(&mut |_| true), Err(StoreError::Corrupt { .. })));
+    assert_eq!(store.verify(&mut |_| true), Ok(()));
+    assert_eq!(load(dir.path()), Ok(5_u64));
+}
+
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(bound = "K: Held, V: Held")]
 struct Large<K: Ord, V>(#[serde(with = "super::large_map")] BTreeMap<K, V>);

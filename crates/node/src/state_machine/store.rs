@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -86,6 +86,8 @@ struct Durable {
     file: SnapshotFile,
     at: AtomicU64,
     bytes: AtomicU64,
+    /// Whether the last check has found the file corrupt.
+    is_rotten: AtomicBool,
 }
 
 impl Durable {
@@ -117,7 +119,12 @@ impl<S: StateMachine> MachineStore<S> {
         let (saved, state) = file.load()?.unwrap_or_default();
         Ok(Self {
             live: Arc::new(RwLock::new(Live::new(state, saved.at))),
-            durable: Arc::new(Durable { file, at: saved.at.0.into(), bytes: saved.bytes.into() }),
+            durable: Arc::new(Durable {
+                file,
+                at: saved.at.0.into(),
+                bytes: saved.bytes.into(),
+                is_rotten: false.into(),
+            }),
             clones: CloneThread::start()?,
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
@@ -273,7 +280,16 @@ impl<S: StateMachine> StateStore for MachineStore<S> {
     }
 
     fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
-        self.durable.file.verify(keep_going)
+        // The corruption was reported, and no other replica has been able to replace this one. The
+        // state in memory is sound, and others can be rebuilt from it only once its file is too.
+        if self.durable.is_rotten.load(Ordering::Acquire) {
+            self.with_snapshot(Durable::replace)?;
+        }
+
+        let verified = self.durable.file.verify(keep_going);
+        let is_rotten = matches!(verified, Err(StoreError::Corrupt { .. }));
+        self.durable.is_rotten.store(is_rotten, Ordering::Release);
+        verified
     }
 
     fn rewritten_bytes(&self) -> Option<u64> {

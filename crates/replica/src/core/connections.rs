@@ -304,7 +304,15 @@ impl ReplicaCore {
         if let Some(hash) = self.log.hash_at(at) {
             let mut output = self.output(out);
             if let Some(peers) = self.phase.peers_mut() {
-                peers.send_start(link, at, hash, self.config.as_deref(), &mut output);
+                let is_store_corrupt = self.store_corruption.is_some();
+                peers.send_start(
+                    link,
+                    at,
+                    hash,
+                    self.config.as_deref(),
+                    is_store_corrupt,
+                    &mut output,
+                );
             }
             return;
         }

@@ -95,9 +95,8 @@ pub enum Input {
     StoreReopened(Lsn),
     /// The store failed permanently, with this cause. The replica applies and serves nothing more.
     StoreFailed(String),
-    /// The store's state is corrupt, with this cause. The replica needs a rebuild and stays primary
-    /// only if no other replica can take over.
-    StoreCorrupt(String),
+    /// The store was found to be corrupt for this reason, or is sound again.
+    StoreCorruption(Option<String>),
     /// Whether the store is [busy](crate::store::StateStore::is_busy).
     StoreBusy(bool),
     /// The log was truncated and opened again, in response to [`Action::TruncateLog`].

@@ -166,6 +166,7 @@ impl ReplicaCore {
                         block.lsn(),
                         block.hash_before(),
                         self.config.as_deref(),
+                        self.store_corruption.is_some(),
                         &mut output,
                     );
                 }

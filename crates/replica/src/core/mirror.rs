@@ -208,10 +208,13 @@ impl ReplicaCore {
 
         stream.on_received(now);
         match (stream.stage(), message) {
-            (ReceiverStage::Negotiating, Message::Start { from, hash, in_sync }) => {
+            (
+                ReceiverStage::Negotiating,
+                Message::Start { from, hash, in_sync, is_store_corrupt },
+            ) => {
                 if let Err(error) = self.check_start(from, hash) {
                     self.request_base_backup(error.to_string(), RebuildRisk::LosesCommits, out);
-                } else if let Some(text) = self.store_corruption.clone() {
+                } else if let Some(text) = self.reason_to_replace_store(is_store_corrupt) {
                     self.request_base_backup(text, RebuildRisk::None, out);
                 } else {
                     self.begin_stream(from, hash, in_sync);

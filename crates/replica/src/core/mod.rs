@@ -53,6 +53,7 @@ mod commit;
 mod configuration;
 mod connections;
 mod control_writer;
+mod corrupt_store;
 mod durable_floor;
 mod election;
 mod event;
@@ -91,6 +92,7 @@ use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
+pub use corrupt_store::OldStore;
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
 pub use fitness::{Fitness, Holdup, HostFault};
@@ -348,11 +350,7 @@ impl ReplicaCore {
             Input::StoreReopened(checkpointed) => self.on_store_reopened(checkpointed),
             Input::StoreFailed(text) => self.fail(FailureCause::Other, text, out),
             Input::LogTruncated(result) => self.on_log_truncated(*result, out),
-            Input::StoreCorrupt(text) => {
-                self.mark_store_corrupt(text);
-                // The primary connects again and learns the cause then.
-                self.dismiss_primary(out);
-            }
+            Input::StoreCorruption(reason) => self.on_store_corruption(reason, out),
             Input::Close => self.on_close(out),
         }
     }
@@ -419,18 +417,6 @@ impl ReplicaCore {
     /// Sets the free space on the log's disk, in bytes.
     pub const fn set_free_bytes(&mut self, free_bytes: u64) {
         self.slots.set_free_bytes(free_bytes);
-    }
-
-    /// Marks the store as corrupt, with the cause. From now on this replica follows no primary, and
-    /// becomes primary only if no other replica can.
-    pub fn mark_store_corrupt(&mut self, reason: String) {
-        self.store_corruption = Some(reason);
-    }
-
-    /// Returns whether the store was marked as corrupt.
-    #[must_use]
-    pub const fn is_store_corrupt(&self) -> bool {
-        self.store_corruption.is_some()
     }
 
     /// Returns where to add messages to other replicas. They carry the epoch, version and commit

@@ -226,6 +226,10 @@ impl Peers {
         }
     }
 
+    pub(super) fn links(&self) -> Vec<LinkId> {
+        self.by_instance.values().filter_map(Peer::link).collect()
+    }
+
     /// Closes all connections, because this replica is no longer primary.
     pub(super) fn hang_up(self, links: &mut Links, out: &mut Vec<Action>) {
         for (instance, peer) in self.by_instance {

@@ -192,7 +192,7 @@ impl<'a> DataPart<'a> {
     }
 
     /// A volume that cannot be listed does not count as empty.
-    fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         !path_exists(&self.transit_dir())
             && self.entries(&self.path()).is_ok_and(|names| names.is_empty())
     }

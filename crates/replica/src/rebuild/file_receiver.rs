@@ -196,6 +196,10 @@ impl FileReceiver {
         })
     }
 
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.files.iter().any(|file| file.name == name)
+    }
+
     /// Returns whether every file is checked against the hash with which its store wrote it.
     pub(super) fn has_all_hashes(&self) -> bool {
         self.files.iter().all(|file| file.hash.is_some())

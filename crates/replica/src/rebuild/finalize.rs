@@ -17,6 +17,7 @@ use super::state_file::RebuildStep;
 use super::target::{Phase, RebuildTarget};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
+use crate::store::CORRUPTION_MARKER;
 
 impl RebuildTarget {
     /// Verifies the new store and the log before anything of the old replica is touched.
@@ -71,6 +72,7 @@ fn verify_store(
     // change or lock them.
     files.finish()?;
     let has_all_hashes = files.has_all_hashes();
+    let is_marked_corrupt = files.contains(CORRUPTION_MARKER);
     drop(files);
 
     let store = staging.open_staged_store()?;
@@ -80,7 +82,7 @@ fn verify_store(
     }
 
     // A file without a hash may have been corrupt on the source, which only the store can tell.
-    if !has_all_hashes {
+    if !has_all_hashes && !is_marked_corrupt {
         store.verify(&mut |_| true)?;
     }
     Ok(())

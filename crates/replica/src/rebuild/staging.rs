@@ -43,6 +43,9 @@ pub trait Staging {
     /// Returns the disk with the staging directory.
     fn staging_dir(&mut self) -> &mut dyn Disk;
 
+    /// Returns whether the old store has any files, or may have.
+    fn has_old_store(&mut self) -> bool;
+
     /// Empties the staging directory, and deletes what an earlier rebuild has set aside. Files of a
     /// new store may stay, because nothing is taken from them without a comparison.
     fn reset(&mut self) -> Result<(), DiskError>;
@@ -101,8 +104,8 @@ impl Room {
         }
 
         Some(format!(
-            "the new {what} needs about {needed} bytes, but its disk has room for {free}; free \
-             some space"
+            "the new {what} needs about {needed} bytes beside the old one, but its disk has room \
+             for {free}; free some space"
         ))
     }
 }
@@ -275,6 +278,10 @@ impl Staging for StagingDir {
 
     fn staging_dir(&mut self) -> &mut dyn Disk {
         &mut self.staging_disk
+    }
+
+    fn has_old_store(&mut self) -> bool {
+        !DataPart::store(&self.dir).is_empty()
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {

@@ -20,6 +20,7 @@ use super::promises::stale_source;
 use super::staging::Staging;
 use super::state_file::{RebuildState, RebuildStep};
 use crate::control::{ControlFile, Identity};
+use crate::core::OldStore;
 use crate::rules::Rules;
 use crate::transfer::{
     ListedFile, OpenParams, SessionInfo, TransferRequest, TransferResponse, UnreadableBlock,
@@ -166,7 +167,9 @@ impl RebuildTarget {
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let request = match &mut self.phase {
             Phase::Open => {
-                TransferRequest::OpenBackup(OpenParams { target: instance, cluster, shard, log })
+                let old_store = OldStore::of(self.old_control.as_ref(), staging.has_old_store());
+                let params = OpenParams { target: instance, cluster, shard, log, old_store };
+                TransferRequest::OpenBackup(params)
             }
             Phase::List(files) if files.len() < file_count => {
                 TransferRequest::ListFiles { session, from: files.len() }

@@ -86,9 +86,8 @@ pub struct ReplicaOptions {
     /// Maximum time between two steps of the core. [`Status::ticks`] rises at this rate. Default
     /// 100 ms.
     pub tick: Duration,
-    /// The cause, if the store is known to be corrupt. The replica then follows no primary, reports
-    /// that it needs a base backup, and becomes primary only if no other replica can. Default: the
-    /// store is intact.
+    /// The reason, if the store is known to be corrupt. It has the effect of
+    /// [`Replica::report_store_corruption`], before any other replica connects. Default: none.
     pub store_corruption: Option<String>,
     /// Receives the LSN up to which the log has been read while the replica opens. Default: not
     /// reported.
@@ -615,12 +614,6 @@ impl Replica {
     /// Tells the replica whether its store [is busy](StateStore::is_busy).
     pub fn set_store_busy(&self, is_busy: bool) {
         self.shared.push(Input::StoreBusy(is_busy));
-    }
-
-    /// Marks the store as corrupt from now on. [`ReplicaOptions::store_corruption`] describes the
-    /// effect.
-    pub fn mark_store_corrupt(&self, text: String) {
-        self.shared.push(Input::StoreCorrupt(text));
     }
 
     /// Counts bytes that were sent to a replica outside its stream, for [`Join::wire_bytes`].

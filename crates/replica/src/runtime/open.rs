@@ -246,9 +246,9 @@ pub(super) fn open(
         // ORDER: the first step of the core may recycle log.
         core.retain_log(RetainReason::Archive, Some(Lsn::ZERO));
     }
-    if let Some(text) = options.store_corruption {
+    if let Some(reason) = &options.store_corruption {
         // ORDER: this happens before a primary can connect.
-        core.mark_store_corrupt(text);
+        core.mark_store_corrupt(reason.clone());
     }
 
     let lock = Arc::new(lock);
@@ -293,6 +293,9 @@ pub(super) fn open(
     }));
     // The cell is set only here, so this cannot fail.
     shared_cell.set(weak.clone()).ok();
+    if let Some(reason) = options.store_corruption {
+        shared.applier.calls.report_corruption(reason);
+    }
     shared.links.start_timer(weak.clone());
     disk_space::watch(&data_dir, weak.clone()).map_err(|error| ReplicaError::System {
         doing: "starting the thread that monitors the disk space".to_owned(),

@@ -13,7 +13,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use outrigger_wal::Lsn;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::Replica;
 use super::driver::Shared;
@@ -55,20 +55,36 @@ impl Replica {
         keep_going: &mut dyn FnMut(u64) -> bool,
     ) -> Result<(), StoreError> {
         let calls = self.store_calls();
-        let is_needed = || !calls.faults.lock().is_corruption_reported();
-        calls
-            .call(StoreCall::Verify, || store.verify(&mut |bytes| is_needed() && keep_going(bytes)))
+        let mut is_complete = true;
+        let mut go_on = |bytes| {
+            let is_needed = calls.faults.lock().reported().is_none();
+            is_complete &= is_needed && keep_going(bytes);
+            is_complete
+        };
+        let result = StoreError::catch(|| store.verify(&mut go_on));
+
+        match &result {
+            Ok(()) if is_complete => calls.on_success(StoreCall::Verify),
+            // A check that was cut short has not shown that the files are sound.
+            Ok(()) => {}
+            Err(error) => calls.on_error(StoreCall::Verify, error),
+        }
+        result
     }
 
     /// Records a corruption that a user of the store has found, as if [`StateStore::verify`] had
     /// returned it. It shows until the replica is closed, because `verify` may be unable to find it.
+    ///
+    /// A mirror with a corrupt store stops following a sound primary, and reports that it needs a
+    /// base backup. A primary with one supplies a base backup only to an empty replica.
     pub fn report_store_corruption(&self, reason: String) {
-        let calls = self.store_calls();
-        let mut faults = calls.faults.lock();
-        if let Some(fault) = faults.report_corruption(reason) {
-            tracing::error!("{fault}");
-        }
-        calls.publish(&faults);
+        self.store_calls().report_corruption(reason);
+    }
+
+    /// Returns the reason of the first [reported](Self::report_store_corruption) corruption.
+    #[must_use]
+    pub fn reported_store_corruption(&self) -> Option<String> {
+        self.store_calls().faults.lock().reported()?.corruption()
     }
 
     /// Runs `work`, which uses this replica's store. If it panics, the replica fails, and the result
@@ -134,11 +150,19 @@ impl StoreCalls {
         result.inspect_err(|error| self.fail(error, error.to_string())).ok()
     }
 
+    pub(super) fn report_corruption(&self, reason: String) {
+        let mut faults = self.faults.lock();
+        if let Some(fault) = faults.report_corruption(reason) {
+            tracing::error!("{fault}");
+        }
+        self.publish(faults);
+    }
+
     pub(super) fn on_success(&self, call: StoreCall) {
         let mut faults = self.faults.lock();
         if faults.cure(call) {
             tracing::info!("the store can {call} again");
-            self.publish(&faults);
+            self.publish(faults);
         }
     }
 
@@ -154,7 +178,7 @@ impl StoreCalls {
         if let Some(fault) = faults.insert(call, error) {
             tracing::error!("{fault}");
         }
-        self.publish(&faults);
+        self.publish(faults);
     }
 
     pub(super) fn fail(&self, error: &StoreError, message: String) {
@@ -168,10 +192,13 @@ impl StoreCalls {
         }
     }
 
-    fn publish(&self, faults: &StoreFaults) {
-        if let Some(shared) = self.shared() {
-            shared.set_store_fault(faults.worst().cloned());
-        }
+    fn publish(&self, faults: MutexGuard<'_, StoreFaults>) {
+        let Some(shared) = self.shared() else { return };
+        shared.set_store_fault(faults.worst().cloned());
+
+        // The core is stepped without the lock, because it calls the embedder's listeners.
+        drop(faults);
+        shared.drive();
     }
 }
 

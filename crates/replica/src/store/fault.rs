@@ -8,6 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::StoreError;
 
+/// The file that marks a store as corrupt, with the reason. It lies in the store's directory, so
+/// it is replaced and set aside together with the store.
+pub const CORRUPTION_MARKER: &str = "outrigger-damaged";
+/// The place of a corruption that a user of the store has reported.
+const WHOLE_STORE: &str = "the store";
+
 /// An error of a store that has not failed its replica. It lasts until the same call succeeds.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the store cannot {call}: {error}")]
@@ -41,6 +47,19 @@ impl StoreFault {
     #[must_use]
     pub const fn is_corruption(&self) -> bool {
         matches!((self.call, &self.error), (StoreCall::Verify, StoreError::Corrupt { .. }))
+    }
+
+    /// Returns what is corrupt, if this fault [is a corruption](Self::is_corruption).
+    #[must_use]
+    pub fn corruption(&self) -> Option<String> {
+        match &self.error {
+            _ if !self.is_corruption() => None,
+            StoreError::Corrupt { place, what } if place != WHOLE_STORE => {
+                Some(format!("{place}: {what}"))
+            }
+            StoreError::Corrupt { what, .. } => Some(what.clone()),
+            _ => None,
+        }
     }
 
     /// Returns whether a primary should switch over to a replica with a sound store: its files are
@@ -83,6 +102,12 @@ pub(crate) struct StoreFaults {
 impl StoreFaults {
     /// Records an error, and returns the fault unless the same error is recorded already.
     pub(crate) fn insert(&mut self, call: StoreCall, error: &StoreError) -> Option<&StoreFault> {
+        // A check that could not run says nothing about a corruption that an earlier one has found.
+        let is_known_corrupt = self.by_call.get(&call).is_some_and(StoreFault::is_corruption);
+        if is_known_corrupt && !matches!(error, StoreError::Corrupt { .. }) {
+            return None;
+        }
+
         let is_repeated = self.by_call.contains_key(&call);
         let before =
             self.by_call.insert(call, StoreFault { call, error: error.clone(), is_repeated });
@@ -100,11 +125,11 @@ impl StoreFaults {
 
     /// Returns the fault, unless an earlier one was reported.
     pub(crate) fn report_corruption(&mut self, reason: String) -> Option<&StoreFault> {
-        if self.is_corruption_reported() {
+        if self.reported.is_some() {
             return None;
         }
 
-        let error = StoreError::Corrupt { place: "the store".to_owned(), what: reason };
+        let error = StoreError::Corrupt { place: WHOLE_STORE.to_owned(), what: reason };
         Some(self.reported.insert(StoreFault {
             call: StoreCall::Verify,
             error,
@@ -112,8 +137,8 @@ impl StoreFaults {
         }))
     }
 
-    pub(crate) const fn is_corruption_reported(&self) -> bool {
-        self.reported.is_some()
+    pub(crate) const fn reported(&self) -> Option<&StoreFault> {
+        self.reported.as_ref()
     }
 
     pub(crate) fn worst(&self) -> Option<&StoreFault> {

@@ -14,7 +14,7 @@ pub(crate) mod run;
 
 pub use error::{RunError, StoreError};
 pub(crate) use fault::StoreFaults;
-pub use fault::{StoreCall, StoreFault};
+pub use fault::{CORRUPTION_MARKER, StoreCall, StoreFault};
 pub use files::Snapshot;
 pub use fingerprint::{FingerprintJob, Fingerprinter};
 pub use hooks::StoreHooks;

@@ -12,6 +12,7 @@ use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, Shard
 use serde::{Deserialize, Serialize};
 
 use super::{ChunkHash, ChunkRange, ListedFile};
+use crate::core::OldStore;
 use crate::generation::PrimaryHistory;
 use crate::runtime::{FingerprintRound, Join, UnrepairedRange};
 
@@ -240,6 +241,8 @@ pub struct OpenParams {
     pub shard: ShardId,
     /// The id of the log that it wants to replicate.
     pub log: LogId,
+    /// What the base backup would replace.
+    pub old_store: OldStore,
 }
 
 /// An open session: a snapshot, and the log that belongs to it.

@@ -6,28 +6,38 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunk::{ChunkRange, ChunkReader, ListedFile, MAX_CHUNK_BYTES};
-use crate::store::StoreError;
 use crate::store::files::{FileSource, Snapshot, StoreFile, check_name};
+use crate::store::{CORRUPTION_MARKER, StoreError};
 
 /// Maximum number of files in one response.
 const FILES_PER_RESPONSE: usize = 1024;
 
 pub(super) struct ServedSnapshot {
     snapshot: Snapshot,
+    sources: Vec<StoreFile>,
     pub(super) files: Vec<ListedFile>,
     reader: ChunkReader,
 }
 
 impl ServedSnapshot {
-    pub(super) fn new(snapshot: Snapshot) -> Result<Self, StoreError> {
-        let files = snapshot.files().iter().map(describe).collect::<Result<_, _>>()?;
-        Ok(Self { snapshot, files, reader: ChunkReader::default() })
+    /// The snapshot of a corrupt store gets the marker as another file, so that no copy can be
+    /// installed without it.
+    pub(super) fn new(snapshot: Snapshot, corruption: Option<String>) -> Result<Self, StoreError> {
+        let mut sources = snapshot.files().to_vec();
+        if let Some(reason) = corruption {
+            let source = FileSource::Inline(reason.into());
+            sources.retain(|file| file.name != CORRUPTION_MARKER);
+            sources.push(StoreFile { name: CORRUPTION_MARKER.to_owned(), source });
+        }
+
+        let files = sources.iter().map(describe).collect::<Result<_, _>>()?;
+        Ok(Self { snapshot, sources, files, reader: ChunkReader::default() })
     }
 
     pub(super) fn read(&mut self, range: ChunkRange) -> Result<Bytes, StoreError> {
         let is_valid = range.len <= MAX_CHUNK_BYTES
             && self.files.get(range.file).is_some_and(|file| range.end() <= file.bytes);
-        let Some(file) = self.snapshot.files().get(range.file).filter(|_| is_valid) else {
+        let Some(file) = self.sources.get(range.file).filter(|_| is_valid) else {
             return Err(StoreError::other(format_args!("the snapshot has no {range:?}")));
         };
 

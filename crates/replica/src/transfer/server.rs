@@ -21,6 +21,7 @@ use super::{
 };
 use crate::control::Identity;
 use crate::core::{BackupGrant, BackupRefused};
+use crate::rules::Rules;
 
 /// Snapshots for base backups at the same time. Further replicas have to wait.
 const MAX_BACKUPS: usize = 2;
@@ -49,6 +50,8 @@ struct Session {
     target: InstanceId,
     /// `None` once it is released.
     snapshot: Option<ServedSnapshot>,
+    /// Whether the snapshot has the marker of a corrupt store.
+    is_marked: bool,
     client: Client,
 }
 
@@ -121,7 +124,7 @@ impl TransferServer {
 
     /// Ends the sessions whose clients have not come back in time, or whose snapshots are revoked.
     pub fn expire(&mut self, now: Micros, source: &mut dyn TransferSource) {
-        self.sessions.retain(|_, Session { target, snapshot, client }| {
+        self.sessions.retain(|_, Session { target, snapshot, client, .. }| {
             let is_revoked = snapshot.as_ref().is_some_and(ServedSnapshot::is_revoked);
             let limit = if snapshot.is_some() { RECONNECT_TIME } else { LOG_RETENTION };
             let is_abandoned = matches!(*client, Client::GoneSince(at) if now.since(at) >= limit);
@@ -189,8 +192,7 @@ impl TransferServer {
                 TransferResponse::Chunk { range, hash, bytes }
             }
             TransferRequest::ReleaseSnapshot { session } => {
-                self.session(connection, session)?.snapshot = None;
-                TransferResponse::Done
+                self.release_snapshot(connection, source, session)?
             }
         })
     }
@@ -205,6 +207,28 @@ impl TransferServer {
     fn snapshot(&mut self, connection: ConnectionId, id: u64) -> Answer<&mut ServedSnapshot> {
         let gone = || TransferResponse::SessionGone("this snapshot was released".to_owned());
         self.session(connection, id)?.snapshot.as_mut().ok_or_else(gone)
+    }
+
+    /// Releases a snapshot that has been copied. The copy must not be installed if the store has
+    /// turned out to be corrupt meanwhile, because it lacks the marker (S13).
+    fn release_snapshot(
+        &mut self,
+        connection: ConnectionId,
+        source: &dyn TransferSource,
+        id: u64,
+    ) -> Answer {
+        let session = self.session(connection, id)?;
+        if session.snapshot.is_some()
+            && !session.is_marked
+            && let Some(reason) = source.store_corruption()
+        {
+            return Err(TransferResponse::refused(format!(
+                "its store was found to be corrupt during the transfer ({reason})"
+            )));
+        }
+
+        session.snapshot = None;
+        Ok(TransferResponse::Done)
     }
 
     fn open_backup(
@@ -240,6 +264,18 @@ impl TransferServer {
         let segment_bytes = self.identity.segment_bytes;
         grant(source, target)?;
 
+        let corruption = source.store_corruption();
+        if let Some(reason) = &corruption
+            && !params.old_store.may_copy_corrupt_source(Rules::all())
+        {
+            return Err(TransferResponse::refused(format!(
+                "its store is corrupt ({reason}), so this replica keeps its own, which may have \
+                 the only good copy of some data; make a replica with a sound store the primary, \
+                 or move this replica's directory away to copy the corrupt store"
+            )));
+        }
+        let is_marked = corruption.is_some();
+
         let backups = self.sessions.values().filter(|session| session.snapshot.is_some());
         if backups.count() >= MAX_BACKUPS {
             return Err(TransferResponse::retry_later(format!(
@@ -259,7 +295,8 @@ impl TransferServer {
             TransferResponse::refused(format!("its store cannot supply a snapshot: {error}"))
         })?;
         let at = snapshot.at();
-        let snapshot = ServedSnapshot::new(snapshot).map_err(TransferResponse::refused)?;
+        let snapshot =
+            ServedSnapshot::new(snapshot, corruption).map_err(TransferResponse::refused)?;
 
         // ORDER: after the snapshot, so that the committed log covers it. This also checks the
         // in-sync set once more.
@@ -298,7 +335,8 @@ impl TransferServer {
         };
 
         let client = Client::Connected(connection);
-        self.sessions.insert(info.session, Session { target, snapshot: Some(snapshot), client });
+        let session = Session { target, snapshot: Some(snapshot), is_marked, client };
+        self.sessions.insert(info.session, session);
         Ok(TransferResponse::BackupOpened(Box::new(info)))
     }
 }

@@ -42,6 +42,11 @@ pub trait TransferSource: LogSource {
         self.store().snapshot()
     }
 
+    /// Returns the reason, if the store is known to be corrupt.
+    fn store_corruption(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the corrupt ranges of the log that are not repaired yet.
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange>;
 
@@ -110,6 +115,10 @@ impl TransferSource for ReplicaSource {
 
     fn snapshot(&mut self) -> Result<Snapshot, StoreError> {
         self.replica.snapshot(&*self.store)
+    }
+
+    fn store_corruption(&self) -> Option<String> {
+        self.replica.status().store_fault?.corruption()
     }
 
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {

@@ -67,6 +67,8 @@ pub struct Primary {
     /// Bytes of state and log that were sent to each replica.
     pub given: BTreeMap<InstanceId, u64>,
     pub refuses: Option<BackupRefused>,
+    /// Why its store is known to be corrupt.
+    pub corruption: Option<String>,
     /// Start of the log, as it is reported.
     pub start: Lsn,
     pub version: ConfigVersion,
@@ -97,6 +99,7 @@ impl Primary {
             held: BTreeMap::new(),
             given: BTreeMap::new(),
             refuses: None,
+            corruption: None,
             start: Lsn::ZERO,
             version: ConfigVersion(5),
         };
@@ -191,6 +194,10 @@ impl TransferSource for Primary {
         let at = self.store.applied();
         self.states.entry(at).or_insert_with(|| self.store.pairs());
         self.files.as_ref().map_or(&*self.store as _, |files| files as _)
+    }
+
+    fn store_corruption(&self) -> Option<String> {
+        self.corruption.clone()
     }
 
     fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
@@ -352,6 +359,10 @@ impl Staging for Directory {
 
     fn staging_dir(&mut self) -> &mut dyn Disk {
         &mut self.made
+    }
+
+    fn has_old_store(&mut self) -> bool {
+        self.store.is_some()
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {

@@ -7,8 +7,8 @@ use outrigger_node::{Error, ErrorKind};
 use outrigger_replica::generation::{AdmissionError, Standing};
 use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
 
-use super::GroupSim;
 use super::damage::Damage;
+use super::{GroupSim, corrupt_stores};
 use crate::world::{Exit, OpenError, instance};
 
 /// How often, and after which pause, a rebuild asks a primary that refuses it.
@@ -62,7 +62,7 @@ impl GroupSim {
             FileJob::StandDown(standing) => fault.map(|()| self.stand_down(node, standing)),
             FileJob::Admit { from } => fault.and_then(|()| self.admit(node, &from)),
             FileJob::FetchState { .. } if fault.is_err() => fault,
-            FileJob::FetchState { from, is_only_behind, .. } => {
+            FileJob::FetchState { from, is_only_behind } => {
                 return self.fetch(node, from, is_only_behind, FETCH_ATTEMPTS);
             }
             FileJob::Shut(_) => return self.kill(node),
@@ -163,7 +163,14 @@ impl GroupSim {
         }
 
         match self.open_log(node) {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                if let Some(process) = &mut self.nodes[node].process
+                    && self.control.nodes[node].is_store_corrupt
+                {
+                    process.core.mark_store_corrupt(corrupt_stores::REASON.to_owned());
+                }
+                Ok(())
+            }
             Err(OpenError::Disk(error)) => Err(Error::new(ErrorKind::System, error)),
             Err(OpenError::Corrupt(error)) => {
                 self.on_unusable_log(node);
@@ -195,7 +202,14 @@ impl GroupSim {
         }
         self.move_to_generation(node, generation);
 
-        if source.is_some_and(|source| self.rebuild_from(node, source, is_only_behind)) {
+        if source.is_some_and(|source| !self.may_copy_store(node, source)) {
+            self.stats.refused_corrupt_copies += 1;
+            return self.finish_job(node, Err(Error::new(ErrorKind::Refused, "it is corrupt")));
+        }
+        if let Some(source) = source
+            && self.rebuild_from(node, source, is_only_behind)
+        {
+            self.on_store_copied(node, source);
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
             return self.finish_job(node, Ok(()));
         }

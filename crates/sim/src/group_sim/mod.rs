@@ -5,6 +5,7 @@
 //! so they bootstrap their group under faults too. Only I/O is simulated: the questions between
 //! nodes, and the work on their files.
 
+mod corrupt_stores;
 mod damage;
 mod distant_failover;
 mod files;
@@ -82,6 +83,8 @@ pub(crate) struct NodesPlan {
     has_rollback: bool,
     /// Whether one node starts a generation beside the running others at the end of the run.
     has_split: bool,
+    /// Whether several stores turn out to be corrupt at the end of the run.
+    has_corruption: bool,
     /// Whether each start of a node is an upgrade or a rollback of its program.
     has_upgrades: bool,
 }
@@ -132,6 +135,7 @@ impl GroupPlan {
             loss_per_mille: rng.rate(300, 5..40),
             has_split: rng.chance_per_mille(250),
             has_upgrades: rng.chance_per_mille(300),
+            has_corruption: rng.chance_per_mille(300),
         };
         Self { world, nodes }
     }
@@ -141,7 +145,7 @@ impl GroupPlan {
 /// all nodes in which the group must converge.
 #[must_use]
 pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
-    let NodesPlan { has_rollback, has_split, .. } = plan.nodes;
+    let NodesPlan { has_rollback, has_split, has_corruption, .. } = plan.nodes;
     let mut world = GroupSim::new(plan);
     world.start_all();
     world.administer();
@@ -171,6 +175,9 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
         world.start_clients();
         world.meet_slow_store();
         world.converge();
+    }
+    if has_corruption && world.violation.is_none() && Group::must_converge(&world) {
+        world.survive_corrupt_stores();
     }
     if has_split && world.violation.is_none() && Group::must_converge(&world) {
         world.survive_split();
@@ -399,7 +406,7 @@ impl GroupSim {
     /// Returns what is wrong with a node of a group that should be whole, in its own eyes too.
     fn complaint(&self, node: usize) -> Option<String> {
         let Some(core) = self.node_core(node) else { return Some(format!("n{node} is down")) };
-        if self.must_heal(node) {
+        if self.must_heal(node) || self.control.nodes[node].is_store_corrupt {
             return Some(format!("n{node} does not heal"));
         }
 

@@ -18,7 +18,7 @@ use outrigger_wal::Micros;
 
 use super::damage::Damage;
 use super::questions::Caller;
-use super::{DISK_PROBE_TIMEOUT, GroupSim};
+use super::{DISK_PROBE_TIMEOUT, GroupSim, corrupt_stores};
 use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
 
 /// The time that a message takes from one thread of a process to another.
@@ -35,6 +35,10 @@ pub(super) struct GroupNode {
     /// What it has saved when it left its generation, until it enters another one.
     pub(super) standing: Option<Standing>,
     pub(super) damage: Option<Damage>,
+    /// Whether its store is marked as corrupt. Unlike a damaged one, it opens and works.
+    pub(super) is_store_corrupt: bool,
+    /// Whether it has started empty in a group of corrupt stores, and so may copy one.
+    pub(super) is_new_beside_corrupt_stores: bool,
     /// Whether the hash of its state is unlike any other, even after a rebuild.
     pub(super) has_faulty_apply: bool,
     /// Whether nobody can connect to it, although it reaches the others.
@@ -86,6 +90,8 @@ impl GroupNode {
             voter: None,
             standing: None,
             damage: None,
+            is_store_corrupt: false,
+            is_new_beside_corrupt_stores: false,
             has_faulty_apply: false,
             is_deaf: false,
             life: 0,
@@ -318,6 +324,7 @@ impl GroupSim {
         let process = self.control.nodes[node].process.as_ref()?;
         let now = self.nodes[node].clock.node_now(self.now);
         let (state_hash, differs_at) = self.comparison_of(node);
+        let corruption = core.is_store_corrupt().then(corrupt_stores::fault);
 
         Some(ReplicaView {
             role: core.role(),
@@ -332,7 +339,7 @@ impl GroupSim {
             has_caught_up: core.has_caught_up(),
             rebuild_need: process.rebuild_need.clone(),
             disk_full: None,
-            store_fault: process.store_fault.clone(),
+            store_fault: corruption.or_else(|| process.store_fault.clone()),
             holdup: core.holdup(),
             probe_delay: Duration::ZERO,
             asked_ago: self.now.since(process.asked_at),

@@ -4,7 +4,8 @@
 //! source, and what the new control file says. The transfer itself is a copy of the primary's disk.
 
 use outrigger_replica::{
-    BackupGrant, ControlFile, SessionInfo, Truncation, rebuilt_control, stale_source,
+    BackupGrant, ControlFile, OldStore, ReplicaCore, SessionInfo, Truncation, rebuilt_control,
+    stale_source,
 };
 use outrigger_wal::disk::{DiskExt, FileId};
 
@@ -51,6 +52,17 @@ impl<C: ControlPlane> World<C> {
         self.heal_disk(&self.nodes[node].disk, self.nodes[node].host);
         self.record_verdict(installed.map_err(|error| format!("node {node}: {error}")));
         true
+    }
+
+    /// Returns whether the store of `source` is sound enough to replace that of `node` (S13).
+    pub(crate) fn may_copy_store(&mut self, node: usize, source: usize) -> bool {
+        if !self.core(source).is_some_and(ReplicaCore::is_store_corrupt) {
+            return true;
+        }
+
+        let has_files = true;
+        let old_store = OldStore::of(self.nodes[node].read_control().as_ref(), has_files);
+        old_store.may_copy_corrupt_source(self.plan.rules)
     }
 
     /// Makes the control file of a stopped replica unreadable, so that it forgets its promise.

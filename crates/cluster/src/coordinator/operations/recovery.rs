@@ -144,7 +144,9 @@ impl Coordinator {
         let Some(config) = self.catalog.config(row.shard) else { return Ok(()) };
 
         // Its log may be the only one with every commit by now.
-        if self.is_primary(row) || self.detection.is_unusable_source(config.primary) {
+        let is_source_unusable =
+            self.detection.is_dead(config.primary) || self.detection.is_unsound(config.primary);
+        if self.is_primary(row) || is_source_unusable {
             if !row.desired_state.should_run() {
                 turn.changes.push(self.order(dbid, row, DesiredState::Up));
             }

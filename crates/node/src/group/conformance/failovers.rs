@@ -13,7 +13,7 @@ use outrigger_replica::StateStore;
 use super::{PATIENCE, Subject, Verdict, expect_equal, wait_for};
 use crate::group::replica::running::Running;
 use crate::node_core::{Failure, Request};
-use crate::store_check::MARKER_FILE;
+use crate::store_check::is_marked_corrupt;
 use crate::{Engine, Node, NodeConfig, PrimaryGuard, StoreRef};
 
 const TAKEOVER: Duration = Duration::from_secs(2);
@@ -105,12 +105,12 @@ impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
 
     /// Reports the node's store as corrupt, and waits until the node has replaced it.
     fn rebuild(&self, node: &Node<Engine<S>>) -> Verdict {
-        let marker = node.shared.local.config.data_dir.join("store").join(MARKER_FILE);
+        let dir = &node.shared.local.config.data_dir;
         let old = self.wait_for("a replica to open", || current_replica(node))?;
 
         node.handle().report_corruption("`check_engine` asks for a rebuild");
         self.wait_for("a rebuild", || {
-            current_replica(node).filter(|new| !new.ptr_eq(&old) && !marker.exists())
+            current_replica(node).filter(|new| !new.ptr_eq(&old) && !is_marked_corrupt(dir))
         })?;
         Ok(())
     }

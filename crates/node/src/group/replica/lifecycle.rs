@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use outrigger_net::{RebuildRisk, TransportConfig};
+use outrigger_net::TransportConfig;
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
 use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLevel};
@@ -132,9 +132,8 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
             FileJob::StandDown(standing) => self.stand_down(standing).await,
             FileJob::Admit { from } => self.unless_closed(shared.admit(from)).await?,
-            FileJob::FetchState { from, risk, is_only_behind } => {
-                let fetched =
-                    blocking_task(move || shared.fetch_state(from, risk, is_only_behind)).await;
+            FileJob::FetchState { from, is_only_behind } => {
+                let fetched = blocking_task(move || shared.fetch_state(from, is_only_behind)).await;
                 fetched.inspect_err(|error| {
                     tracing::warn!(%error, "the replica could not be replaced; trying again later");
                 })
@@ -274,17 +273,12 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Fetches the state of the primary, unless the core cancels that or the node is closed.
-    fn fetch_state(
-        &self,
-        primary: Vec<String>,
-        risk: RebuildRisk,
-        is_only_behind: bool,
-    ) -> Result<(), Error> {
+    fn fetch_state(&self, primary: Vec<String>, is_only_behind: bool) -> Result<(), Error> {
         let local = &self.local;
         let dir = &local.config.data_dir;
 
-        // The old files are kept if they may hold commits that the primary lacks.
-        let keep_old = risk != RebuildRisk::None;
+        // Any other old files may hold commits or rows that the primary lacks.
+        let keep_old = !is_only_behind;
         if keep_old {
             tracing::warn!("the old files will stay in `set-aside` until you remove them");
         }

@@ -206,7 +206,7 @@ async fn a_feed_that_reads_during_a_rebuild_goes_on_with_the_new_replica() {
     old.applied(Lsn(lsn)).await.unwrap();
 
     let close_for_rebuild = async move {
-        old.mark_store_corrupt("a test says so".to_owned());
+        old.report_store_corruption("a test says so".to_owned());
         timeout(LONG, old.applied(Lsn(u64::MAX))).await.unwrap().unwrap_err();
     };
     let received = recv_overtaken_by(third.subscribe(Lsn::ZERO), close_for_rebuild).await;

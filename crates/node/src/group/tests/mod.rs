@@ -4,6 +4,7 @@ mod api;
 #[cfg(feature = "archive")]
 mod archive;
 mod closing;
+mod corruption;
 #[cfg(feature = "tls")]
 mod distance;
 mod footprint;

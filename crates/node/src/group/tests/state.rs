@@ -141,7 +141,7 @@ async fn a_replica_with_an_older_state_is_rebuilt_from_files_too() {
     let nodes = open_all::<OnDisk<Sum>>(open).await;
     nodes[0].write_once(1, 1, 5).await.unwrap();
     assert_eq!(compare(&group, &nodes).await, [false, true, true]);
-    nodes[2].shared.local.member().unwrap().replica().mark_store_corrupt("a test".to_owned());
+    nodes[2].shared.local.member().unwrap().replica().report_store_corruption("a test".to_owned());
     wait_for_status(&nodes[2], |it| it.state_mismatch.is_none() && it.role == NodeRole::Mirror)
         .await;
     assert_eq!(nodes[2].read(ReadLevel::Linearizable, Sum::total).await, Ok(5));

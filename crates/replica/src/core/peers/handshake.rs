@@ -44,6 +44,7 @@ impl Peers {
         from: Lsn,
         hash: RunningHash,
         config: Option<&ShardConfig>,
+        is_store_corrupt: bool,
         output: &mut Output<'_>,
     ) {
         let joining = self.joining();
@@ -54,7 +55,7 @@ impl Peers {
         let in_sync =
             config.is_some_and(|config| config.is_member(instance)) || joining == Some(instance);
         if let Some(connection) = peer.connected() {
-            connection.send(Message::Start { from, hash, in_sync }, output);
+            connection.send(Message::Start { from, hash, in_sync, is_store_corrupt }, output);
         }
     }
 

@@ -654,7 +654,11 @@ impl Shared {
         self.status.lock().store_free_bytes = free_bytes;
     }
 
+    /// Shows a fault in the status. The core learns of a corruption in its next step.
     pub(super) fn set_store_fault(&self, fault: Option<StoreFault>) {
+        let corruption = fault.as_ref().and_then(StoreFault::corruption);
+        self.inbox.lock().events.push_back(Input::StoreCorruption(corruption));
+
         self.status.lock().store_fault = fault;
         self.notify_status();
     }

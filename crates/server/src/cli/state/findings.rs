@@ -520,7 +520,9 @@ impl Evidence<'_> {
             _ => "its log and its `/health` have the error",
         };
         let next = if fault.calls_for_switchover {
-            "a mirror in sync takes over by itself; `outrigger recover` then rebuilds this replica"
+            "a sound mirror in sync takes over by itself, and `outrigger recover` then rebuilds \
+             this replica; if no replica is sound, all keep their files: restore a backup, or \
+             repair one store and delete its `outrigger-damaged`"
         } else {
             "remove the cause; the instance tries again by itself"
         };
