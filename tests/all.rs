@@ -6,6 +6,8 @@ mod errors;
 mod format_allocations;
 mod format_fixtures;
 mod fuzz_corpora;
+#[cfg(target_os = "linux")]
+mod hostile_host;
 mod house_style;
 mod linearizability;
 mod metrics;

@@ -52,6 +52,7 @@ jobs:
           - { part: s3, build: release }
           - { part: slow_tests, build: tests, root: true }
           - { part: linearizability, build: tests }
+          - { part: hostile_host, build: tests }
           - { part: warehouse, build: tests, root: true }
           - { part: power, build: tests, root: true }
           - { part: inputs, build: tests }
