@@ -5,6 +5,7 @@ mod bit_flips;
 mod bulk_load;
 mod compressed;
 mod disk_errors;
+mod file_systems;
 mod host_process;
 mod inputs_faults;
 mod inputs_refused;

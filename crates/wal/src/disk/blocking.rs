@@ -55,6 +55,11 @@ impl BlockingDisk<'_> {
         self.disk.wait_for_orphaned_writes(file)
     }
 
+    /// See [`Disk::shared_bytes`].
+    pub(crate) fn shared_bytes(&mut self, file: FileId) -> Result<u64, DiskError> {
+        self.disk.shared_bytes(file)
+    }
+
     /// Reads up to `len` bytes from offset `at`; fewer at the end of the file.
     ///
     /// # Errors

@@ -5,11 +5,13 @@
 //! at startup would measure mostly noise.
 
 use std::env;
+use std::fs::File;
 use std::path::Path;
 
 use super::FileId;
 use super::method::{Backend, UnknownBackend, WriteMethod};
 use super::probe::{can_wait_for_orphaned_writes, supports_direct_io};
+use crate::platform::platform;
 
 /// Environment variable with the method for all logs that set no backend: `io_uring`, `plain`, or
 /// `buffered`, which is `plain` without direct I/O.
@@ -80,10 +82,32 @@ pub fn choose_method(dir: &Path, constraints: MethodConstraints) -> WriteMethod 
         WriteMethod::DIRECT
     };
 
+    // Before Linux 6.18, the feature shows only after a sync, such as that of the probe.
+    warn_of_fast_commit(dir);
+
     WriteMethod {
         backend: constraints.backend.unwrap_or(default.backend),
         in_flight: constraints.in_flight.unwrap_or(default.in_flight).clamp(1, 16),
         ..default
+    }
+}
+
+fn warn_of_fast_commit(dir: &Path) {
+    // The caller reports a directory that cannot be opened.
+    let Ok(opened) = File::open(dir) else { return };
+
+    match platform().has_fast_commit(&opened) {
+        Some(false) => {}
+        Some(true) => tracing::warn!(
+            dir = %dir.display(),
+            "the log is on ext4 with fast_commit, where power cuts have lost synced data; the log \
+             avoids the known cause at the cost of speed, but the feature should be turned off"
+        ),
+        None => tracing::warn!(
+            dir = %dir.display(),
+            "cannot tell whether this ext4 file system has fast_commit; make sure that it is off, \
+             because with it a power cut can lose acknowledged records"
+        ),
     }
 }
 

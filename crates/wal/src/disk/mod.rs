@@ -202,7 +202,7 @@ pub enum DiskOp {
         len: u64,
     },
     /// Extends a file with space that reads as zeros, without writing them where the file system
-    /// allows that (`fallocate`). The space is not durable before a `Sync`, and a failure may leave
+    /// allows that safely (`fallocate`). The space is not durable before a `Sync`, and a failure may leave
     /// a part of it. The first durable write to each page takes longer than after a `Zero`, because
     /// it also changes the file's metadata.
     Allocate {
@@ -389,6 +389,14 @@ pub trait Disk: Send {
     fn wait_for_orphaned_writes(&mut self, file: FileId) -> Result<(), DiskError> {
         let _ = file;
         Ok(())
+    }
+
+    /// Returns the offset from which the file can be overwritten in place. A write before it may
+    /// need new space, because the file has a hole there, shares its space with a copy, or is
+    /// subject to copy-on-write. The default is 0.
+    fn shared_bytes(&mut self, file: FileId) -> Result<u64, DiskError> {
+        let _ = file;
+        Ok(0)
     }
 
     /// Moves completed operations into `done`. With `wait`, blocks until there is at least one or

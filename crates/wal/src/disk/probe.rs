@@ -51,6 +51,7 @@ impl Probe {
             .mode(0o600)
             .custom_flags(no_follow() | direct)
             .open(path)?;
+        platform().disable_copy_on_write(&file);
 
         let buffer = vec![0; PAGE.saturating_mul(2)];
         let mut probe = Self { file, is_direct: !flags.is_empty(), buffer, written: 0 };

@@ -7,7 +7,7 @@
 //! Guarantees:
 //! - The durable LSN covers only completed durable writes.
 //! - The first failed write, sync or rename poisons the log for good. The only exception is a full
-//!   disk while the next segment is prepared, which is retried.
+//!   disk while a segment is prepared, which is retried.
 //! - A block is written only into a segment whose file and name are durable.
 //!
 //! [`mod@crate::recover`] recovers a log, and [`Appender`] collects the records.
@@ -218,7 +218,8 @@ impl Log {
                 recovered.segments,
                 recovered.spares,
                 &options,
-            ),
+            )
+            .with_shared(&recovered.shared, recovered.end),
             tail: Tail::new(options.tail_bytes),
             index: recovered.index,
             poison: None,

@@ -95,6 +95,16 @@ pub(crate) trait Platform {
     /// an error for which [`is_refused`] holds.
     fn allocate(&self, file: &File, at: u64, len: u64) -> Result<(), Errno>;
 
+    /// Lets an empty file be overwritten in place, on a file system that would copy on write.
+    fn disable_copy_on_write(&self, file: &File);
+
+    /// See [`Disk::shared_bytes`](crate::disk::Disk::shared_bytes). `len` is the file's length.
+    fn shared_bytes(&self, file: &File, len: u64) -> Result<u64, Errno>;
+
+    /// Returns whether a file or directory is on ext4 with the feature `fast_commit`, or `None` if
+    /// it is on ext4 and the system does not say.
+    fn has_fast_commit(&self, file: &File) -> Option<bool>;
+
     /// Asks for huge pages behind a buffer that starts at such a page.
     fn use_huge_pages(&self, buffer: &mut BytesMut);
 

@@ -64,6 +64,16 @@ impl Platform for Portable {
         Err(Errno::NOSYS)
     }
 
+    fn disable_copy_on_write(&self, _: &File) {}
+
+    fn shared_bytes(&self, _: &File, _: u64) -> Result<u64, Errno> {
+        Err(Errno::NOSYS)
+    }
+
+    fn has_fast_commit(&self, _: &File) -> Option<bool> {
+        Some(false)
+    }
+
     fn use_huge_pages(&self, _: &mut BytesMut) {}
 
     fn sleep_while(&self, word: &AtomicU32, seen: u32) {

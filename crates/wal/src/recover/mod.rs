@@ -22,6 +22,7 @@ mod reverify;
 mod tail;
 mod verdict;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -140,6 +141,10 @@ pub struct RecoveredLog {
     /// Complete files that can become segments, by the number in their `Prepared` name. Only a
     /// cleanly closed log has them.
     pub spares: Vec<u32>,
+    /// Segments that cannot be overwritten in place, as after `cp -a` on XFS, each with the length
+    /// of the affected part at its start, in bytes. The log gets its own space for them before it
+    /// writes there.
+    pub shared: BTreeMap<u64, u64>,
     /// Index of block starts.
     pub index: BlockIndex,
     /// Torn tail that was removed: an incomplete write at the end of the log.
@@ -214,6 +219,9 @@ pub fn recover(
     }
     let was_clean = directory.clean_mark.valid().is_some() && plan.is_empty();
     let spares = remove_leftovers(disk, &directory, was_clean, identity.segment_bytes)?;
+    let segments: Vec<u64> =
+        bytes.numbers().filter(|number| !plan.remove.contains(number)).collect();
+    let shared = find_shared(disk, &segments)?;
     log_saved_range(&saved, &verdict);
     let Verdict { end, hash, .. } = verdict;
     let mut index = scan.index;
@@ -228,8 +236,9 @@ pub fn recover(
         epochs: durability::epochs_below(&scan.chain.epochs, end),
         commit: verdict.commit,
         durable_floor: verdict.durable_floor,
-        segments: bytes.numbers().filter(|number| !plan.remove.contains(number)).collect(),
+        segments,
         spares,
+        shared,
         index,
         torn_tail: if verdict.is_truncation { None } else { saved },
         truncated: if verdict.is_truncation { saved } else { None },
@@ -381,8 +390,9 @@ fn remove_obsolete_files(
     Ok(())
 }
 
-/// Deletes prepared files and returns those that stay: the complete files of a cleanly closed log.
-/// In other logs, their bytes, lengths and names may exist only in the page cache.
+/// Deletes prepared files and returns those that stay: the complete files of a cleanly closed log,
+/// if their space is their own. In other logs, their bytes, lengths and names may exist only in the
+/// page cache.
 fn remove_leftovers(
     disk: &mut BlockingDisk<'_>,
     directory: &LogDirectory,
@@ -396,7 +406,9 @@ fn remove_leftovers(
             continue;
         }
 
-        if was_clean && file != FileId::REPAIRED_SEGMENT && disk.len(file)? == Some(segment_bytes) {
+        let is_complete =
+            was_clean && file != FileId::REPAIRED_SEGMENT && disk.len(file)? == Some(segment_bytes);
+        if is_complete && disk.shared_bytes(file)? == 0 {
             spares.push(*number);
         } else {
             disk.run(DiskOp::Remove(file))?;
@@ -414,6 +426,17 @@ fn remove_leftovers(
         disk.run(DiskOp::Remove(FileId::UNSYNCED_NAMES))?;
     }
     Ok(spares)
+}
+
+fn find_shared(disk: &mut BlockingDisk<'_>, segments: &[u64]) -> Result<BTreeMap<u64, u64>, Error> {
+    let mut shared = BTreeMap::new();
+    for &number in segments {
+        let bytes = disk.shared_bytes(FileId::Segment(number))?;
+        if bytes > 0 {
+            shared.insert(number, bytes);
+        }
+    }
+    Ok(shared)
 }
 
 fn log_saved_range(saved: &Option<SavedRange>, verdict: &Verdict) {

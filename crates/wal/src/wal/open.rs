@@ -3,6 +3,7 @@
 //! The clean-close mark is removed durably before anything is written. The first segment of an
 //! existing log has a durable head, which identifies the log.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
@@ -156,6 +157,7 @@ fn create_log(disk: &mut dyn Disk, options: &WalOptions) -> Result<RecoveredLog,
         durable_floor: end,
         segments: vec![0],
         spares: Vec::new(),
+        shared: BTreeMap::new(),
         index,
         torn_tail: None,
         truncated: None,

@@ -55,17 +55,33 @@ fn run_alone(command: &mut Command) -> std::io::Result<Output> {
     command.output()
 }
 
-/// A file system in memory with a limited size.
+/// Runs a command that must succeed, and returns its output.
+pub(crate) fn succeed(command: &mut Command) -> String {
+    let output = run_alone(command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// A file system with a limited size.
 pub(crate) struct Mount(TempDir);
 
 impl Mount {
-    /// Mounts the file system, which needs root.
+    /// Mounts a file system in memory, which needs root.
     pub(crate) fn of_kib(kib: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={kib}k");
         let args = ["-t", "tmpfs", "-o", &size, "tmpfs"];
-        let output = run_alone(Command::new("mount").args(args).arg(dir.path())).unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        succeed(Command::new("mount").args(args).arg(dir.path()));
+        Self(dir)
+    }
+
+    /// Mounts an image of 320 MiB, the least that XFS accepts, after formatting it with this command.
+    pub(crate) fn of_image(mkfs: &[&str]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let image = dir.path().join("image");
+        std::fs::File::create(&image).unwrap().set_len(320 << 20).unwrap();
+        succeed(Command::new(mkfs[0]).args(&mkfs[1..]).arg(&image));
+        succeed(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(dir.path()));
         Self(dir)
     }
 
@@ -76,9 +92,7 @@ impl Mount {
     /// Changes mount options, such as the size or whether it is read-only.
     pub(crate) fn remount(&self, options: &str) {
         let options = format!("remount,{options}");
-        let output = run_alone(Command::new("mount").args(["-o", &options]).arg(self.path()));
-        let output = output.unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        succeed(Command::new("mount").args(["-o", &options]).arg(self.path()));
     }
 }
 

@@ -38,6 +38,10 @@ impl Disk for InlineDisk {
         self.disk.wait_for_orphaned_writes(file)
     }
 
+    fn shared_bytes(&mut self, file: FileId) -> Result<u64, DiskError> {
+        self.disk.shared_bytes(file)
+    }
+
     fn reap(&mut self, _: Option<Duration>, done: &mut Vec<(OpId, Result<DiskOutput, DiskError>)>) {
         done.append(&mut self.done);
     }

@@ -3,8 +3,8 @@
 //! It implements the guarantees of [`super::Disk`] with `pwritev2` and `RWF_DSYNC`, `fdatasync`,
 //! and `fsync` of directories. On file systems without `RWF_DSYNC`, a write is followed by
 //! `fdatasync`. Short writes continue where they stopped, interrupted calls are repeated, and a
-//! write of zero bytes is an error. New files have mode 0600, new directories 0700. Symbolic links
-//! are not followed.
+//! write of zero bytes is an error. New files have mode 0600 and no copy-on-write, and new
+//! directories mode 0700. Symbolic links are not followed.
 //!
 //! The hook of [`PlainDisk::set_on_done`] runs on the worker that completed an operation. The same
 //! worker performs the first operation that the hook submits, so a chain of operations needs no
@@ -192,6 +192,10 @@ impl Disk for PlainDisk {
 
     fn wait_for_orphaned_writes(&mut self, file: FileId) -> Result<(), DiskError> {
         self.owner.pool.files().wait_for_orphaned_writes(file)
+    }
+
+    fn shared_bytes(&mut self, file: FileId) -> Result<u64, DiskError> {
+        self.owner.pool.files().shared_bytes(file)
     }
 
     fn reap(

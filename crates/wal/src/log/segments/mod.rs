@@ -3,7 +3,7 @@
 //! Guarantees:
 //! - A segment is written only after its file is complete and its name is durable.
 //! - A recycled file is reused before a new one is created. It is written only after the removal of
-//!   its old name is durable.
+//!   its old name is durable. A file that shared its space when the log was opened is not reused.
 //! - Segments are recycled from the first one on, each durably before the next, so a power cut
 //!   leaves no gap, except within a batch.
 //! - A full disk shows here, never in the middle of a record, and is retried. Any other error
@@ -23,9 +23,10 @@ mod preallocate;
 #[cfg(test)]
 mod tests;
 mod turnover;
+mod unshare;
 mod unwritten;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ use crate::lsn::{LogId, Lsn, Micros};
 use change::{Change, SegmentOp};
 use preallocate::{Preallocation, PreallocationProgress};
 use turnover::Turnover;
+use unshare::Unsharing;
 use unwritten::Unwritten;
 
 /// Delay before the next attempt after the disk was full.
@@ -53,6 +55,9 @@ pub(crate) struct Segments {
     may_batch: bool,
     turnover: Turnover,
     unwritten: Unwritten,
+    unsharing: Unsharing,
+    /// Segments whose files must not be reused, because overwriting them takes space.
+    shared: BTreeSet<u64>,
     ready: BTreeSet<u64>,
     /// Recycled segments whose files were not reused or deleted yet.
     retired: BTreeSet<u64>,
@@ -95,6 +100,8 @@ impl Segments {
             may_batch: !options.standalone,
             turnover: Turnover::default(),
             unwritten: Unwritten::default(),
+            unsharing: Unsharing::default(),
+            shared: BTreeSet::new(),
             ready: ready.into_iter().collect(),
             retired: BTreeSet::new(),
             spares,
@@ -110,6 +117,13 @@ impl Segments {
         }
     }
 
+    /// Notes the segments that share their space, in a log that ends at `end`.
+    pub(crate) fn with_shared(mut self, shared: &BTreeMap<u64, u64>, end: Lsn) -> Self {
+        self.unsharing = Unsharing::new(shared, self.segment_bytes, end);
+        self.shared = shared.keys().copied().collect();
+        self
+    }
+
     pub(crate) fn check_invariants(&self) {
         if let (Some(retired), Some(first)) = (self.retired.last(), self.ready.first()) {
             assert!(retired < first, "segment {retired} is recycled, but {first} is still in use");
@@ -122,7 +136,7 @@ impl Segments {
     }
 
     pub(crate) fn is_ready(&self, segment: u64) -> bool {
-        self.ready.contains(&segment)
+        self.ready.contains(&segment) && !self.unsharing.delays(segment)
     }
 
     /// Returns the number of complete files that are ready, after the segment that holds `end`.
@@ -151,10 +165,16 @@ impl Segments {
             _ => None,
         };
         let last_batch = self.batch().and(self.turnover.fast_until());
-        [self.retry_change_at, self.retry_preallocation_at, paced, last_batch]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.retry_change_at,
+            self.retry_preallocation_at,
+            paced,
+            last_batch,
+            self.unsharing.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The log retries twice per second, and one warning is enough.
@@ -169,12 +189,16 @@ impl Segments {
     }
 
     pub(crate) const fn fault(&self) -> Option<&DiskError> {
-        self.fault.as_ref()
+        match self.unsharing.fault() {
+            Some(fault) => Some(fault),
+            None => self.fault.as_ref(),
+        }
     }
 
     /// Returns whether no operation is in flight and no change is half done.
     pub(crate) fn is_idle(&self) -> bool {
-        self.change.is_none() && !self.preallocation.as_ref().is_some_and(Preallocation::is_busy)
+        let is_preallocating = self.preallocation.as_ref().is_some_and(Preallocation::is_busy);
+        self.change.is_none() && !is_preallocating && !self.unsharing.is_busy()
     }
 
     /// Continues everything that is due. `first` is the segment of the next write, and `end` is the
@@ -193,6 +217,7 @@ impl Segments {
         self.needed = Some(first..=last.saturating_add(1));
         self.turnover.observe(now, last);
 
+        self.unsharing.advance(now, &mut next_op, out);
         self.start_change(&mut next_op, out);
         self.continue_preallocation(now, end, next_op, out);
     }
@@ -207,6 +232,9 @@ impl Segments {
         mut next_op: impl FnMut() -> OpId,
         out: &mut Vec<(OpId, DiskOp)>,
     ) -> Option<Result<(), DiskError>> {
+        if self.unsharing.reap(op) {
+            return Some(self.unsharing.complete(now, result));
+        }
         if self.preallocation.as_ref().is_some_and(|file| file.awaits(op)) {
             return Some(self.complete_preallocation(now, result));
         }
@@ -231,7 +259,9 @@ impl Segments {
     pub(crate) fn abandon(&mut self, op: OpId) -> bool {
         let is_of_change = self.change.as_mut().is_some_and(|change| change.reap(op));
         self.change.take_if(|change| change.is_idle());
-        is_of_change || self.preallocation.take_if(|file| file.awaits(op)).is_some()
+        is_of_change
+            || self.unsharing.reap(op)
+            || self.preallocation.take_if(|file| file.awaits(op)).is_some()
     }
 
     /// Recycles the segments below `first`: their files are reused for later segments, or deleted.
@@ -347,7 +377,7 @@ impl Segments {
         let retired: Vec<u64> = self.retired.iter().copied().take(limit).collect();
 
         for (files, segment) in (self.spares.len()..).zip(retired) {
-            segment_ops.push(if files < wanted_files {
+            segment_ops.push(if files < wanted_files && !self.shared.contains(&segment) {
                 SegmentOp::Recycle { segment, spare: self.new_spare() }
             } else {
                 SegmentOp::Remove(segment)
@@ -371,6 +401,7 @@ impl Segments {
                     self.add_spare(spare);
                 }
                 SegmentOp::Remove(segment) => {
+                    self.shared.remove(&segment);
                     self.retired.remove(&segment);
                 }
                 SegmentOp::Discard(spare) => {
@@ -397,8 +428,10 @@ impl Segments {
             return;
         }
 
+        // A new segment must not take the room that the existing ones need.
+        let may_begin = self.unsharing.is_finished() || self.lacks_reserve();
         let segment = self.segment_to_create();
-        if self.preallocation.is_none() && segment.is_some() {
+        if self.preallocation.is_none() && segment.is_some() && may_begin {
             self.preallocation =
                 Some(Preallocation::new(self.new_spare(), self.segment_bytes, end));
         }

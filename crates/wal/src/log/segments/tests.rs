@@ -104,6 +104,40 @@ fn broken() -> DiskError {
 }
 
 #[test]
+fn shared_space_is_overwritten_before_it_takes_blocks_and_waits_for_room() {
+    let end = SIZE + MIB;
+    let shared = BTreeMap::from([(0, SIZE), (1, 3 * MIB - 100)]);
+    let mut harness = Harness::new(0..2, 2);
+    harness.segments = harness.segments.with_shared(&shared, Lsn(end));
+
+    // The zeros start at the end of the log, and no new file takes their room.
+    harness.prepare(end);
+    let file = FileId::Segment(1);
+    assert!(matches!(harness.pending_ops[..], [(_, DiskOp::Zero { at: MIB, len: MIB, .. })]));
+    harness.complete(Err(full()));
+    harness.settle(end);
+    assert_eq!(harness.segments.fault(), Some(&full()));
+    assert!(!harness.segments.is_ready(1));
+
+    // A shared file is deleted, because it would bring its shared space along.
+    harness.completed_ops.clear();
+    harness.retire_below(1);
+    harness.settle(end);
+    assert_eq!(
+        harness.completed_ops,
+        [format!("remove {}", FileId::Segment(0)), "sync directory".to_owned()]
+    );
+
+    harness.completed_ops.clear();
+    harness.now = harness.segments.deadline().expect("the zeros are retried");
+    harness.settle(end);
+    let expected = [format!("zero {file}"), format!("zero {file}"), format!("sync {file}")];
+    assert_eq!(harness.completed_ops[..3], expected);
+    assert!(harness.segments.is_ready(1));
+    assert_eq!(harness.segments.fault(), None);
+}
+
+#[test]
 fn retired_file_is_reused_only_after_its_renames_are_durable() {
     let mut harness = Harness::new(0..4, 2);
     harness.retire_below(1);

@@ -1,5 +1,6 @@
 //! The Linux platform: direct I/O, `RWF_DSYNC`, io_uring, futexes and huge pages.
 
+mod file_system;
 mod huge_pages;
 mod uring;
 
@@ -14,7 +15,7 @@ use bytes::BytesMut;
 use memmap2::Mmap;
 use rustix::fs::{
     Advice, AtFlags, CWD, FallocateFlags, OFlags, StatxAttributes, StatxFlags, fadvise, fallocate,
-    fstatfs, statx,
+    statx,
 };
 use rustix::io::{Errno, ReadWriteFlags, pwritev, pwritev2};
 use rustix::thread::futex;
@@ -22,9 +23,6 @@ use rustix::thread::futex;
 use super::{Platform, WriteQueue};
 use crate::lsn::PAGE_BYTES;
 
-/// Magic numbers of the file systems whose direct reads are known to reach the device: XFS and ext4
-/// (also ext2 and ext3, whose code it shares).
-const KNOWN_MAGICS: [u64; 2] = [0xEF53, 0x5846_5342];
 /// Major number of loop devices: there is another page cache below them.
 const LOOP_MAJOR: u32 = 7;
 
@@ -70,8 +68,7 @@ impl Platform for Linux {
             return unknown("the kernel does not report direct I/O support for this file");
         }
 
-        let magic = u64::try_from(fstatfs(file)?.f_type).unwrap_or_default();
-        if !KNOWN_MAGICS.contains(&magic) {
+        if !file_system::is_ext4_or_xfs(file) {
             return unknown("the behaviour of direct reads on this file system is unknown");
         }
         if stat.stx_dev_major == LOOP_MAJOR {
@@ -99,6 +96,18 @@ impl Platform for Linux {
 
     fn allocate(&self, file: &File, at: u64, len: u64) -> Result<(), Errno> {
         fallocate(file, FallocateFlags::empty(), at, len)
+    }
+
+    fn disable_copy_on_write(&self, file: &File) {
+        file_system::disable_copy_on_write(file);
+    }
+
+    fn shared_bytes(&self, file: &File, len: u64) -> Result<u64, Errno> {
+        file_system::shared_bytes(file, len)
+    }
+
+    fn has_fast_commit(&self, file: &File) -> Option<bool> {
+        file_system::has_fast_commit(file)
     }
 
     fn use_huge_pages(&self, buffer: &mut BytesMut) {

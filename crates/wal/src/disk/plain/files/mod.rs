@@ -71,6 +71,7 @@ pub(in crate::disk::plain) struct Files {
     open: Mutex<Handles>,
     method: WriteMethod,
     aligned_buffers: AlignedBuffers,
+    has_fast_commit: AtomicBool,
 }
 
 impl Files {
@@ -95,6 +96,7 @@ impl Files {
             open: Mutex::default(),
             method: options.method,
             aligned_buffers: AlignedBuffers::default(),
+            has_fast_commit: AtomicBool::new(false),
         })
     }
 
@@ -118,7 +120,12 @@ impl Files {
             DiskOp::Allocate { file, at, len } => {
                 self.with_file(*file, "allocate", |handle| {
                     handle.unsynced.store(true, Ordering::Relaxed);
-                    allocate(self.direct_for_zeros(*file, handle, *at, *len)?, *at, *len)
+                    let file = self.direct_for_zeros(*file, handle, *at, *len)?;
+                    if self.must_write_zeros(file) {
+                        zero(file, *at, *len)
+                    } else {
+                        allocate(file, *at, *len)
+                    }
                 })?;
             }
             DiskOp::Sync(file) => self.with_file(*file, "sync", |handle| {
@@ -147,9 +154,26 @@ impl Files {
         Ok(DiskOutput::Done)
     }
 
+    pub(super) fn shared_bytes(&self, file: FileId) -> Result<u64, DiskError> {
+        self.with_file(file, "inspection", |handle| {
+            let len = handle.file.metadata()?.len();
+            // File systems that cannot list their extents, such as tmpfs, refuse the call.
+            Ok(platform().shared_bytes(&handle.file, len).unwrap_or(0))
+        })
+    }
+
     #[cfg(test)]
     pub(super) fn open_count(&self) -> usize {
         self.open.lock().count()
+    }
+
+    /// On ext4 with `fast_commit`, power cuts have lost synced writes to space that was only
+    /// allocated. The feature may show only after some syncs, so only a yes is remembered.
+    fn must_write_zeros(&self, file: &File) -> bool {
+        if platform().has_fast_commit(file) == Some(true) {
+            self.has_fast_commit.store(true, Ordering::Relaxed);
+        }
+        self.has_fast_commit.load(Ordering::Relaxed)
     }
 
     /// Returns the path of a directory; `None` if the disk was opened without the instance's
@@ -259,6 +283,7 @@ impl Files {
             .custom_flags(no_follow())
             .open(&path)
             .map_err(|error| DiskError::of_open(&path, "create", &error))?;
+        platform().disable_copy_on_write(&opened);
         self.open.lock().insert(file, opened);
         Ok(())
     }
