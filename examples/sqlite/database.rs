@@ -147,7 +147,7 @@ impl Database {
             }
             // Emptying the WAL file makes room. If that fails, queries can still run.
             Wal::Primary(writer) if !writer.has_room() => match self.flush(&mut state) {
-                Ok(_) | Err(StoreError::DiskFull { .. }) => {}
+                Ok(_) | Err(StoreError::DiskFull { .. } | StoreError::TryAgain { .. }) => {}
                 Err(error) => return Err(error.into()),
             },
             Wal::Primary(_) => {}

@@ -13,7 +13,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_wal::disk::read_key;
+use outrigger_wal::disk::{Shortage, read_key};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;
@@ -68,7 +68,10 @@ impl Keys {
         let invalid = |cause: &dyn std::fmt::Display| {
             ArchiveError::Config(format!("the key file {}: {cause}", file.display()))
         };
-        let text = read_key(file).map_err(|cause| invalid(&cause))?;
+        let text = read_key(file).map_err(|cause| match Shortage::of(&cause) {
+            Some(_) => ArchiveError::file(file)(cause),
+            None => invalid(&cause),
+        })?;
         Self::parse(&String::from_utf8_lossy(&text))
             .ok_or_else(|| invalid(&"each line needs 64 digits, as from `openssl rand -hex 32`"))
     }

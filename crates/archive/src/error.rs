@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use outrigger_replica::StoreError;
+use outrigger_replica::{ReplicaError, StoreError, VolumeError};
+use outrigger_wal::disk::{DiskError, LockError};
 
 pub(crate) type Result<T> = std::result::Result<T, ArchiveError>;
 
@@ -63,6 +64,9 @@ pub enum ArchiveError {
     /// The local log or local files cannot be used.
     #[error("{0}")]
     Local(String),
+    /// The operating system lacked the descriptors, the memory or a thread for local work.
+    #[error(transparent)]
+    Refused(DiskError),
     /// The local store has failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -83,8 +87,40 @@ impl ArchiveError {
     }
 
     pub(crate) fn file(path: &Path) -> impl Fn(std::io::Error) -> Self {
-        move |cause| {
-            Self::Local(format!("{}: {cause}; check the path and the disk", path.display()))
+        move |cause| match DiskError::of_open(path, "using it", &cause) {
+            refused @ DiskError::Refused { .. } => Self::Refused(refused),
+            _ => Self::Local(format!("{}: {cause}; check the path and the disk", path.display())),
+        }
+    }
+
+    pub(crate) fn disk(fault: DiskError) -> Self {
+        match fault {
+            DiskError::Refused { .. } => Self::Refused(fault),
+            _ => Self::local(fault),
+        }
+    }
+
+    pub(crate) fn lock(error: LockError) -> Self {
+        match error {
+            LockError::Failed { dir, cause } => Self::file(Path::new(&dir))(cause),
+            error => Self::local(error),
+        }
+    }
+
+    pub(crate) fn volume(error: VolumeError) -> Self {
+        match error {
+            VolumeError::Disk(fault) => Self::disk(fault),
+            error => Self::local(error),
+        }
+    }
+
+    pub(crate) fn replica(error: ReplicaError) -> Self {
+        match error {
+            ReplicaError::Disk(fault)
+            | ReplicaError::Control { cause: outrigger_replica::ControlError::Io(fault), .. } => {
+                Self::disk(fault)
+            }
+            error => Self::local(error),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::thread::JoinHandle;
 
+use outrigger_wal::disk::DiskError;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
@@ -58,11 +59,10 @@ impl Failure {
 }
 
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|cause| {
-        ArchiveError::Local(format!(
-            "a thread cannot be started: {cause}; check the process limit (ulimit -u)"
-        ))
-    })
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(work)
+        .map_err(|_| ArchiveError::Refused(DiskError::no_thread(name)))
 }
 
 /// Waits for a future of a replica, which brings its own timers.

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use outrigger_wal::Micros;
-use outrigger_wal::disk::Probe;
+use outrigger_wal::disk::{Probe, Shortage};
 
 use crate::error::Error;
 
@@ -118,9 +118,17 @@ impl DirectoryProber {
 
     fn write(&mut self) -> Result<(), (PathBuf, std::io::Error)> {
         for (index, dir) in self.dirs.iter().enumerate() {
-            match self.probes.get_mut(index) {
-                Some(probe) => probe.write().map_err(|cause| (dir.clone(), cause))?,
-                None => self.probes.push(open(dir).map_err(|cause| (dir.clone(), cause))?),
+            let written = match self.probes.get_mut(index) {
+                Some(probe) => probe.write(),
+                None => open(dir).map(|probe| self.probes.push(probe)),
+            };
+
+            if let Err(cause) = written {
+                return match Shortage::of(&cause) {
+                    // The process lacks descriptors or memory, which says nothing about the disk.
+                    Some(shortage) if shortage != Shortage::DiskSpace => Ok(()),
+                    _ => Err((dir.clone(), cause)),
+                };
             }
         }
         Ok(())

@@ -9,7 +9,9 @@ use outrigger_net::CodecError;
 use outrigger_replica::generation::LogFilesError;
 use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError, VolumeError};
 use outrigger_wal::Error as LogError;
-use outrigger_wal::disk::{DiskError, LockError};
+use outrigger_wal::disk::{DiskError, LockError, Shortage};
+
+use crate::shortage::shortage_of;
 
 /// Why an operation failed.
 ///
@@ -62,7 +64,8 @@ pub enum ErrorKind {
     Config,
     /// Another process has the directory or the port.
     InUse,
-    /// The operating system has refused something, as when a disk is full.
+    /// The operating system has refused something, as when a disk is full. If it lacked a resource,
+    /// [`Error::shortage`] says which.
     System,
     /// A newer release has written the files.
     NewerFormat,
@@ -113,6 +116,19 @@ impl Error {
         self.inner.as_deref()?.downcast_ref()
     }
 
+    /// Returns what the operating system lacked, if that was the cause. The same call may succeed
+    /// later.
+    #[must_use]
+    pub fn shortage(&self) -> Option<Shortage> {
+        shortage_of(self.inner.as_deref()?)
+    }
+
+    /// Returns whether work on files was refused, and can simply be repeated. After a full disk,
+    /// a write may have failed halfway.
+    pub(crate) fn is_refusal(&self) -> bool {
+        self.shortage().is_some_and(|shortage| shortage != Shortage::DiskSpace)
+    }
+
     /// Returns whether the files of a replica have lost data, so that only another one can help.
     pub(crate) const fn is_corruption(&self) -> bool {
         matches!(self.kind, ErrorKind::CorruptState | ErrorKind::CorruptLog)
@@ -153,7 +169,13 @@ impl Error {
     /// Keeps an error for [`Self::downcast_ref`]. The message must describe it already.
     #[must_use]
     pub fn with_inner(self, inner: impl Into<BoxError>) -> Self {
-        Self { inner: Some(Arc::from(inner.into())), ..self }
+        let error = Self { inner: Some(Arc::from(inner.into())), ..self };
+
+        // A refusal says nothing about the files, so nobody may be advised to replace them.
+        if error.is_refusal() {
+            return Self { kind: ErrorKind::System, advice: String::new(), ..error };
+        }
+        error
     }
 
     #[must_use]

@@ -17,7 +17,7 @@ use outrigger_replica::{
     Role, StateStore, Status, StoreFault,
 };
 use outrigger_wal::Micros;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::disk::{DirLock, DiskError};
 use parking_lot::Mutex;
 
 use crate::backup_service::{BackupThread, RequestDispatcher};
@@ -250,6 +250,9 @@ pub enum Unhealthy {
     /// Its disk is full, fails or hangs.
     #[error("the disk accepts no writes")]
     DiskUnwritable,
+    /// The operating system lacks the descriptors or the memory to open its files.
+    #[error(transparent)]
+    Paused(DiskError),
     /// It waits for a configuration, is being promoted, or has failed.
     #[error("the replica is neither a mirror nor a serving primary")]
     NotServing,
@@ -298,7 +301,10 @@ impl ReplicaHost {
 
     /// Checks that the replica does its work.
     pub fn health(&self, status: &Status) -> Result<(), Unhealthy> {
-        if status.disk_full.is_some() || self.disk_wait(status) > HANG_LIMIT {
+        if let Some(refusal @ DiskError::Refused { .. }) = &status.paused {
+            return Err(Unhealthy::Paused(refusal.clone()));
+        }
+        if status.paused.is_some() || self.disk_wait(status) > HANG_LIMIT {
             return Err(Unhealthy::DiskUnwritable);
         }
         if let Some(fault) = &status.store_fault {

@@ -44,6 +44,7 @@ mod repair_worker;
 mod sessions;
 mod set_aside;
 pub mod settings;
+mod shortage;
 mod state_machine;
 mod store_check;
 mod suspended_rebuild;

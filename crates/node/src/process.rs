@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use outrigger_replica::ReplicaError;
+use outrigger_wal::disk::DiskError;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinError;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 
 /// Turns a replica's error into a command's, with advice where there is any.
 pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
@@ -58,8 +59,10 @@ pub fn spawn_thread(
     work: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>, Error> {
     std::thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|cause| {
-        let what = format!("the thread `{name}` cannot be started");
-        Error::system(&what, cause, "check the process limit (ulimit -u)")
+        let message = format!("the thread `{name}` cannot be started: {cause}");
+        Error::new(ErrorKind::System, message)
+            .with_inner(DiskError::no_thread(name))
+            .with_advice("check the process limit (ulimit -u)")
     })
 }
 

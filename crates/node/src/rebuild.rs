@@ -524,6 +524,7 @@ fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
         error,
         "the old data is in place or in set-aside/; run the same command again to resume",
     )
+    .with_inner(error.clone())
 }
 
 /// Opens only the store in a directory.

@@ -170,8 +170,11 @@ impl RepairLoop {
         let due = match self.scrub.next_step(now, &sealed) {
             ScrubStep::Wait { until } => until.since(now),
             ScrubStep::Read { file, at, len } => {
-                let device = self.disk.blocking().read_device(file, at, len);
-                let read = device.or_else(|_| self.disk.blocking().read(file, at, len));
+                let read = match self.disk.blocking().read_device(file, at, len) {
+                    // The page cache stands in for the device, but not because of a shortage.
+                    read @ (Ok(_) | Err(DiskError::Refused { .. })) => read,
+                    Err(_) => self.disk.blocking().read(file, at, len),
+                };
 
                 // ORDER: read after the disk, so that a segment that was recycled meanwhile is
                 // recognized.

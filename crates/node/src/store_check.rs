@@ -146,7 +146,7 @@ impl Checker {
         loop {
             if self.bytes_per_second > 0 && next_pass <= Instant::now() {
                 let result = self.verify();
-                if result != Err(StoreError::Reopening) {
+                if !matches!(result, Err(StoreError::Reopening | StoreError::TryAgain { .. })) {
                     next_pass = Instant::now() + PASS_INTERVAL;
                     if let Err(StoreError::Corrupt { .. }) = result {
                         tracing::error!("the store is corrupt, so this replica needs a rebuild");
@@ -165,7 +165,13 @@ impl Checker {
             let lacks_space = too_little_bytes
                 .is_some_and(|bytes| status.store_free_bytes <= Some(bytes + bytes / 4));
 
+            // A refused call has cost little, and its cause is usually brief.
             let now = Instant::now();
+            if fault.as_ref().is_some_and(|it| matches!(it.error, StoreError::TryAgain { .. })) {
+                retry_at = Some(now);
+                retry_pause = FIRST_RETRY_PAUSE;
+            }
+
             match fault.map(|fault| fault.call) {
                 Some(call @ (StoreCall::Verify | StoreCall::Snapshot)) => {
                     if *retry_at.get_or_insert(now + retry_pause) <= now && !lacks_space {

@@ -57,7 +57,9 @@ impl VoterHost {
         // Requests keep coming many times a second, and all of them get the same error.
         let had_failed = self.has_failed();
         let saved = change(&mut self.voter);
-        if !had_failed && let Err(error) = &saved {
+        if let Err(ConfigError::Refused(fault)) = &saved {
+            outrigger_net::limited!(tracing::warn!(%fault, "cannot save the vote for the moment"));
+        } else if !had_failed && let Err(error) = &saved {
             tracing::error!(
                 %error,
                 "cannot save the vote, so this process no longer votes; restart it"

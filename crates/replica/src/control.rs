@@ -369,7 +369,10 @@ impl ControlFile {
                     *present = false;
                     ControlError::Missing
                 }
-                Err(fault @ DiskError::Closed) => return Err(fault.into()),
+                // The slot may be intact, and newer than the other one.
+                Err(fault @ (DiskError::Closed | DiskError::Refused { .. })) => {
+                    return Err(fault.into());
+                }
                 // A slot that the device cannot read is as bad as a corrupt one.
                 Err(fault) => fault.into(),
             };

@@ -1,12 +1,33 @@
-//! A process without free file descriptors. The limit applies to all threads, so this test has an
-//! executable of its own.
+//! A process without free file descriptors. The limit applies to all threads, so these tests have an
+//! executable of their own, and take turns.
+#![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
+use outrigger_replica::{ConfigError, DualSlotFile, FileKind, FileSlots};
+use outrigger_testkit::eventually;
+use outrigger_wal::disk::{DiskError, Shortage, move_to, remove_all};
+use outrigger_wal::{Lsn, Wal, WalOptions};
+use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+static TURN: Mutex<()> = Mutex::new(());
+
+fn without_descriptors<T>(work: impl FnOnce() -> T) -> T {
+    struct Restore(Rlimit);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            setrlimit(Resource::Nofile, self.0).unwrap();
+        }
+    }
+
+    let restore = Restore(getrlimit(Resource::Nofile));
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..restore.0 }).unwrap();
+    work()
+}
 
 #[test]
 fn a_vote_is_saved_while_the_process_has_no_free_descriptor() {
+    let _turn = TURN.lock();
     let dir = tempfile::tempdir().unwrap();
     let open = |stem| {
         DualSlotFile::open(Box::new(FileSlots::new(dir.path(), stem)), FileKind::Voter).unwrap()
@@ -21,17 +42,83 @@ fn a_vote_is_saved_while_the_process_has_no_free_descriptor() {
     drop(create("reopened"));
     let (reopened, _) = open("reopened");
 
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
-    for mut file in [created, reopened] {
-        for value in ["second", "third", "last"] {
-            file.save(&Bytes::from(value)).unwrap();
+    without_descriptors(|| {
+        for mut file in [created, reopened] {
+            for value in ["second", "third", "last"] {
+                file.save(&Bytes::from(value)).unwrap();
+            }
         }
-    }
-    setrlimit(Resource::Nofile, limit).unwrap();
+    });
 
     for stem in ["created", "reopened"] {
         let (_, value) = open(stem);
         assert_eq!(value.unwrap(), "last");
     }
+}
+
+#[test]
+fn a_vote_that_needs_a_new_file_is_saved_once_there_is_a_descriptor() {
+    let _turn = TURN.lock();
+    let dir = tempfile::tempdir().unwrap();
+    let open = || DualSlotFile::open(Box::new(FileSlots::new(dir.path(), "a")), FileKind::Voter);
+    let (mut file, _) = open().unwrap();
+
+    let refused = without_descriptors(|| file.save(&Bytes::from("first")));
+    assert!(matches!(refused, Err(ConfigError::Refused(_))), "{refused:?}");
+
+    file.save(&Bytes::from("second")).unwrap();
+    assert_eq!(open().unwrap().1.unwrap(), "second");
+}
+
+#[test]
+fn no_name_changes_unless_its_directory_can_be_synced() {
+    let _turn = TURN.lock();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("file");
+    std::fs::write(&file, "").unwrap();
+
+    let results =
+        without_descriptors(|| [move_to(&file, &dir.path().join("moved")), remove_all(&file)]);
+    for result in results {
+        assert!(matches!(result, Err(DiskError::Refused { .. })), "{result:?}");
+    }
+    assert!(file.exists());
+}
+
+#[test]
+fn a_log_and_its_reader_continue_once_there_are_descriptors() {
+    let _turn = TURN.lock();
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = WalOptions::default().with_create(true).with_segment_bytes(1 << 20);
+    options.log.tail_bytes = 0;
+    let wal = Wal::open(dir.path(), &options).unwrap();
+    let record = [7; 100_000];
+    for _ in 0..15 {
+        wal.append_durable(record).unwrap();
+    }
+    let mut reader = wal.reader(Lsn::ZERO).unwrap();
+
+    let mut records = 0;
+    without_descriptors(|| {
+        for _ in 0..45 {
+            assert!(wal.append(record).is_ok());
+        }
+        let cause = eventually("the log pauses", || wal.paused().unwrap());
+        assert_eq!(cause.shortage(), Some(Shortage::Descriptors));
+
+        let refused = loop {
+            match reader.next() {
+                Ok(found) => records += usize::from(found.unwrap().body == record[..]),
+                Err(error) => break error,
+            }
+        };
+        assert!(refused.is_retryable(), "{refused}");
+
+        // Nobody can find out whether another reader has the segment mapped.
+        assert_eq!(wal.recycle_below(wal.durable()), Ok(Lsn::ZERO));
+    });
+
+    wal.append_durable(record).unwrap();
+    assert_eq!(records + reader.durable().map(Result::unwrap).count(), 61);
+    wal.close().unwrap();
 }

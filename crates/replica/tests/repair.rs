@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    RepairError, RepairJob, TransferResponse, find_corrupt_ranges, read_blocks,
+    BlockRange, LogSource, RepairError, RepairJob, ReplicaSummary, TransferResponse,
+    find_corrupt_ranges, read_blocks,
 };
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{
-    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId,
+    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, Shortage,
 };
 use outrigger_wal::format::{Block, CleanMark};
 
@@ -214,4 +215,26 @@ fn the_last_block_is_repaired_only_after_a_clean_close() {
 
     assert!(repair_all(&mut corrupt, &mut primary).unwrap() > 0);
     assert!(logs_equal(&mut corrupt, &mut primary.disk));
+}
+
+/// Otherwise the range would count as lost on every replica, and the shard would refuse writes.
+#[test]
+fn a_source_without_descriptors_does_not_report_its_blocks_as_corrupt() {
+    struct Refusing(Primary);
+
+    impl LogSource for Refusing {
+        fn summary(&self) -> ReplicaSummary {
+            self.0.summary()
+        }
+
+        fn read_segment(&mut self, file: FileId, _: u64, _: u32) -> Result<Bytes, DiskError> {
+            let shortage = Shortage::Descriptors;
+            Err(DiskError::Refused { file: file.name(), operation: "read", shortage })
+        }
+    }
+
+    let mut source = Refusing(filled());
+    let range = BlockRange { from: Lsn::ZERO, skip: 0, to: source.summary().durable };
+    let response = read_blocks(&mut source, range);
+    assert!(matches!(response, TransferResponse::Refused { retryable: true, .. }), "{response:?}");
 }

@@ -130,7 +130,9 @@ impl Backend {
             directory,
             timeout,
             pace: Mutex::new(MIN_PACE),
-            runtime: Some(runtime.map_err(ArchiveError::local)?),
+            runtime: Some(
+                runtime.map_err(ArchiveError::file("the runtime of the archive".as_ref()))?,
+            ),
             is_interrupted: watch::Sender::new(false),
         })
     }

@@ -29,7 +29,7 @@ pub(super) fn download(
     dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
-    make_dir(dir).map_err(ArchiveError::local)?;
+    make_dir(dir).map_err(ArchiveError::disk)?;
 
     let mut missing = Vec::new();
     let mut paths = BTreeSet::new();
@@ -38,7 +38,7 @@ pub(super) fn download(
         let path = dir.join(file);
         let directory = path.parent().unwrap_or(dir);
         if paths.insert(directory.to_owned()) {
-            make_dir(directory).map_err(ArchiveError::local)?;
+            make_dir(directory).map_err(ArchiveError::disk)?;
         }
 
         paths.insert(path.clone());

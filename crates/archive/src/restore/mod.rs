@@ -59,7 +59,7 @@ pub fn into_directory<S: StateStore + ?Sized>(
         files::download(archive, &chunks, &download, progress)?;
 
         // ORDER: the snapshot is complete and durable before it has the store's name.
-        move_to(&download, &directory).map_err(ArchiveError::local)?;
+        move_to(&download, &directory).map_err(ArchiveError::disk)?;
     }
 
     let store = open(&directory)?;
@@ -101,7 +101,7 @@ fn claim(dir: &Path) -> Result<()> {
         return Ok(());
     }
 
-    make_dir(dir).map_err(ArchiveError::local)?;
+    make_dir(dir).map_err(ArchiveError::disk)?;
     if std::fs::read_dir(dir).map_err(ArchiveError::file(dir))?.next().is_some() {
         return Err(not_empty(dir));
     }
@@ -129,7 +129,7 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
     // ORDER: no plan claims files that are partly removed, or are those of another one.
     write_durably(&path, &[])?;
     for name in [new_replica::COMPLETE, "store", "download"] {
-        remove_all(&dir.join(name)).map_err(ArchiveError::local)?;
+        remove_all(&dir.join(name)).map_err(ArchiveError::disk)?;
     }
     write_durably(&path, plan)
 }
@@ -137,7 +137,7 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
     let new = path.with_extension("new");
     write_private(&new, bytes).map_err(ArchiveError::file(&new))?;
-    replace(&new, path).map_err(ArchiveError::local)
+    replace(&new, path).map_err(ArchiveError::disk)
 }
 
 fn another_program() -> ArchiveError {

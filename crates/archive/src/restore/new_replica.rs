@@ -55,7 +55,7 @@ pub fn stage(
     last_records: &[Bytes],
     progress: &mut dyn FnMut(u64),
 ) -> Result<()> {
-    make_dir(data_dir).map_err(ArchiveError::local)?;
+    make_dir(data_dir).map_err(ArchiveError::disk)?;
     let mut entries = std::fs::read_dir(data_dir).map_err(ArchiveError::file(data_dir))?.flatten();
     let is_allowed =
         |name: &OsStr| name == STAGING_DIR || name == LOCK_NAME || name == "lost+found";
@@ -65,8 +65,8 @@ pub fn stage(
         return Err(not_empty(data_dir));
     }
 
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
-    claim_volumes(data_dir).map_err(ArchiveError::local)?;
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
+    claim_volumes(data_dir).map_err(ArchiveError::volume)?;
     let dir = staging_dir(data_dir);
     claim(&dir)?;
 
@@ -121,11 +121,11 @@ pub fn unstage(data_dir: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
 
     // ORDER: the store goes before the marker.
     prepare(&dir, b"no plan")?;
-    remove_all(&dir).map_err(ArchiveError::local)
+    remove_all(&dir).map_err(ArchiveError::disk)
 }
 
 /// Reads the end of the restored log, from which the start and the hash of the new log follow.
@@ -152,24 +152,24 @@ pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotErro
 /// # Errors
 /// Nothing is staged, or the disk fails.
 pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::local)?;
-    claim_volumes(data_dir).map_err(ArchiveError::local)?;
+    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
+    claim_volumes(data_dir).map_err(ArchiveError::volume)?;
     let dir = staging_dir(data_dir);
     if !data_dir.join(FileId::Control(0).name()).exists() {
         let end = read_end(&dir.join(COMPLETE))?;
         let store = DataPart::store(data_dir);
         if store.is_vacant() {
-            store.move_in(&dir.join("store")).map_err(ArchiveError::local)?;
+            store.move_in(&dir.join("store")).map_err(ArchiveError::disk)?;
         }
 
         // The hash depends on the restored position, so that logs of different plans differ.
         let hash = RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1);
         create_seeded_log(data_dir, identity, seeded_log_start(Lsn(end.lsn)), hash)
-            .map_err(ArchiveError::local)?;
+            .map_err(ArchiveError::replica)?;
     }
 
     if has_begun(&dir) {
-        remove_all(&dir).map_err(ArchiveError::local)?;
+        remove_all(&dir).map_err(ArchiveError::disk)?;
     }
     Ok(())
 }

@@ -13,9 +13,10 @@ use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::Poll;
-use std::time::Duration;
+use std::task::{Context, Poll};
 
+use outrigger_wal::disk::Shortage;
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -26,9 +27,6 @@ use super::establish::establish_and_run;
 use super::tcp::listen;
 use super::{ConnectionId, OnEvent, TransportConfig};
 use crate::error::Error;
-
-/// Pause after a failed accept (no descriptors or memory): an immediate retry would fail too.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Statistics of a listener since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -60,6 +58,8 @@ struct Counts {
     timed_out: AtomicU64,
     opened: AtomicU64,
     closed: AtomicU64,
+    /// What the last attempt to accept a connection lacked.
+    shortage: Mutex<Option<Shortage>>,
 }
 
 fn count(counter: &AtomicU64) {
@@ -168,6 +168,13 @@ impl Listener {
         self.local
     }
 
+    /// Returns a function that reports why no connection can be accepted at the moment, if the
+    /// operating system lacks something. Peers wait in the backlog meanwhile.
+    pub fn shortage(&self) -> impl Fn() -> Option<Shortage> + Send + Sync + use<> {
+        let counts = Arc::clone(&self.counts);
+        move || *counts.shortage.lock()
+    }
+
     /// Returns the statistics.
     #[must_use]
     pub fn counters(&self) -> TransportCounters {
@@ -211,18 +218,19 @@ impl Drop for Port {
 
 /// Returns the next connection on any of these sockets, and the socket's index. Polls the sockets
 /// in turn, starting at `first`.
-async fn accept_any(sockets: &[Port], first: usize) -> io::Result<(usize, TcpStream, SocketAddr)> {
-    poll_fn(|context| {
-        for step in 0..sockets.len() {
-            let at = first.wrapping_add(step) % sockets.len();
-            let Some(Port(socket)) = sockets.get(at) else { continue };
-            if let Poll::Ready(accepted) = socket.poll_accept(context) {
-                return Poll::Ready(accepted.map(|(stream, remote)| (at, stream, remote)));
-            }
+fn poll_accept_any(
+    sockets: &[Port],
+    first: usize,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<(usize, TcpStream, SocketAddr)>> {
+    for step in 0..sockets.len() {
+        let at = first.wrapping_add(step) % sockets.len();
+        let Some(Port(socket)) = sockets.get(at) else { continue };
+        if let Poll::Ready(accepted) = socket.poll_accept(context) {
+            return Poll::Ready(accepted.map(|(stream, remote)| (at, stream, remote)));
         }
-        Poll::Pending
-    })
-    .await
+    }
+    Poll::Pending
 }
 
 struct AcceptLoop {
@@ -237,8 +245,17 @@ impl AcceptLoop {
         let mut tasks = JoinSet::new();
         let mut first = 0;
         loop {
+            let accept = poll_fn(|context| {
+                let polled = poll_accept_any(&sockets, first, context);
+                *self.counts.shortage.lock() = match &polled {
+                    Poll::Ready(Err(error)) => Shortage::of(error),
+                    _ => None,
+                };
+                polled
+            });
+
             tokio::select! {
-                accepted = accept_any(&sockets, first) => match accepted {
+                accepted = accept => match accepted {
                     Ok((at, stream, remote)) => {
                         // A busy address must not starve the others.
                         first = at.wrapping_add(1);
@@ -249,7 +266,7 @@ impl AcceptLoop {
                             %error,
                             "accepting a connection failed; trying again"
                         ));
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(Shortage::RETRY_DELAY).await;
                     }
                 },
                 Some(_) = tasks.join_next() => {}

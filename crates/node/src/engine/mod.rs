@@ -55,6 +55,8 @@ impl<S: StateStore> Engine<S> {
     /// `lost+found` of a disk of its own. It may also hold the files of a
     /// [snapshot](StateStore::snapshot), or those of [`NodeConfig::import`](crate::NodeConfig::import),
     /// which must open at LSN zero.
+    ///
+    /// A running node calls `open` too, and repeats the call after [`StoreError::TryAgain`].
     pub fn new(open: impl Fn(&Path) -> Result<S, StoreError> + Send + Sync + 'static) -> Self {
         Self { open: Arc::new(open) }
     }
@@ -91,7 +93,7 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
     const HAS_COMMANDS: bool = false;
 
     fn open_store(dir: &Path, engine: &Arc<Self>) -> Result<EngineStore<S>, StoreError> {
-        make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir)?;
         let open = Arc::clone(&engine.open);
         let dir = dir.to_owned();
         EngineStore::open(move || open(&dir))

@@ -205,7 +205,7 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
         let instance = self.instance().ok_or(StoreError::Reopening)?;
         let is_own = instance.ahead_in.get().is_some();
 
-        // The run comes again after a full disk, so the assembly changes only with the store.
+        // The run comes again after a shortage, so the assembly changes only with the store.
         let mut assembly = instance.assembly.lock();
         let mut next_assembly = assembly.clone();
         let mut records = Vec::new();

@@ -60,7 +60,7 @@ impl LocalNode {
         Ok(Self {
             certificates: Certificates::load(config.tls.as_deref(), kind)?,
             write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
-            build: BuildId::new(config.build.as_deref()),
+            build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,
             config,
             instance,

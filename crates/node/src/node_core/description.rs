@@ -223,7 +223,7 @@ impl NodeCore {
     /// Returns whether this node would be a poor successor in a switchover.
     fn is_troubled(&self) -> bool {
         let status = &self.status;
-        if status.stale.is_some() || status.state_mismatch.is_some() || status.disk_full.is_some() {
+        if status.stale.is_some() || status.state_mismatch.is_some() || status.paused.is_some() {
             return true;
         }
 

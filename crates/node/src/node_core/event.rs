@@ -53,6 +53,8 @@ pub enum Input {
     },
     /// What [`FileJob::StandDown`] has found. The end of that job follows.
     LogRead(Result<ReplicaReport, Error>),
+    /// The operating system has refused the current job, which is repeated until it is done.
+    FilesPaused(Error),
     /// The answer to [`Action::Files`].
     FilesDone {
         job: FileJob,
@@ -147,6 +149,21 @@ pub enum FileJob {
     Shut(RequestId),
 }
 
+impl FileJob {
+    /// Returns whether the job is repeated in its place if the operating system refuses it. The
+    /// core has its own pauses for opening and fetching, and the jobs that stop a node must end.
+    pub(crate) const fn waits_out_refusal(&self) -> bool {
+        matches!(
+            self,
+            Self::StageFirstState
+                | Self::CreateVote(_)
+                | Self::StandDown(_)
+                | Self::Admit { .. }
+                | Self::CloseReplica { .. }
+        )
+    }
+}
+
 /// Identifies a request. The caller chooses it, and never uses it twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RequestId(pub u64);
@@ -225,7 +242,7 @@ pub struct ReplicaView {
     /// Whether it has caught up since its primary last connected, if it is a mirror.
     pub has_caught_up: bool,
     pub rebuild_need: Option<RebuildNeed>,
-    pub disk_full: Option<Error>,
+    pub paused: Option<Error>,
     pub store_fault: Option<StoreFault>,
     pub holdup: Option<Holdup>,
     /// For how long the disk probe is overdue.

@@ -148,6 +148,8 @@ pub struct NodeCore {
     /// The pause before the phase asks the other nodes again.
     pause: PollPause,
     waiting: Option<Waiting>,
+    /// Why the current job on the files waits.
+    paused_job: Option<Error>,
     /// No rebuild begins before this time, because the last one has failed in this epoch.
     next_rebuild: Micros,
     /// Why the last fetch has failed, until the node has the state.
@@ -235,6 +237,7 @@ impl NodeCore {
             tasks,
             pause: PollPause::default(),
             waiting: None,
+            paused_job: None,
             next_rebuild: now,
             failed_fetch: None,
             was_outvoted: false,
@@ -345,7 +348,13 @@ impl NodeCore {
                 Ok(()) => self.respond(id, Response::Done),
                 Err(error) => self.respond(id, Response::InDoubt(error.to_string())),
             },
-            Input::FilesDone { job, result } => self.on_files_done(&job, result),
+            Input::FilesPaused(error) => self.paused_job = Some(error),
+            Input::FilesDone { job, result } => {
+                // An opening that was refused is repeated, so the pause goes on.
+                let is_opening = matches!(job, FileJob::OpenReplica);
+                self.paused_job = result.clone().err().filter(|it| is_opening && it.is_refusal());
+                self.on_files_done(&job, result);
+            }
         }
     }
 

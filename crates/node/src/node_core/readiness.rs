@@ -105,7 +105,7 @@ impl NodeCore {
             Readiness::Impaired
         } else if status.waiting.is_some() {
             Readiness::Waiting
-        } else if status.disk_full.is_some() || is_outvoted {
+        } else if status.paused.is_some() || is_outvoted {
             Readiness::Impaired
         } else if status.stale.is_some() {
             Readiness::Stale

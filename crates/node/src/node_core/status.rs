@@ -68,8 +68,10 @@ pub struct NodeStatus {
     /// the data, and so the highest that a write can require. A node that is down counts with the
     /// one that it has announced last. `None` until this node has heard a majority.
     pub command_version: Option<u32>,
-    /// Why the log cannot grow. Writes wait until the disk has space again.
-    pub disk_full: Option<Error>,
+    /// What the node waits for, because its disk is full or the operating system lacks descriptors
+    /// or memory. [`Error::shortage`] says which. Writes may wait too, and the node continues by
+    /// itself. A shortage that the store meets shows in `store_fault`.
+    pub paused: Option<Error>,
     /// The most serious error of the store that has not failed the node. It shows until the same
     /// call succeeds.
     pub store_fault: Option<StoreFault>,
@@ -181,7 +183,7 @@ impl NodeCore {
             time_ahead: time_ahead.map(|lead| Duration::from_secs(lead.as_secs())),
             min_in_sync: config.map_or(0, ShardConfig::required_copies),
             command_version: self.lowest_command_version(),
-            disk_full: replica.and_then(|replica| replica.disk_full.clone()),
+            paused: self.paused_job.as_ref().or_else(|| replica?.paused.as_ref()).cloned(),
             not_compared: self.not_compared(),
             store_fault: replica.and_then(|replica| replica.store_fault.clone()),
             state_mismatch: match &self.phase {

@@ -78,7 +78,7 @@ impl Member {
             mirrors_in_sync: 0,
             has_caught_up: false,
             rebuild_need: None,
-            disk_full: None,
+            paused: None,
             store_fault: None,
             holdup: None,
             probe_delay: Duration::ZERO,

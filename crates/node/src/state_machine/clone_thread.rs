@@ -8,6 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
 use outrigger_replica::{StoreError, catch_panic};
+use outrigger_wal::disk::DiskError;
 use parking_lot::{Mutex, MutexGuard};
 
 pub(super) struct CloneThread {
@@ -26,8 +27,8 @@ impl CloneThread {
             }
         };
 
-        let thread =
-            crate::process::spawn_thread("state-clone", work).map_err(StoreError::other)?;
+        let thread = crate::process::spawn_thread("state-clone", work)
+            .map_err(|_| DiskError::no_thread("state-clone"))?;
         Ok(Self { jobs, unfinished: Arc::default(), thread: Some(thread) })
     }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile, is_safe_name};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{create_private, is_volume_entry, make_dir, remove_all};
+use outrigger_wal::disk::{DiskError, create_private, is_volume_entry, make_dir, remove_all};
 
 /// The node's own names in the directory of a state.
 const OWN_NAMES: [&str; 4] =
@@ -15,6 +15,8 @@ const OWN_NAMES: [&str; 4] =
 /// What comparisons have found. It lies here so that a rebuild replaces it together with the state.
 pub(crate) const STATE_MISMATCH_FILE: &str = "outrigger-state-mismatch";
 const SNAPSHOTS_DIR: &str = "outrigger-snapshots";
+/// The extension of a snapshot's directory that is no longer used, but could not be removed.
+const DROPPED: &str = "dropped";
 /// Exists while a database is created, and so proves after a crash that it has nobody's rows.
 const NEW_MARKER: &str = "outrigger-new";
 
@@ -23,13 +25,13 @@ pub(super) fn mark_if_new(dir: &Path) -> Result<bool, StoreError> {
     let marker = dir.join(NEW_MARKER);
     let mut entries = fs::read_dir(dir).map_err(cannot("list", dir))?;
     if entries.all(|entry| entry.is_ok_and(|entry| is_volume_entry(&entry.file_name()))) {
-        make_dir(&marker).map_err(StoreError::other)?;
+        make_dir(&marker)?;
     }
     Ok(marker.exists())
 }
 
 pub(super) fn unmark_new(dir: &Path) -> Result<(), StoreError> {
-    remove_all(&dir.join(NEW_MARKER)).map_err(StoreError::other)
+    Ok(remove_all(&dir.join(NEW_MARKER))?)
 }
 
 /// The directory of one snapshot, which is removed when this is dropped.
@@ -37,15 +39,23 @@ pub(super) struct SnapshotDir(PathBuf);
 
 impl SnapshotDir {
     pub(super) fn create(store: &Path) -> Result<Self, StoreError> {
+        let parent = store.join(SNAPSHOTS_DIR);
+        for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
+            if entry.path().extension().is_some_and(|extension| extension == DROPPED) {
+                // The next snapshot tries again.
+                fs::remove_dir_all(entry.path()).ok();
+            }
+        }
+
         let name = getrandom::u64().map_err(StoreError::other)?.to_string();
-        let dir = store.join(SNAPSHOTS_DIR).join(name);
-        make_dir(&dir).map_err(StoreError::other)?;
-        Ok(Self(dir))
+        let dir = Self(parent.join(name));
+        make_dir(dir.path())?;
+        Ok(dir)
     }
 
     /// Removes the snapshots of a process that was killed.
     pub(super) fn remove_abandoned(store: &Path) -> Result<(), StoreError> {
-        remove_all(&store.join(SNAPSHOTS_DIR)).map_err(StoreError::other)
+        Ok(remove_all(&store.join(SNAPSHOTS_DIR))?)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -73,8 +83,11 @@ impl SnapshotDir {
 
 impl Drop for SnapshotDir {
     fn drop(&mut self) {
-        // The next start removes what is left.
-        fs::remove_dir_all(&self.0).ok();
+        // Unlike removing a directory, renaming it needs no file descriptor. If that fails too, the
+        // next start removes what is left.
+        if fs::remove_dir_all(&self.0).is_err() {
+            fs::rename(&self.0, self.0.with_extension(DROPPED)).ok();
+        }
     }
 }
 
@@ -89,7 +102,7 @@ pub(crate) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
         let source = from.join(&name);
         let target = to.join(&name);
         let parent = target.parent().unwrap_or(to);
-        make_dir(parent).map_err(StoreError::other)?;
+        make_dir(parent)?;
 
         let copied = create_private(&target).and_then(|mut file| {
             io::copy(&mut File::open(&source)?, &mut file)?;
@@ -127,8 +140,11 @@ fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
     Ok(files)
 }
 
-fn cannot(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    move |error| StoreError::other(format_args!("cannot {verb} {}: {error}", path.display()))
+fn cannot(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+    move |error| match DiskError::of_open(path, verb, &error) {
+        refused @ DiskError::Refused { .. } => refused.into(),
+        _ => StoreError::other(format_args!("cannot {verb} {}: {error}", path.display())),
+    }
 }
 
 #[cfg(test)]

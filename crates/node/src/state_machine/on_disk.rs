@@ -46,7 +46,7 @@ pub type NodeEntries = BTreeMap<Vec<u8>, Vec<u8>>;
 /// # Errors
 /// Every method may fail, and [`StoreError::other`] takes the error of any storage. The replica
 /// then ends, and continues from the last synced state after a restart. Only after
-/// [`StoreError::DiskFull`] does it try again.
+/// [`StoreError::DiskFull`] and [`StoreError::TryAgain`] does it try again.
 pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     /// A change, as [`StateMachine::Command`](super::StateMachine::Command).
     type Command: Serialize + DeserializeOwned + Send + 'static;
@@ -150,6 +150,8 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
 
 struct Live {
     history: History,
+    /// Whether `history` has the changes of a transaction that was undone.
+    is_history_ahead: bool,
     applied: Lsn,
     /// The applied LSN that the last commit contains.
     committed: Lsn,
@@ -173,7 +175,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
     /// The state cannot be opened or read, or was not created by a node
     /// ([`StoreError::ForeignDatabase`]).
     pub fn open(dir: &Path, options: &Arc<M::Options>) -> Result<Self, StoreError> {
-        make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir)?;
         SnapshotDir::remove_abandoned(dir)?;
         let is_new = file_snapshot::mark_if_new(dir)?;
         let machine = M::open(dir, options)?;
@@ -202,7 +204,13 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             machine,
             dir: dir.to_owned(),
             options: Arc::clone(options),
-            live: Mutex::new(Live { history, applied: at, committed: at, failed: None }),
+            live: Mutex::new(Live {
+                history,
+                is_history_ahead: false,
+                applied: at,
+                committed: at,
+                failed: None,
+            }),
             applied: AtomicU64::new(at.0),
             checkpointed: AtomicU64::new(at.0),
             checkpointing: Mutex::default(),
@@ -284,6 +292,11 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut records = batches(run, live.applied)?.flatten().peekable();
         if records.peek().is_none() {
             return Ok(());
+        }
+
+        if live.is_history_ahead {
+            live.history = history_of(&self.machine.node_entries()?)?;
+            live.is_history_ahead = false;
         }
 
         let mut transaction = self.machine.begin()?;
@@ -375,12 +388,9 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
         live.check_intact()?;
         let Err(error) = self.apply_run(&mut live, run) else { return Ok(()) };
 
-        if let StoreError::DiskFull { .. } = error {
-            // The transaction is undone, but the history has its changes.
-            match self.machine.node_entries().and_then(|entries| history_of(&entries)) {
-                Ok(history) => live.history = history,
-                Err(error) => live.failed = Some(error),
-            }
+        if error.shortage().is_some() {
+            // The shortage may prevent the read as well, so the next attempt restores the history.
+            live.is_history_ahead = true;
         } else if !error.is_invalid_run() {
             live.failed = Some(error.clone());
         }
@@ -415,7 +425,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
 
         self.upkeep.run(|| self.machine.sync()).inspect_err(|error| {
             // A replica outlives the error of a snapshot, but no later sync could be trusted.
-            if !matches!(error, StoreError::DiskFull { .. }) {
+            if error.shortage().is_none() {
                 self.live.lock().failed.get_or_insert_with(|| error.clone());
             }
         })?;

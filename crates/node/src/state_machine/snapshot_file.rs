@@ -16,7 +16,7 @@
 //! | 16 | XXH3-128 of all bytes before, little-endian |
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Seek, Take, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Take, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -71,12 +71,12 @@ pub(super) struct Checked {
 impl SnapshotFile {
     /// Creates the directory if it does not exist.
     pub(super) fn open(dir: &Path, state_version: u32) -> Result<Self, StoreError> {
-        make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir)?;
         SnapshotDir::remove_abandoned(dir)?;
 
         // After a crash, either may be a second name of the snapshot.
-        remove_all(&dir.join(NEW_FILE)).map_err(StoreError::other)?;
-        remove_all(&dir.join(OLD_FILE)).map_err(StoreError::other)?;
+        remove_all(&dir.join(NEW_FILE))?;
+        remove_all(&dir.join(OLD_FILE))?;
         Ok(Self { dir: dir.to_owned(), state_version, readers: RwLock::new(()) })
     }
 
@@ -111,11 +111,11 @@ impl SnapshotFile {
         state: T,
     ) -> Result<Checked, StoreError> {
         // The state is all in memory, so it outlives even the removal of its directory.
-        make_dir(&self.dir).map_err(StoreError::other)?;
+        make_dir(&self.dir)?;
 
         let new = self.dir.join(NEW_FILE);
         if self.may_be_read(&new) {
-            remove_all(&new).map_err(StoreError::other)?;
+            remove_all(&new)?;
         }
 
         let checked = self.write_and_read_back(&new, at, state).inspect_err(|_| {
@@ -123,10 +123,7 @@ impl SnapshotFile {
             fs::remove_file(&new).ok();
         })?;
 
-        self.swap_with(&new).map_err(|error| match error {
-            DiskError::NoSpace { .. } => self.write_error(&ErrorKind::StorageFull.into()),
-            other => self.write_error(&io::Error::other(other.to_string())),
-        })?;
+        self.swap_with(&new)?;
         Ok(checked)
     }
 
@@ -155,7 +152,7 @@ impl SnapshotFile {
         // Some file systems have no hard links.
         if link(&original, &path).is_err() {
             // If only the sync of the link has failed, copying to it would truncate the original.
-            remove_all(&path).map_err(StoreError::other)?;
+            remove_all(&path)?;
             fs::copy(&original, &path)
                 .map_err(|cause| StoreError::io(&self.dir, "copying the snapshot", &cause))?;
         }
@@ -234,7 +231,9 @@ fn write(
     state_version: u32,
     state: &impl Serialize,
 ) -> Result<Original, StateError> {
-    let file = private_options().open(path)?;
+    let file = private_options().open(path).map_err(|cause| {
+        io::Error::from(DiskError::of_open(path, "writing the snapshot", &cause))
+    })?;
     let file = NewFile { file, checksum: Xxh3::new(), unsynced_bytes: 0 };
     let mut writer = BufWriter::with_capacity(BUFFER_BYTES, file);
     writer.write_all(&[&MAGIC[..], &[VERSION], &at.0.to_le_bytes()].concat())?;
@@ -380,7 +379,11 @@ impl Read for Contents {
 }
 
 fn read_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    move |cause| StoreError::io(path, "reading the snapshot", &cause)
+    let operation = "reading the snapshot";
+    move |cause| match DiskError::of_open(path, operation, &cause) {
+        refused @ DiskError::Refused { .. } => refused.into(),
+        _ => StoreError::io(path, operation, &cause),
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::disk::{DirLock, DiskError};
 use outrigger_wal::format::Record;
 use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
@@ -146,7 +146,7 @@ impl<S: StateMachine> MachineStore<S> {
 
     /// Saves the state in the CBOR file `from` as the snapshot at `at` in `dir`.
     pub(super) fn import(from: &Path, dir: &Path, at: Lsn) -> Result<(), StoreError> {
-        let file = File::open(from).map_err(StoreError::other)?;
+        let file = File::open(from).map_err(|error| DiskError::of_open(from, "opening", &error))?;
         let bytes = file.metadata().map_err(StoreError::other)?.len();
         let machine: S = decode_state(BufReader::new(file), bytes).map_err(StoreError::other)?;
         SnapshotFile::open(dir, S::STATE_VERSION)?

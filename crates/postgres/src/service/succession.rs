@@ -96,7 +96,7 @@ async fn relieve(service: &Service, duty: Duty) -> Result<()> {
 /// Returns the epoch and the vacancies, unless this node is unfit to be the primary.
 async fn look_as_mirror(service: &Service) -> Option<(u64, Vacancies)> {
     let status = service.node.status().borrow().clone();
-    if status.role != NodeRole::Mirror || status.disk_full.is_some() {
+    if status.role != NodeRole::Mirror || status.paused.is_some() {
         return None;
     }
 

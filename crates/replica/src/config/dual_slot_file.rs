@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
+use outrigger_wal::disk::DiskError;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
@@ -154,6 +155,9 @@ impl DualSlotFile {
     /// An I/O error. All later calls fail too: whether the old or the new value is stored is known
     /// only after the file is opened again.
     ///
+    /// After [`ConfigError::Refused`], later calls may succeed. Until one has, opening the file
+    /// finds the old value or the new one, as after a crash during this call.
+    ///
     /// # Durability
     /// Both slots are durable when this returns.
     pub fn save(&mut self, body: &Bytes) -> Result<(), ConfigError> {
@@ -170,7 +174,9 @@ impl DualSlotFile {
         let bytes = self.kind.format().encode(self.generation, body);
         for slot in [0, 1] {
             if let Err(error) = self.slots.replace(slot, &bytes) {
-                self.failed = Some(error.clone());
+                if !matches!(error, ConfigError::Refused(_)) {
+                    self.failed = Some(error.clone());
+                }
                 return Err(error);
             }
         }
@@ -267,13 +273,20 @@ fn io_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> Confi
     move |cause| ConfigError::Io { place: place.clone(), operation, cause: cause.to_string() }
 }
 
+fn open_error(path: &Path, operation: &'static str) -> impl Fn(io::Error) -> ConfigError {
+    move |cause| match DiskError::of_open(path, operation, &cause) {
+        refused @ DiskError::Refused { .. } => ConfigError::Refused(refused),
+        _ => io_error(path, operation)(cause),
+    }
+}
+
 impl SlotStorage for FileSlots {
     fn read(&mut self, slot: u8) -> Result<Option<Bytes>, ConfigError> {
         let path = self.path(&slot.to_string());
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(cause) => return Err(io_error(&path, "opening")(cause)),
+            Err(cause) => return Err(open_error(&path, "opening")(cause)),
         };
         let mut bytes = Vec::new();
         let cap = (MAX_BYTES as u64).saturating_add(1);
@@ -286,7 +299,10 @@ impl SlotStorage for FileSlots {
     fn replace(&mut self, slot: u8, bytes: &Bytes) -> Result<(), ConfigError> {
         let new = self.path("new");
         let path = self.path(&slot.to_string());
-        let file = self.open_spare().map_err(io_error(&new, "creating"))?;
+
+        // ORDER: everything is opened first, so that a refusal leaves no rename without its sync.
+        let dir = self.open_dir().map_err(open_error(&self.dir, "opening"))?;
+        let file = self.open_spare().map_err(open_error(&new, "creating"))?;
         file.write_all_at(bytes, 0).map_err(io_error(&new, "writing"))?;
         let file_bytes = file.metadata().map_err(io_error(&new, "reading"))?.len();
         let padded_bytes = bytes.len().next_multiple_of(ALLOCATION_BYTES) as u64;
@@ -306,7 +322,6 @@ impl SlotStorage for FileSlots {
         }
         self.keep_files_open();
 
-        let dir = self.open_dir().map_err(io_error(&self.dir, "opening"))?;
         dir.sync_all().map_err(io_error(&self.dir, "syncing"))
     }
 

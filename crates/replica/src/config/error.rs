@@ -1,6 +1,7 @@
 //! Errors of the small files that coordinators, agents and voters keep.
 
 use outrigger_net::CodecError;
+use outrigger_wal::disk::DiskError;
 
 /// An error of one of the small files that coordinators, agents and voters keep.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -19,6 +20,10 @@ pub enum ConfigError {
         /// The operating system's message.
         cause: String,
     },
+    /// The operating system lacked the descriptors or the memory to open a file. No write has
+    /// failed, so the call can be repeated.
+    #[error(transparent)]
+    Refused(DiskError),
     /// Both file slots are corrupt.
     #[error("{place}: both slots are corrupt ({what})")]
     Corrupt {

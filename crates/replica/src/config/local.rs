@@ -305,6 +305,7 @@ fn random() -> Result<u128, ReplicaError> {
     getrandom::fill(&mut bytes).map_err(|error| ReplicaError::System {
         doing: "drawing a random number".to_owned(),
         cause: error.to_string(),
+        shortage: None,
     })?;
     Ok(u128::from_le_bytes(bytes))
 }

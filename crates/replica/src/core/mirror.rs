@@ -13,8 +13,9 @@ use outrigger_net::{
     Envelope, LocalIdentity, Message, RebuildRisk, ReceiverStage, RefusalReason, Role as PeerRole,
     check_hello,
 };
+use outrigger_wal::disk::{DiskError, Retries, Shortage};
 use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, Error, Fetch, InstanceId, Log, Lsn, RecoveredLog, RunningHash};
+use outrigger_wal::{Epoch, Error, Fetch, InstanceId, Log, Lsn, Micros, RecoveredLog, RunningHash};
 
 use super::ReplicaCore;
 use super::durable_floor::LogHistory;
@@ -45,6 +46,14 @@ enum StartError {
         "the primary requires a truncation to {from}, but records up to {committed} are committed"
     )]
     TruncatesCommits { from: Lsn, committed: Lsn },
+}
+
+/// A truncation that waits, because the operating system has refused to open a file.
+#[derive(Clone, Debug)]
+pub(super) struct RefusedTruncation {
+    pub(super) fault: DiskError,
+    /// `None` during the next attempt.
+    pub(super) retry_at: Option<Micros>,
 }
 
 impl ReplicaCore {
@@ -374,8 +383,21 @@ impl ReplicaCore {
     ) {
         let is_idle = self.log.is_idle() && self.control_writer.is_idle() && self.reads.is_empty();
         if is_idle && !self.is_truncating() {
+            // Only reads that nobody waits for are left, and they must not be repeated now.
+            self.retries = Retries::default();
             self.truncating_for = Some(epoch);
             out.push(Action::TruncateLog { at, hash });
+        }
+    }
+
+    /// Begins a truncation again that the operating system has interrupted. That is as safe as
+    /// completing it after a crash, because it is marked in the control file.
+    pub(super) fn repeat_truncation(&mut self, out: &mut Vec<Action>) {
+        if let Some(refused) = &mut self.refused_truncation
+            && let Some(Truncation { to, hash }) = self.control.truncation
+            && refused.retry_at.take_if(|at| self.now >= *at).is_some()
+        {
+            out.push(Action::TruncateLog { at: to, hash });
         }
     }
 
@@ -385,7 +407,15 @@ impl ReplicaCore {
         result: Result<RecoveredLog, Error>,
         out: &mut Vec<Action>,
     ) {
-        let Some(epoch) = self.truncating_for.take() else { return };
+        let Some(epoch) = self.truncating_for else { return };
+        if let Err(Error::Io(fault @ DiskError::Refused { .. })) = result {
+            let retry_at = Some(self.now.plus(Shortage::RETRY_DELAY));
+            self.refused_truncation = Some(RefusedTruncation { fault, retry_at });
+            return;
+        }
+
+        self.truncating_for = None;
+        self.refused_truncation = None;
         let mut recovered = match result {
             Ok(recovered) => recovered,
             Err(error) => {

@@ -87,7 +87,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{Envelope, History, Message, RefusalReason, SessionId, ShardConfig};
-use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
+use outrigger_wal::disk::{DiskError, DiskOutput, OpId, Retries};
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
 
@@ -116,6 +116,7 @@ use durable_floor::LogHistory;
 use fitness::Stalls;
 use links::Links;
 use log_reads::LogReads;
+use mirror::RefusedTruncation;
 use op_ids::{OpIds, first_log_op};
 use output::Output;
 use phase::Phase;
@@ -154,6 +155,9 @@ pub struct ReplicaCore {
     /// Set while the log is being truncated for a primary of this epoch. Until that is done nothing
     /// may touch the log's files, even if the connection closes.
     truncating_for: Option<Epoch>,
+    refused_truncation: Option<RefusedTruncation>,
+    /// Operations on the log and the control file that wait for the operating system.
+    retries: Retries,
     reads: LogReads,
     ops: OpIds,
     sealed_blocks: Vec<Block>,
@@ -249,6 +253,8 @@ impl ReplicaCore {
             history,
             is_log_compared: false,
             truncating_for: None,
+            refused_truncation: None,
+            retries: Retries::default(),
             reads: LogReads::default(),
             ops: OpIds::new(),
             sealed_blocks: Vec::new(),
@@ -288,8 +294,19 @@ impl ReplicaCore {
         let before = self.before_step();
 
         self.now = self.now.max(now);
+        let first_action = out.len();
         self.on_input(input, out);
         self.poll(out);
+
+        for action in &out[first_action..] {
+            if let Action::Io(op, io) = action {
+                self.retries.track(*op, io);
+            }
+        }
+        if !self.phase.is_down() {
+            out.extend(self.retries.due(self.now).map(|(op, io)| Action::Io(op, io)));
+            self.repeat_truncation(out);
+        }
 
         self.replicated_at = match self.role() {
             Role::Primary => {
@@ -388,7 +405,19 @@ impl ReplicaCore {
             }
             phase => phase.deadline(self.now, self.config.as_deref(), &self.options),
         };
-        [report, config_retry, log, phase].into_iter().flatten().min()
+        let truncation = self.refused_truncation.as_ref().and_then(|refused| refused.retry_at);
+        [report, config_retry, log, phase, self.retries.deadline(), truncation]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns what the log or the control file waits for, if the operating system lacks something.
+    /// The replica continues by itself.
+    #[must_use]
+    pub fn paused(&self) -> Option<&DiskError> {
+        let truncation = self.refused_truncation.as_ref().map(|refused| &refused.fault);
+        truncation.or(self.log.space_fault()).or(self.retries.refusal())
     }
 
     /// Sets the wall clock in microseconds since 1970. Block headers carry it as information only.
@@ -467,6 +496,10 @@ impl ReplicaCore {
         result: Result<DiskOutput, DiskError>,
         out: &mut Vec<Action>,
     ) {
+        if self.retries.postpones(self.now, op, &result) {
+            return;
+        }
+
         if self.control_writer.is_writing(op) {
             match self.control_writer.on_written(result, &mut self.ops) {
                 Ok(next_write) => out.extend(next_write),
@@ -636,7 +669,10 @@ impl ReplicaCore {
     }
 
     fn poll_close(&mut self, out: &mut Vec<Action>) {
-        if !self.is_closing || !self.log.is_idle() || !self.reads.is_empty() {
+        // Reads and the preparation of segments are not worth waiting for descriptors.
+        let is_only_refused = self.retries.refusal().is_some() && !self.retries.awaits_disk();
+        let is_idle = self.log.is_idle() && self.reads.is_empty();
+        if !self.is_closing || !(is_idle || (is_only_refused && self.log.is_drained())) {
             return;
         }
 

@@ -250,9 +250,11 @@ pub(crate) fn path_exists(path: &Path) -> bool {
 }
 
 pub(crate) fn failed(path: &Path, operation: &'static str, error: &io::Error) -> DiskError {
-    let file = path.display().to_string();
-    match error.kind() {
-        ErrorKind::StorageFull => DiskError::NoSpace { file, operation },
-        _ => DiskError::Failed { file, operation, cause: error.to_string() },
+    match DiskError::of_open(path, operation, error) {
+        // Here a missing file is a failure like any other, and the operation belongs in its message.
+        DiskError::NotFound { file } => {
+            DiskError::Failed { file, operation, cause: error.to_string() }
+        }
+        fault => fault,
     }
 }

@@ -16,10 +16,11 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 
 use outrigger_wal::disk::{
-    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, VOLUME_DIR, make_dir, remove_all, replace,
-    write_private,
+    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, Shortage, VOLUME_DIR, make_dir, remove_all,
+    replace, write_private,
 };
 
 use super::{DataPart, STORE, failed, path_exists};
@@ -139,8 +140,19 @@ impl DataPart<'_> {
         Ok(())
     }
 
+    /// Waits while the proof cannot be opened. A guess would not do, because the answer decides
+    /// which files are preserved and which are deleted.
     pub(super) fn is_claimed(self) -> bool {
-        self.is_volume() && matches!(self.inspect(), Ok(Claim::Begun | Claim::Complete))
+        if !self.is_volume() {
+            return false;
+        }
+
+        loop {
+            match self.inspect() {
+                Err(VolumeError::Disk(DiskError::Refused { .. })) => sleep(Shortage::RETRY_DELAY),
+                claim => return matches!(claim, Ok(Claim::Begun | Claim::Complete)),
+            }
+        }
     }
 
     pub(super) fn record_path(self) -> PathBuf {

@@ -21,6 +21,7 @@ use outrigger_wal::disk::{
     remove_all, replace,
 };
 
+use super::RebuildError;
 use super::file_receiver::StagedFiles;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
@@ -141,6 +142,8 @@ impl StagingDir {
         let mut instance_disk = open_disk(dir, dir, IfMissing::Fail)?;
         let step = match RebuildState::read(&mut instance_disk.blocking()) {
             Ok(state) => state.map(|state| state.step),
+            // The next read may succeed, and would continue the rebuild on the wrong disk.
+            Err(RebuildError::Io(fault @ DiskError::Refused { .. })) => return Err(fault.into()),
             Err(error) => {
                 tracing::debug!(%error, "cannot read the state of an earlier rebuild");
                 None

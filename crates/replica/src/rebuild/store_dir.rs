@@ -58,13 +58,13 @@ impl StoreDir {
 
         // ORDER: before anything is fetched, because the check for disk space has counted the
         // leftovers of earlier attempts as free.
-        make_dir(&path).map_err(StoreError::other)?;
+        make_dir(&path)?;
         remove_strays(&path, &lengths).map_err(failed)?;
 
         let directories: BTreeSet<_> =
             lengths.keys().filter_map(|file| file.parent()).map(Path::to_owned).collect();
         for directory in &directories {
-            make_dir(directory).map_err(StoreError::other)?;
+            make_dir(directory)?;
         }
 
         Ok(Self {

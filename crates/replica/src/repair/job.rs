@@ -263,7 +263,7 @@ fn read_header(
     let offset = at.0.checked_rem(segment_bytes).unwrap_or_default();
     let len = u32::try_from(PAGE_BYTES).unwrap_or(4096);
     let page = match disk.read(FileId::Segment(segment), offset, len) {
-        Err(DiskError::Closed) => return Err(DiskError::Closed.into()),
+        Err(fault @ (DiskError::Closed | DiskError::Refused { .. })) => return Err(fault.into()),
         page => page.unwrap_or_default(),
     };
 

@@ -6,6 +6,7 @@
 //! core. A peer that does not read is disconnected when its send buffer is full.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,6 +22,7 @@ use outrigger_net::{
     encode_frame, run_tcp_connection,
 };
 use outrigger_wal::InstanceId;
+use outrigger_wal::disk::{DiskError, Shortage};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -88,6 +90,7 @@ pub(super) struct Connections {
     /// Starts the timer of the core, once the replica is complete.
     timer_start: Mutex<Option<oneshot::Sender<Weak<Shared>>>>,
     local: SocketAddr,
+    accept_shortage: Box<dyn Fn() -> Option<Shortage> + Send + Sync>,
     settings: TransportConfig,
     identity: Identity,
     table: Mutex<Table>,
@@ -104,8 +107,6 @@ impl Connections {
         service: ClientService,
         shared_cell: Arc<OnceLock<Weak<Shared>>>,
     ) -> Result<Self, ReplicaError> {
-        let failed =
-            |doing: &str, cause: String| ReplicaError::System { doing: doing.to_owned(), cause };
         let stop = Arc::new(Notify::new());
         let (startup_sender, startup) = channel();
         let addresses = listen.to_vec();
@@ -117,7 +118,7 @@ impl Connections {
             let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
                 Err(error) => {
-                    startup_sender.send(Err(error.to_string())).ok();
+                    startup_sender.send(Err(error)).ok();
                     return;
                 }
             };
@@ -138,11 +139,11 @@ impl Connections {
                     match Listener::bind_all(&addresses, listener_settings, on_event).await {
                         Ok(listener) => listener,
                         Err(error) => {
-                            startup_sender.send(Err(bind_failure(&error))).ok();
+                            startup_sender.send(Err(bind_failure(error))).ok();
                             return;
                         }
                     };
-                startup_sender.send(Ok((handle, listener.local_addr()))).ok();
+                startup_sender.send(Ok((handle, listener.local_addr(), listener.shortage()))).ok();
                 tokio::select! {
                     () = stopped.notified() => {}
                     () = run_timer(timer_started) => {}
@@ -156,11 +157,15 @@ impl Connections {
         let thread = std::thread::Builder::new()
             .name("network".to_owned())
             .spawn(work)
-            .map_err(|error| failed("starting the network thread", error.to_string()))?;
-        let (handle, local) = startup
+            .map_err(|error| ReplicaError::no_thread("starting the network thread", &error))?;
+        let (handle, local, accept_shortage) = startup
             .recv()
-            .map_err(|error| failed("starting the network", error.to_string()))?
-            .map_err(|cause| failed(&format!("listening on {}", listen.join(", ")), cause))?;
+            .map_err(|error| {
+                ReplicaError::system("starting the network", &io::Error::other(error))
+            })?
+            .map_err(|cause| {
+                ReplicaError::system(format!("listening on {}", listen.join(", ")), &cause)
+            })?;
 
         Ok(Self {
             handle,
@@ -168,12 +173,19 @@ impl Connections {
             stop,
             timer_start: Mutex::new(Some(timer_start)),
             local,
+            accept_shortage: Box::new(accept_shortage),
             settings,
             identity,
             table: Mutex::default(),
             service: RwLock::new(service),
             thread: Mutex::new(Some(thread)),
         })
+    }
+
+    pub(super) fn listener_refusal(&self) -> Option<DiskError> {
+        let shortage = (self.accept_shortage)()?;
+        let operation = "accepting a connection";
+        Some(DiskError::Refused { file: self.local.to_string(), operation, shortage })
     }
 
     /// Starts the timer of the core. The replica is complete now.
@@ -543,9 +555,9 @@ impl From<Option<Services>> for ClientService {
 }
 
 /// Returns why a listener cannot be bound, for a message that names the operation itself.
-pub(super) fn bind_failure(error: &outrigger_net::Error) -> String {
+pub(super) fn bind_failure(error: outrigger_net::Error) -> io::Error {
     match error {
-        outrigger_net::Error::Io { cause, .. } => cause.to_string(),
-        error => error.to_string(),
+        outrigger_net::Error::Io { cause, .. } => cause,
+        error => io::Error::other(error),
     }
 }

@@ -1,6 +1,8 @@
 //! Errors of opening, using and closing a replica.
 
-use outrigger_wal::disk::{DiskError, LockError};
+use std::io;
+
+use outrigger_wal::disk::{DiskError, LockError, Shortage};
 
 use crate::control::ControlError;
 use crate::data_part::VolumeError;
@@ -71,6 +73,8 @@ pub enum ReplicaError {
         doing: String,
         /// The operating system's error message.
         cause: String,
+        /// What the operating system lacked, if that was the cause.
+        shortage: Option<Shortage>,
     },
     /// The disk failed.
     #[error(transparent)]
@@ -120,9 +124,29 @@ pub enum ReplicaError {
     Down(String),
 }
 
+impl ReplicaError {
+    pub(crate) fn system(doing: impl Into<String>, cause: &io::Error) -> Self {
+        Self::System {
+            doing: doing.into(),
+            cause: cause.to_string(),
+            shortage: Shortage::of(cause),
+        }
+    }
+
+    pub(crate) fn no_thread(doing: impl Into<String>, cause: &io::Error) -> Self {
+        let shortage = Some(Shortage::Threads);
+        Self::System { doing: doing.into(), cause: cause.to_string(), shortage }
+    }
+}
+
 impl From<LockError> for ReplicaError {
     fn from(error: LockError) -> Self {
-        Self::Locked(error.to_string())
+        match &error {
+            LockError::Failed { dir, cause } if Shortage::of(cause).is_some() => {
+                Self::system(format!("locking {dir}"), cause)
+            }
+            _ => Self::Locked(error.to_string()),
+        }
     }
 }
 

@@ -187,9 +187,10 @@ pub struct Status {
     pub free_bytes: Option<u64>,
     /// The same for the store's disk, which may be another one.
     pub store_free_bytes: Option<u64>,
-    /// Why the log cannot grow at the moment: its disk is full. Records that no longer fit wait,
-    /// and are written once there is space.
-    pub disk_full: Option<String>,
+    /// Why work on the log or the control file waits at the moment: the disk is full, or the
+    /// operating system lacks the descriptors or the memory to open a file.
+    /// [`DiskError::shortage`] says which. The replica continues by itself.
+    pub paused: Option<DiskError>,
     /// The mirror that takes over, while a switchover is under way (S9).
     pub switchover_target: Option<InstanceId>,
     /// The configuration that this replica acts under.
@@ -379,6 +380,13 @@ impl Replica {
     #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local_addr()
+    }
+
+    /// Returns why this replica accepts no connections at the moment, if the operating system lacks
+    /// something. It keeps trying.
+    #[must_use]
+    pub fn listener_refusal(&self) -> Option<DiskError> {
+        self.shared.links.listener_refusal()
     }
 
     /// Returns the id under which configurations list this replica.

@@ -179,10 +179,10 @@ pub(super) fn lock(data_dir: &Path) -> Result<DirLock, ReplicaError> {
 fn check_not_rebuilding(data_dir: &Path) -> Result<(), ReplicaError> {
     match data_dir.join(FileId::Rebuild.name()).symlink_metadata() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(ReplicaError::System {
-            doing: format!("looking for a rebuild in {}", data_dir.display()),
-            cause: error.to_string(),
-        }),
+        Err(error) => {
+            let doing = format!("looking for a rebuild in {}", data_dir.display());
+            Err(ReplicaError::system(doing, &error))
+        }
         Ok(_) => Err(ReplicaError::Rebuilding { directory: data_dir.display().to_string() }),
     }
 }
@@ -227,6 +227,7 @@ pub(super) fn open(
     let seed = getrandom::u64().map_err(|error| ReplicaError::System {
         doing: "drawing a random number".to_owned(),
         cause: error.to_string(),
+        shortage: None,
     })?;
     tracing::info!(
         shard = %identity.shard, instance = %identity.instance, end = %recovered.end,
@@ -261,10 +262,7 @@ pub(super) fn open(
         Arc::clone(&shared_cell),
         Arc::clone(&lock),
     )
-    .map_err(|error| ReplicaError::System {
-        doing: "starting the store's threads".to_owned(),
-        cause: error.to_string(),
-    })?;
+    .map_err(|error| ReplicaError::no_thread("starting the store's threads", &error))?;
 
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
     let connections =
@@ -297,9 +295,8 @@ pub(super) fn open(
         shared.applier.calls.report_corruption(reason);
     }
     shared.links.start_timer(weak.clone());
-    disk_space::watch(&data_dir, weak.clone()).map_err(|error| ReplicaError::System {
-        doing: "starting the thread that monitors the disk space".to_owned(),
-        cause: error.to_string(),
+    disk_space::watch(&data_dir, weak.clone()).map_err(|error| {
+        ReplicaError::no_thread("starting the thread that monitors the disk space", &error)
     })?;
 
     attached_store.attach(ConfigSink(weak));

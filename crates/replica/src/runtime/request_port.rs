@@ -41,7 +41,6 @@ impl RequestPort {
         services: Services,
     ) -> Result<Self, ReplicaError> {
         let doing = format!("listening on {address}");
-        let failed = |cause: String| ReplicaError::System { doing: doing.clone(), cause };
         let clients = Clients { identity, services, connections: Mutex::default() };
         let address = address.to_owned();
         let (stop, stopped) = oneshot::channel();
@@ -49,12 +48,12 @@ impl RequestPort {
         let not_started = bound.clone();
         let serve = async move {
             let on_event = Arc::new(move |event| clients.on_event(event));
-            let listener = Listener::bind(&address, settings, on_event).await;
-            let result = match &listener {
-                Ok(_) => Ok(()),
-                Err(error) => Err(bind_failure(error)),
+            let _listener = match Listener::bind(&address, settings, on_event).await {
+                Ok(listener) => listener,
+                Err(error) => return drop(bound.send(Err(bind_failure(error)))),
             };
-            bound.send(result).ok();
+            bound.send(Ok(())).ok();
+
             // Dropping the sender stops the port too.
             stopped.await.ok();
         };
@@ -64,18 +63,18 @@ impl RequestPort {
             match runtime {
                 Ok(runtime) => runtime.block_on(serve),
                 Err(error) => {
-                    not_started.send(Err(format!("{CANNOT_START} ({error})"))).ok();
+                    not_started.send(Err(error)).ok();
                 }
             }
         };
         let thread = std::thread::Builder::new().name("network".to_owned()).spawn(work);
-        let thread = thread.map_err(|error| failed(error.to_string()))?;
+        let thread = thread.map_err(|error| ReplicaError::no_thread(&doing, &error))?;
         let port = Self { stop: Some(stop), thread: Some(thread) };
 
         match outcome.recv() {
             Ok(Ok(())) => Ok(port),
-            Ok(Err(cause)) => Err(failed(cause)),
-            Err(_) => Err(failed(CANNOT_START.into())),
+            Ok(Err(cause)) => Err(ReplicaError::system(doing, &cause)),
+            Err(_) => Err(ReplicaError::system(doing, &std::io::Error::other(CANNOT_START))),
         }
     }
 }

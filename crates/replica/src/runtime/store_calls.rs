@@ -5,8 +5,8 @@
 //!
 //! An error from `apply` or `checkpoint` fails the replica, because the state or its files may be
 //! partly updated. There are two exceptions:
-//! - The disk is full. The call has changed nothing, and a failover is unlikely to help, because
-//!   the mirrors hold the same data.
+//! - The disk is full, or the operating system lacks something else for the moment. The call has
+//!   changed nothing, so it is repeated.
 //! - A new checkpoint cannot be read back. Every replica has the same state and would fail in the
 //!   same way, which would stop the whole shard although no data is lost.
 
@@ -204,9 +204,9 @@ impl StoreCalls {
 
 const fn is_fatal(call: StoreCall, error: &StoreError) -> bool {
     match call {
-        StoreCall::Apply => !matches!(error, StoreError::DiskFull { .. }),
+        StoreCall::Apply => error.shortage().is_none(),
         StoreCall::Checkpoint => {
-            !matches!(error, StoreError::DiskFull { .. } | StoreError::UnreadableSnapshot { .. })
+            error.shortage().is_none() && !matches!(error, StoreError::UnreadableSnapshot { .. })
         }
         StoreCall::Snapshot | StoreCall::Verify | StoreCall::Fingerprint => false,
     }

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::{DiskError, Shortage};
 
 use crate::panic::{Panic, catch_panic};
 
@@ -46,6 +47,20 @@ pub enum StoreError {
         operation: &'static str,
         /// Message of the underlying error.
         cause: String,
+    },
+    /// The operating system lacks descriptors, memory or threads for the moment. The call is
+    /// repeated, as after [`Self::DiskFull`].
+    ///
+    /// Return this only if repeating the call is safe: never after a failed write or fsync, or with
+    /// a record applied in part. [`Shortage::of`] recognizes the errors of the operating system.
+    #[error("{path}: {operation} has to wait, because {shortage}")]
+    TryAgain {
+        /// The file, or the directory of the store.
+        path: PathBuf,
+        /// The operation that was refused.
+        operation: &'static str,
+        /// What was lacking.
+        shortage: Shortage,
     },
     /// A newer release wrote the store's directory.
     #[error(
@@ -139,12 +154,24 @@ impl StoreError {
         Self::Other { cause: format!("{error:#}") }
     }
 
-    /// Wraps the error of a file, as [`Self::DiskFull`] if there was no space and as
-    /// [`Self::Corrupt`] if its data was invalid or too short.
+    /// Wraps the error of a file, as [`Self::DiskFull`] if there was no space, as
+    /// [`Self::TryAgain`] if there was no free descriptor, and as [`Self::Corrupt`] if its data was
+    /// invalid or too short.
+    ///
+    /// A lack of memory becomes [`Self::Io`], because the error may be that of a write or an fsync.
+    /// If it is that of an open, return [`Self::TryAgain`] yourself.
     pub fn io(path: &Path, operation: &'static str, error: &std::io::Error) -> Self {
         use std::io::ErrorKind::{InvalidData, QuotaExceeded, StorageFull, UnexpectedEof};
 
+        if let Some(fault) = error.get_ref().and_then(|inner| inner.downcast_ref::<DiskError>()) {
+            return fault.clone().into();
+        }
+
         let path = path.to_owned();
+        if let Some(shortage @ Shortage::Descriptors) = Shortage::of(error) {
+            return Self::TryAgain { path, operation, shortage };
+        }
+
         let cause = error.to_string();
         match error.kind() {
             StorageFull | QuotaExceeded => Self::DiskFull { path, operation, cause },
@@ -167,6 +194,35 @@ impl StoreError {
     #[must_use]
     pub const fn is_invalid_run(&self) -> bool {
         matches!(self, Self::InvalidRun { .. })
+    }
+
+    /// Returns what the operating system lacked, if that was the cause. The store is intact then,
+    /// and the call is repeated.
+    #[must_use]
+    pub const fn shortage(&self) -> Option<Shortage> {
+        match self {
+            Self::DiskFull { .. } => Some(Shortage::DiskSpace),
+            Self::TryAgain { shortage, .. } => Some(*shortage),
+            _ => None,
+        }
+    }
+}
+
+impl From<DiskError> for StoreError {
+    fn from(fault: DiskError) -> Self {
+        match fault {
+            DiskError::Refused { file, operation, shortage } => {
+                Self::TryAgain { path: file.into(), operation, shortage }
+            }
+            DiskError::NoSpace { file, operation } => {
+                let cause = "no space is left".to_owned();
+                Self::DiskFull { path: file.into(), operation, cause }
+            }
+            DiskError::Failed { file, operation, cause } => {
+                Self::Io { path: file.into(), operation, cause }
+            }
+            fault => Self::other(fault),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{create_private, make_dir, read_ahead};
+use outrigger_wal::disk::{DiskError, create_private, make_dir, read_ahead};
 use rustix::buffer::spare_capacity;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -228,7 +228,7 @@ impl Snapshot {
     /// # Durability
     /// The files and their names are synced before this returns.
     pub fn write_to(mut self, dir: &Path) -> Result<(), StoreError> {
-        make_dir(dir).map_err(StoreError::other)?;
+        make_dir(dir)?;
 
         let mut next = self.next_chunk(COPY_BYTES)?;
         while let Some(name) = next.as_ref().map(|chunk| chunk.position.name.clone()) {
@@ -236,7 +236,7 @@ impl Snapshot {
             let path = dir.join(&name);
             let parent = path.parent().unwrap_or(dir);
             let failed = |cause| StoreError::io(&path, "writing a file of a snapshot", &cause);
-            make_dir(parent).map_err(StoreError::other)?;
+            make_dir(parent)?;
 
             let mut file = create_private(&path).map_err(failed)?;
             while let Some(chunk) = next.take_if(|chunk| chunk.position.name == name) {
@@ -309,10 +309,10 @@ impl OpenFile {
 }
 
 fn read_error(path: &Path, cause: &std::io::Error) -> StoreError {
-    StoreError::Io {
-        path: path.to_owned(),
-        operation: "reading a file of a snapshot",
-        cause: cause.to_string(),
+    let operation = "reading a file of a snapshot";
+    match DiskError::of_open(path, operation, cause) {
+        refused @ DiskError::Refused { .. } => refused.into(),
+        _ => StoreError::Io { path: path.to_owned(), operation, cause: cause.to_string() },
     }
 }
 

@@ -193,7 +193,7 @@ impl StateStore for PairStore {
             && let Err(cause) = live.save(dir)
         {
             let error = StoreError::io(dir, "writing a checkpoint", &cause);
-            if !matches!(error, StoreError::DiskFull { .. }) {
+            if error.shortage().is_none() {
                 *failed = Some(error.clone());
             }
             return Err(error);

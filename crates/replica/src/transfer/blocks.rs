@@ -45,6 +45,9 @@ pub(super) fn read_digests(
                 at = digest.to;
                 digests.push(digest);
             }
+            Err(ReadError::Disk(fault @ DiskError::Refused { .. })) => {
+                return TransferResponse::retry_later(fault);
+            }
             Err(cause) => {
                 unreadable = Some(UnreadableBlock { at, cause: cause.to_string() });
                 break;
@@ -81,6 +84,9 @@ pub(super) fn read_blocks_within(
                 skip = 0;
                 room = room.saturating_sub(part.len());
                 bytes.push(part);
+            }
+            Err(ReadError::Disk(fault @ DiskError::Refused { .. })) => {
+                return TransferResponse::retry_later(fault);
             }
             Err(cause) => {
                 unreadable = Some(UnreadableBlock { at, cause: cause.to_string() });

@@ -22,6 +22,7 @@ use super::{
 use crate::control::Identity;
 use crate::core::{BackupGrant, BackupRefused};
 use crate::rules::Rules;
+use crate::store::StoreError;
 
 /// Snapshots for base backups at the same time. Further replicas have to wait.
 const MAX_BACKUPS: usize = 2;
@@ -186,7 +187,7 @@ impl TransferServer {
             }
             TransferRequest::ReadChunk { session, range, ref known } => {
                 let snapshot = self.snapshot(connection, session)?;
-                let bytes = snapshot.read(range).map_err(TransferResponse::refused)?;
+                let bytes = snapshot.read(range).map_err(|error| refusal(&error, &error))?;
                 let hash = ChunkHash::of(session, &bytes);
                 let bytes = if known.contains(&hash) { Bytes::new() } else { bytes };
                 TransferResponse::Chunk { range, hash, bytes }
@@ -292,7 +293,7 @@ impl TransferServer {
         }
 
         let snapshot = source.snapshot().map_err(|error| {
-            TransferResponse::refused(format!("its store cannot supply a snapshot: {error}"))
+            refusal(&error, format_args!("its store cannot supply a snapshot: {error}"))
         })?;
         let at = snapshot.at();
         let snapshot =
@@ -339,6 +340,12 @@ impl TransferServer {
         self.sessions.insert(info.session, session);
         Ok(TransferResponse::BackupOpened(Box::new(info)))
     }
+}
+
+/// Refuses a request because of an error of the store. The client may ask again if the store would.
+fn refusal(error: &StoreError, reason: impl std::fmt::Display) -> TransferResponse {
+    let retryable = matches!(error, StoreError::TryAgain { .. });
+    TransferResponse::Refused { retryable, reason: reason.to_string() }
 }
 
 /// Returns [`SessionInfo::log_start`] for a state at `at`.

@@ -338,7 +338,7 @@ impl GroupSim {
             mirrors_in_sync: core.mirrors_in_sync(),
             has_caught_up: core.has_caught_up(),
             rebuild_need: process.rebuild_need.clone(),
-            disk_full: None,
+            paused: None,
             store_fault: corruption.or_else(|| process.store_fault.clone()),
             holdup: core.holdup(),
             probe_delay: Duration::ZERO,

@@ -7,7 +7,8 @@
 //! Guarantees:
 //! - The durable LSN covers only completed durable writes.
 //! - The first failed write, sync or rename poisons the log for good. The only exception is a full
-//!   disk while a segment is prepared, which is retried.
+//!   disk while a segment is prepared, which is retried. The owner repeats refused
+//!   operations itself, with [`Retries`](crate::disk::Retries).
 //! - A block is written only into a segment whose file and name are durable.
 //!
 //! [`mod@crate::recover`] recovers a log, and [`Appender`] collects the records.

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::ShardConfig;
 use outrigger_node::HANG_LIMIT;
+use outrigger_wal::disk::Shortage;
 use outrigger_wal::{InstanceId, Micros};
 
 use crate::admin::{CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject};
@@ -60,9 +61,10 @@ impl EventLog {
         self.config = Some(config.clone());
     }
 
-    /// Records for how long this process's disk has accepted no write, and whether it is full.
-    pub(super) fn set_disk_state(&mut self, wait: Duration, is_full: bool) {
-        if wait <= HANG_LIMIT && !is_full {
+    /// Records for how long this process's disk has accepted no write, and what it lacks.
+    pub(super) fn set_disk_state(&mut self, wait: Duration, shortage: Option<Shortage>) {
+        // A lack of descriptors is no incident of the disk, unless it holds up a write for long.
+        if wait <= HANG_LIMIT && shortage != Some(Shortage::DiskSpace) {
             self.disk_failure = None;
             return;
         }
@@ -70,7 +72,11 @@ impl EventLog {
         self.disk_failure.get_or_insert_with(|| Incident {
             since_seconds: since_unix_epoch().saturating_sub(wait).as_secs(),
             is_inherited: false,
-            cause: if is_full { "it is full" } else { "it hangs or fails" }.to_owned(),
+            cause: match shortage {
+                Some(Shortage::DiskSpace) => "it is full".to_owned(),
+                Some(shortage) => shortage.to_string(),
+                None => "it hangs or fails".to_owned(),
+            },
         });
     }
 

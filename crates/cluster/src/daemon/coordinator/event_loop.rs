@@ -16,6 +16,7 @@ use outrigger_net::{
 };
 use outrigger_node::{HANG_LIMIT, PrimarySilence, ReplicaHost, VoterClient};
 use outrigger_replica::{LinkId, Replica, StateStore, Status, StreamState, StreamStatus};
+use outrigger_wal::disk::DiskError;
 use outrigger_wal::{Epoch, LogId, Lsn, Micros};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
@@ -215,7 +216,7 @@ impl EventLoop {
     /// only a silent coordinator, and a clean shutdown would wait for the disk.
     fn check_disk(&mut self, status: &Status) {
         let delay = self.host.probe_delay();
-        self.event_log.set_disk_state(delay, status.disk_full.is_some());
+        self.event_log.set_disk_state(delay, status.paused.as_ref().and_then(DiskError::shortage));
 
         // The extra time lets the event about the disk reach the agents first.
         let must_yield = self.has_automatic_takeover && delay > HANG_LIMIT + LAST_EVENTS_TIME;

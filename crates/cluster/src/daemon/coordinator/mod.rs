@@ -212,8 +212,7 @@ async fn checkpoint_revisions(replica: Replica, catalog: Arc<Catalog>) -> Infall
         tokio::time::sleep(REVISION_INTERVAL).await;
         let revision = catalog.read(|state| state.revision);
         let status = replica.status();
-        if revision == last_revision || status.serving_epoch.is_some() || status.disk_full.is_some()
-        {
+        if revision == last_revision || status.serving_epoch.is_some() || status.paused.is_some() {
             continue;
         }
         last_revision = revision;

@@ -195,7 +195,7 @@ fn trouble(node: &NodeStatus) -> Option<String> {
     if let Some(failure) = &node.failed {
         return Some(failure.to_string());
     }
-    if let Some(error) = &node.disk_full {
+    if let Some(error) = &node.paused {
         return Some(error.to_string());
     }
     if let Some(fault) = &node.store_fault {

@@ -5,6 +5,7 @@
 
 use outrigger_replica::ConfigError;
 use outrigger_replica::voters::{Acceptor, VoterReply, VoterRequest};
+use outrigger_wal::disk::Shortage;
 use parking_lot::Mutex;
 
 use super::inbox::Inbox;
@@ -47,17 +48,23 @@ impl LocalVote {
         if may_answer(is_from_primary(host, request)) { host.try_handle(request) } else { None }
     }
 
-    /// Answers a request, and blocks until the answer is durable.
+    /// Answers a request, and blocks until the answer is durable. There is no answer while the
+    /// operating system refuses to open the vote's files, and the sender asks again.
     pub(crate) fn handle(&self, request: &VoterRequest) -> Option<Vote> {
         self.change(|host| {
             let reply = host.handle(request)?;
             Ok(Vote { reply, is_for_primary: is_from_primary(host, request) })
-        })
+        })?
+        .ok()
     }
 
     /// Adopts what other votes hold, and blocks until that is durable.
     pub(crate) fn catch_up(&self, others: &[Acceptor]) {
-        self.change(|host| host.catch_up(others));
+        // The caller relies on the result, so a refusal is waited out. The lock is free meanwhile,
+        // and closing the vote ends the wait.
+        while let Some(Err(ConfigError::Refused(_))) = self.change(|host| host.catch_up(others)) {
+            std::thread::sleep(Shortage::RETRY_DELAY);
+        }
     }
 
     /// Stops voting until another vote is installed.
@@ -73,7 +80,7 @@ impl LocalVote {
     fn change<T>(
         &self,
         change: impl FnOnce(&mut VoterHost) -> Result<T, ConfigError>,
-    ) -> Option<T> {
+    ) -> Option<Result<T, ConfigError>> {
         let mut guard = self.host.lock();
         let host = guard.as_mut().filter(|host| !host.has_failed())?;
         let before = host.acceptor().clone();
@@ -85,10 +92,12 @@ impl LocalVote {
         if after.promised() != before.promised() || after.accepted() != before.accepted() {
             self.inbox.send(Input::VoteChanged(Box::new(after.clone())));
         }
-        if let Err(error) = &changed {
+        if let Err(error) = &changed
+            && !matches!(error, ConfigError::Refused(_))
+        {
             self.inbox.send(Input::VoteFailed(Error::caused_by(ErrorKind::System, error.clone())));
         }
-        changed.ok()
+        Some(changed)
     }
 }
 

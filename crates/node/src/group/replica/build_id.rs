@@ -6,15 +6,16 @@
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::OnceLock;
 
+use outrigger_wal::disk::Shortage;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::error::Error;
 
 /// `/proc/self/exe` is preferred, because it refers to the running program even after an upgrade
 /// has replaced the file.
-static EXECUTABLE: LazyLock<io::Result<File>> = LazyLock::new(|| {
-    File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))
-});
+const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
 #[derive(Clone, Copy)]
 pub(crate) enum BuildId {
@@ -25,10 +26,19 @@ pub(crate) enum BuildId {
 }
 
 impl BuildId {
-    pub(crate) fn new(name: Option<&str>) -> Self {
-        match name {
-            Some(name) => Self::Named(xxh3_64(name.as_bytes())),
-            None => Self::Executable(&EXECUTABLE),
+    /// Fails after a shortage, which must not be remembered for the life of the process.
+    pub(crate) fn new(name: Option<&str>) -> Result<Self, Error> {
+        static EXECUTABLE: OnceLock<io::Result<File>> = OnceLock::new();
+
+        if let Some(name) = name {
+            return Ok(Self::Named(xxh3_64(name.as_bytes())));
+        }
+
+        match File::open(OWN_EXECUTABLE).or_else(|_| File::open(std::env::current_exe()?)) {
+            Err(cause) if Shortage::of(&cause).is_some() => {
+                Err(Error::system("this program's executable cannot be opened", cause, ""))
+            }
+            opened => Ok(Self::Executable(EXECUTABLE.get_or_init(|| opened))),
         }
     }
 

@@ -13,7 +13,7 @@ use outrigger_net::TransportConfig;
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
 use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLevel};
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::disk::{DirLock, Shortage};
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
@@ -117,6 +117,27 @@ impl<S: ReplicatedState> Shared<S> {
         })
     }
 
+    /// Carries out a job, and repeats it while the operating system refuses it. Later jobs keep
+    /// waiting, so to the core the job is only slow.
+    async fn execute_patiently(self: Arc<Self>, job: &FileJob) -> Option<Result<(), Error>> {
+        let weak = Arc::downgrade(&self);
+        let mut shared = self;
+        loop {
+            let error = match Arc::clone(&shared).execute(job.clone()).await? {
+                Err(error) if error.is_refusal() && job.waits_out_refusal() => error,
+                result => return Some(result),
+            };
+            if shared.is_closing() {
+                return Some(Err(error));
+            }
+
+            shared.local.inbox.send(Input::FilesPaused(error));
+            drop(shared);
+            sleep(Shortage::RETRY_DELAY).await;
+            shared = weak.upgrade()?;
+        }
+    }
+
     /// Carries out a job. Returns `None` if the node is closing, and the job no longer matters.
     async fn execute(self: Arc<Self>, job: FileJob) -> Option<Result<(), Error>> {
         let shared = Arc::clone(&self);
@@ -213,16 +234,16 @@ impl<S: ReplicatedState> Shared<S> {
         let store = running.as_ref().map(|running| Arc::clone(&running.store));
 
         let shared = Arc::clone(&self);
-        blocking_task(move || {
+        let listening = blocking_task(move || {
             if let Some(running) = running {
                 close_for_replacement(&running, outvoted_at);
             }
             shared.open_port()
         })
-        .await?;
+        .await;
 
         self.unless_closed(release(store)).await;
-        Ok(())
+        listening
     }
 
     /// Leaves the current generation: stops voting, fences the replica, and reports its log to the
@@ -241,7 +262,11 @@ impl<S: ReplicatedState> Shared<S> {
         Arc::clone(&self).close_replica(None).await?;
         let inbox = self.local.inbox.clone();
         let report = blocking_task(move || self.fence_replica(&standing)).await;
-        inbox.send(Input::LogRead(report));
+        match report {
+            // The replica would be left out of the forced recovery, although its log is sound.
+            Err(error) if error.is_refusal() => return Err(error),
+            report => inbox.send(Input::LogRead(report)),
+        }
         Ok(())
     }
 
@@ -391,7 +416,7 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
         let inbox = shared.local.inbox.clone();
 
         // Jobs call the embedder's store. A panic there must fail the job and not this task.
-        let mut work = Box::pin(shared.execute(job.clone()));
+        let mut work = Box::pin(shared.execute_patiently(&job));
         let outcome = std::future::poll_fn(move |context| {
             match StoreError::catch(|| Ok(work.as_mut().poll(context))) {
                 Ok(polled) => polled,
@@ -399,7 +424,7 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
             }
         });
         if let Some(result) = outcome.await {
-            inbox.send(Input::FilesDone { job, result });
+            inbox.send(Input::FilesDone { job: job.clone(), result });
         }
     }
 }

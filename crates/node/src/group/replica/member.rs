@@ -47,7 +47,7 @@ impl Member {
             inbox: local.inbox.clone(),
             sink: Mutex::default(),
         });
-        let state_mismatch = Arc::new(StateMismatchFile::open(&locked.store_dir()));
+        let state_mismatch = Arc::new(StateMismatchFile::open(&locked.store_dir())?);
         let host = open_host::<S>(&local, locked, store, &config_store, requests)?;
 
         let store = Arc::downgrade(store);
@@ -82,6 +82,8 @@ impl Member {
         let lead =
             (self.latest_time)().and_then(|time| time.duration_since(SystemTime::now()).ok());
 
+        let paused = status.paused.clone().or_else(|| self.replica().listener_refusal());
+
         let view = ReplicaView {
             position: (&status).into(),
             mirrors_in_sync: status.mirrors_in_sync,
@@ -99,7 +101,7 @@ impl Member {
                 risk: need.risk,
                 is_store_corrupt: need.is_store_corrupt,
             }),
-            disk_full: status.disk_full.map(|reason| Error::new(ErrorKind::System, reason)),
+            paused: paused.map(|fault| Error::caused_by(ErrorKind::System, fault)),
             store_fault: status.store_fault,
             holdup: status.holdup,
             probe_delay: self.host.probe_delay(),

@@ -67,7 +67,7 @@ impl<S: ReplicatedState> Running<S> {
     /// Opens a store, unless a majority has outvoted its state.
     pub(crate) fn open_store(dir: &Path, options: &Arc<S::Options>) -> Result<S::Store, Error> {
         let store = S::open_store(dir, options).map_err(|error| Error::at(dir, error))?;
-        match StateMismatchFile::open(dir).findings().outvoted_at() {
+        match StateMismatchFile::open(dir)?.findings().outvoted_at() {
             Some(at) => {
                 let state_mismatch = StateMismatch::FromMajority { at };
                 Err(Error::at(dir, Error::new(ErrorKind::CorruptState, state_mismatch)))

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use outrigger_replica::FingerprintRound;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{remove_all, write_private};
+use outrigger_wal::disk::{Shortage, remove_all, write_private};
 use parking_lot::Mutex;
 
+use crate::error::Error;
 use crate::state_machine::STATE_MISMATCH_FILE;
 
 /// Precedes the LSN in the file if a majority has a different state.
@@ -16,17 +17,32 @@ const OUTVOTED: &str = "outvoted ";
 pub(crate) struct StateMismatchFile {
     /// `None` once the directory may belong to another state. This lock also orders the changes of
     /// `findings`, whose readers must not wait for the disk.
-    path: Mutex<Option<PathBuf>>,
+    file: Mutex<Option<SavedFile>>,
     findings: Mutex<Findings>,
 }
 
+struct SavedFile {
+    path: PathBuf,
+    /// What was last saved. After an error it differs from the findings, so the next update saves.
+    text: Option<String>,
+}
+
 impl StateMismatchFile {
-    pub(crate) fn open(store_dir: &Path) -> Self {
+    /// Fails only if the operating system refuses to open the file for the moment.
+    pub(crate) fn open(store_dir: &Path) -> Result<Self, Error> {
         let path = store_dir.join(STATE_MISMATCH_FILE);
 
-        // A read error counts as no mismatch, because the next comparison would find it again.
-        let findings = std::fs::read_to_string(&path).map(|text| Findings::parse(&text));
-        Self { path: Mutex::new(Some(path)), findings: Mutex::new(findings.unwrap_or_default()) }
+        let findings = match std::fs::read_to_string(&path) {
+            Ok(text) => Findings::parse(&text),
+            Err(cause) if Shortage::of(&cause).is_some() => {
+                return Err(Error::file("cannot be read", &path, cause));
+            }
+            // Any other error counts as no mismatch, because the next comparison would find it.
+            Err(_) => Findings::default(),
+        };
+
+        let file = SavedFile { path, text: findings.text() };
+        Ok(Self { file: Mutex::new(Some(file)), findings: Mutex::new(findings) })
     }
 
     pub(crate) fn findings(&self) -> Findings {
@@ -35,31 +51,31 @@ impl StateMismatchFile {
 
     /// Changes the findings and saves them. This may block on the disk.
     pub(crate) fn update(&self, change: impl FnOnce(&mut Findings)) {
-        let path = self.path.lock();
-        let Some(path) = &*path else { return };
+        let mut file = self.file.lock();
+        let Some(SavedFile { path, text: recorded }) = &mut *file else { return };
 
         let mut findings = self.findings();
-        let recorded = findings.text();
         change(&mut findings);
 
         let saved = match findings.text() {
-            text if text == recorded => Ok(()),
+            text if text == *recorded => Ok(()),
             Some(text) => write_private(path, &text).map_err(|error| error.to_string()),
             None => remove_all(path).map_err(|error| error.to_string()),
         };
-        if let Err(error) = saved {
-            tracing::warn!(
+        match saved {
+            Ok(()) => *recorded = findings.text(),
+            Err(error) => tracing::warn!(
                 %error,
                 "the result of a comparison cannot be recorded, so after a restart the node \
                  reports an earlier one until the next comparison"
-            );
+            ),
         }
         *self.findings.lock() = findings;
     }
 
     /// Waits for a change that is being saved, and ignores all later ones.
     pub(crate) fn close(&self) {
-        *self.path.lock() = None;
+        *self.file.lock() = None;
     }
 }
 

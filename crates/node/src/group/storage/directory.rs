@@ -16,7 +16,7 @@ use outrigger_replica::{
     ControlError, DataPart, DualSlotFile, FileKind, FileSlots, Identity, Replica, ReplicaError,
     Rules,
 };
-use outrigger_wal::disk::{DirLock, LOCK_NAME, replace, write_private};
+use outrigger_wal::disk::{DirLock, LOCK_NAME, Shortage, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use crate::error::Error;
@@ -217,7 +217,12 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
 /// Returns the id that the replica of this node is going to have.
 fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
     let path = instance_file(&config.data_dir);
-    let text = std::fs::read_to_string(&path).unwrap_or_default();
+    let text = match std::fs::read_to_string(&path) {
+        Err(cause) if Shortage::of(&cause).is_some() => {
+            return Err(Error::file("cannot be read", &path, cause));
+        }
+        text => text.unwrap_or_default(),
+    };
 
     // A machine may be cloned after the program has run on it. The clone has a different address,
     // and must not inherit the id.
@@ -240,14 +245,22 @@ fn instance_file(dir: &Path) -> PathBuf {
     dir.join(VOTE_DIR).join(INSTANCE_FILE)
 }
 
-/// Creates the vote of a node. This fails if a vote exists, unless that vote belongs to an earlier
+/// Creates the vote of a node. This fails if another vote exists, unless that vote belongs to an earlier
 /// generation.
 ///
 /// # Durability
 /// The vote is durable when this returns.
 pub(crate) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, Error> {
-    let file = VoterFile::create(vote_slots(&dir.join(VOTE_DIR)), acceptor, Rules::all());
-    let vote = VoterHost::new(file.map_err(|error| Error::at(dir, error))?);
+    // An earlier attempt may have created it, and then have been refused its next file.
+    let vote = match open_vote(dir) {
+        Ok(Some(vote)) if *vote.acceptor() == acceptor => vote,
+        Err(error) if error.is_refusal() => return Err(error),
+        _ => {
+            let file = VoterFile::create(vote_slots(&dir.join(VOTE_DIR)), acceptor, Rules::all());
+            VoterHost::new(file.map_err(|error| Error::at(dir, error))?)
+        }
+    };
+
     remove_standing(dir)?;
     Ok(vote)
 }

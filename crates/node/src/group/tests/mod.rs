@@ -13,6 +13,7 @@ mod health;
 mod host;
 mod identity;
 mod majority;
+mod no_descriptors;
 mod rebuild;
 mod redo;
 mod state;

@@ -1,8 +1,8 @@
 //! Thread that writes checkpoints of the store while records are applied.
 //!
 //! One checkpoint is written at a time. The next one is requested once enough log has been applied
-//! since the last. So a restart replays at most about twice that amount. If the disk is full, the
-//! thread waits for free space. `store_calls` decides what any other error means.
+//! since the last. So a restart replays at most about twice that amount. After a shortage, such as a
+//! full disk, the thread tries again. `store_calls` decides what any other error means.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::runtime::store_calls::StoreCalls;
 use crate::store::{StateStore, StoreError};
 
-/// Time until the next attempt if the store's disk is full.
+/// Time until the next attempt after a shortage.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -122,7 +122,7 @@ fn run(store: &dyn StateStore, calls: &StoreCalls, signal: &Signal) {
         match result {
             Ok(at) => shared.on_requested_checkpoint(at),
             Err(StoreError::UnreadableSnapshot { .. }) => {}
-            Err(StoreError::DiskFull { .. }) => {
+            Err(error) if error.shortage().is_some() => {
                 drop(shared);
                 let mut state = signal.state.lock();
                 if !state.is_closed {

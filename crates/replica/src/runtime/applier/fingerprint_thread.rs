@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::DiskError;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -78,7 +79,7 @@ impl FingerprintThread {
         let outcome = match StoreError::catch(|| store.fingerprint()) {
             Ok(Some(job)) => match self.spawn(job, began) {
                 Ok(()) => return,
-                Err(error) => self.not_begun(&StoreError::other(error)),
+                Err(_) => self.not_begun(&DiskError::no_thread("fingerprint").into()),
             },
             Ok(None) => {
                 self.calls.on_success(StoreCall::Fingerprint);

@@ -3,9 +3,10 @@
 //! The core decides which blocks are committed, and [`Replay`] decodes them into runs of records. A
 //! dedicated thread applies the records, so that a slow store does not delay replication.
 //!
-//! The store receives records in LSN order, and an atomic batch is never split. If the store's disk
-//! is full, the thread waits for free space. Any other error or a panic in the store fails the
-//! replica. `checkpoint_thread` writes checkpoints, and `fingerprint_thread` computes fingerprints.
+//! The store receives records in LSN order, and an atomic batch is never split. If the store reports
+//! a shortage, such as a full disk, the thread waits and tries again. Any other error or a panic in
+//! the store fails the replica. `checkpoint_thread` writes checkpoints, and `fingerprint_thread`
+//! computes fingerprints.
 //!
 //! While the thread sleeps, it leaves its [`Worker`] in the queue. A writer with a [`Claim`] may
 //! borrow the worker and apply a few blocks itself, which saves two context switches. Blocks stay
@@ -44,7 +45,7 @@ use crate::store::{StateStore, StoreCall, StoreError, StoreHooks};
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// The largest run after which blocks are collected.
 const MAX_BATCHED_BYTES: usize = 512 << 10;
-/// Time until the next attempt if the store's disk is full.
+/// Time until the next attempt after a shortage.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Time until the next attempt to reopen a store that somebody still uses.
 const REOPEN_DELAY: Duration = Duration::from_millis(5);
@@ -327,37 +328,54 @@ impl Worker {
                 continue;
             }
 
-            let mut was_full = false;
             // A retry skips the blocks that are already applied.
-            while let Some(error) = self.writers_error.take().or_else(|| self.apply(&blocks).err())
-            {
-                if !matches!(error, StoreError::DiskFull { .. }) {
-                    return Err(error);
-                }
-
-                was_full = true;
-                self.calls.on_error(StoreCall::Apply, &error);
-                if !queue.pause(RETRY_DELAY) {
-                    return Ok(());
-                }
-            }
-            if was_full {
-                self.calls.on_success(StoreCall::Apply);
+            let apply = |worker: &mut Self| match worker.writers_error.take() {
+                Some(error) => Err(error),
+                None => worker.apply(&blocks),
+            };
+            if !self.outwait_shortage(queue, apply)? {
+                return Ok(());
             }
         }
 
         self.fingerprints.stop();
         self.checkpointer.join();
         match self.calls.checkpoint(&*self.store) {
+            Err(error) if error.shortage().is_none() => Err(error),
             // Without the checkpoint, the next start replays more log.
-            Ok(_) | Err(StoreError::DiskFull { .. }) => Ok(()),
-            Err(error) => Err(error),
+            _ => Ok(()),
         }
     }
 
-    /// Reopens the store, unless the replica is closed before its last user has left.
-    fn reopen_store(&self, queue: &Queue) -> Result<(), StoreError> {
-        let hooks = self.hooks.as_ref().ok_or(StoreError::Unsupported { what: "be reopened" })?;
+    /// Repeats `work` while it reports a shortage, which the status shows meanwhile. Returns false
+    /// if the replica is closed before `work` has succeeded.
+    fn outwait_shortage(
+        &mut self,
+        queue: &Queue,
+        work: impl Fn(&mut Self) -> Result<(), StoreError>,
+    ) -> Result<bool, StoreError> {
+        let mut has_waited = false;
+        while let Err(error) = work(self) {
+            if error.shortage().is_none() {
+                return Err(error);
+            }
+
+            has_waited = true;
+            self.calls.on_error(StoreCall::Apply, &error);
+            if !queue.pause(RETRY_DELAY) {
+                return Ok(false);
+            }
+        }
+
+        if has_waited {
+            self.calls.on_success(StoreCall::Apply);
+        }
+        Ok(true)
+    }
+
+    /// Reopens the store, unless the replica is closed before that is possible.
+    fn reopen_store(&mut self, queue: &Queue) -> Result<(), StoreError> {
+        let hooks = self.hooks.clone().ok_or(StoreError::Unsupported { what: "be reopened" })?;
         while !hooks.try_close() {
             if !queue.pause(REOPEN_DELAY) {
                 return Ok(());
@@ -365,8 +383,9 @@ impl Worker {
         }
 
         self.tell_core(Input::StoreClosed);
-        hooks.reopen()?;
-        self.tell_core(Input::StoreReopened(self.store.checkpointed()));
+        if self.outwait_shortage(queue, |_| hooks.reopen())? {
+            self.tell_core(Input::StoreReopened(self.store.checkpointed()));
+        }
         Ok(())
     }
 

@@ -98,13 +98,8 @@ impl Shared {
         };
 
         let thread = std::thread::Builder::new().name("truncate".to_owned());
-        if let Err(error) = thread.spawn(truncate) {
-            let fault = DiskError::Failed {
-                file: "thread".to_owned(),
-                operation: "spawn",
-                cause: error.to_string(),
-            };
-
+        if thread.spawn(truncate).is_err() {
+            let fault = DiskError::no_thread("truncate");
             state.is_truncating = false;
 
             // This thread holds the lock, and processes the event in its next step.

@@ -586,15 +586,21 @@ impl Shared {
         let failed = self.status.lock().failed.clone();
         let result = if let Some(text) = failed {
             Err(ReplicaError::Down(text))
+        } else if closed && !state.core.log().is_idle() {
+            // A refused operation has left a segment file unfinished, which the mark would hide.
+            Ok(())
         } else if closed {
             let log = state.core.log();
             let mark = CleanMark { log: log.id(), end: log.end(), hash: log.hash() };
             let bytes = bytes::Bytes::copy_from_slice(&mark.encode());
-            state
-                .disk
-                .blocking()
-                .replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes)
-                .map_err(ReplicaError::Disk)
+            match state.disk.blocking().replace(FileId::NEW_CLEAN_MARK, FileId::CleanMark, bytes) {
+                // Everything is durable, and the mark only shortens the next start.
+                Err(fault @ DiskError::Refused { .. }) => {
+                    tracing::warn!(%fault, "the log is not marked as clean; the next start recovers it");
+                    Ok(())
+                }
+                marked => marked.map_err(ReplicaError::Disk),
+            }
         } else {
             let text = "the shutdown did not complete within 30 s; the next start recovers the log";
             self.publish_failure(text.to_owned());
@@ -704,7 +710,7 @@ fn status_of(core: &ReplicaCore) -> Status {
         flapping: core.flapping(),
         free_bytes: core.free_bytes(),
         store_free_bytes: None,
-        disk_full: core.log().space_fault().map(ToString::to_string),
+        paused: core.paused().cloned(),
         switchover_target: core.switchover_target(),
         config: core.config().cloned(),
         counters: core.counters(),
