@@ -74,6 +74,8 @@ counters! {
     refused_frames [] "frames refused";
     rerouted [Shard] "streams that moved to another address";
     slow_disks [] "slow disks";
+    refused_opens [Shard Group Cluster] "files that could not be opened for lack of descriptors";
+    refused_truncations [] "truncations that had to wait for descriptors";
     disk_failures [] "replicas stopped by a disk error";
     torn_tails [Shard] "torn tails";
     corrupted_blocks [] "corrupted durable blocks";

@@ -51,7 +51,10 @@ impl Runner {
         let adjust = |plan| Plan { rules: self.rules, trace: self.trace, ..plan };
         match self.suite {
             Suite::Shard if self.kills_only => ShardSim::new(adjust(Plan::kills_only(seed))).run(),
-            Suite::Shard => ShardSim::new(adjust(Plan::swarm(seed).with_drawn_store())).run(),
+            Suite::Shard => {
+                ShardSim::new(adjust(Plan::swarm(seed).with_drawn_store().with_drawn_shortages()))
+                    .run()
+            }
             Suite::Group => {
                 let plan = GroupPlan::swarm(seed);
                 run_group(GroupPlan { world: adjust(plan.world), ..plan })

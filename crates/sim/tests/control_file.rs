@@ -127,6 +127,19 @@ fn an_error_names_both_corrupt_slots() {
     );
 }
 
+/// A slot that cannot be opened for the moment may be the only intact one, or the newer one.
+#[test]
+fn a_slot_that_cannot_be_opened_is_not_skipped() {
+    let mut shard = in_sync_pair(1);
+    shard.kill(1);
+    for seed in 0..20 {
+        let mut disk = disk_after_power_cut(&shard, 1, seed);
+        disk.set_refusals(500);
+        let read = read_control(&mut disk);
+        assert_eq!(read.is_err(), disk.refusals() > 0, "seed {seed}");
+    }
+}
+
 /// With any flipped bit the slot is ignored, and the other slot is used.
 #[test]
 fn any_single_bit_flip_in_a_slot_is_tolerated() {

@@ -247,6 +247,7 @@ impl ClusterPlan {
             disk_slow: rng.rate(350, 4..30),
             store_slow: Rng::new(self.world.seed).fork("slow stores").rate(200, 5..40),
             abandon_epoch: Rng::new(self.world.seed).fork("abandon").rate(150, 10..80),
+            no_descriptors: Rng::new(self.world.seed).fork("descriptors").rate(250, 5..40),
             ..self.world.faults
         };
 

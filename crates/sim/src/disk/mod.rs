@@ -143,6 +143,17 @@ impl SimDisk {
         self.lock().options.faults = faults;
     }
 
+    /// Sets [`SimDiskOptions::refusal_per_mille`].
+    pub fn set_refusals(&self, per_mille: u32) {
+        self.lock().options.refusal_per_mille = per_mille;
+    }
+
+    /// Returns how many operations were refused so far.
+    #[must_use]
+    pub fn refusals(&self) -> u64 {
+        self.lock().refusals
+    }
+
     /// Sets the latency of operations that are submitted from now on.
     pub fn set_latency(&self, latency: Latency) {
         self.lock().options.latency = latency;

@@ -14,6 +14,9 @@ pub struct SimDiskOptions {
     pub latency: Latency,
     /// How often operations fail.
     pub faults: FaultRates,
+    /// The probability, in a thousand, that an operation which may have to open a file is refused,
+    /// as in a process without free descriptors.
+    pub refusal_per_mille: u32,
     /// The capacity in bytes; `None` means unlimited.
     pub capacity_bytes: Option<u64>,
     /// Whether all queued operations complete when they are reaped, in random order. Otherwise the
@@ -35,6 +38,7 @@ impl SimDiskOptions {
             seed,
             latency: Latency::default(),
             faults: FaultRates::default(),
+            refusal_per_mille: 0,
             capacity_bytes: None,
             immediate: false,
             writeback_per_mille: 300,

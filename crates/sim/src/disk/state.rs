@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId, OpId, Shortage};
 use outrigger_wal::{Micros, PAGE_BYTES};
 
 use super::file::{SimFile, Snapshot, pages};
@@ -48,6 +48,7 @@ pub(super) struct DiskState {
     /// The number of accepted operations at which the disk crashes.
     pub(super) crash_at: Option<u64>,
     pub(super) operations: u64,
+    pub(super) refusals: u64,
     now: Micros,
     stamp: u64,
     /// In the order of submission.
@@ -73,6 +74,7 @@ impl DiskState {
             crashed: false,
             crash_at: None,
             operations: 0,
+            refusals: 0,
             now: Micros(0),
             stamp: 0,
             in_flight: Vec::new(),
@@ -155,8 +157,11 @@ impl DiskState {
     fn complete(&mut self, due: Vec<PendingOp>) {
         for pending in due {
             let op = pending.op;
-            let result =
-                if pending.fails { self.execute_failing(pending) } else { self.execute(pending) };
+            let result = match self.draw_refusal(&pending) {
+                Some(refusal) => Err(refusal),
+                None if pending.fails => self.execute_failing(pending),
+                None => self.execute(pending),
+            };
             self.trace.add_completed(self.now, op, &result);
             self.completed.push((op, result));
         }
@@ -236,6 +241,34 @@ impl DiskState {
         *count += 1;
         let scripted = self.scripted_faults.remove(&(kind, *count));
         scripted || self.rng.chance_per_mille(self.options.faults.of(kind))
+    }
+
+    /// A real disk closes idle files, so any operation on a file's contents may have to open it.
+    fn draw_refusal(&mut self, pending: &PendingOp) -> Option<DiskError> {
+        let per_mille = self.options.refusal_per_mille;
+        if per_mille == 0 {
+            return None;
+        }
+
+        let file = match pending.io {
+            DiskOp::Write { file, .. }
+            | DiskOp::Zero { file, .. }
+            | DiskOp::Allocate { file, .. }
+            | DiskOp::Read { file, .. }
+            | DiskOp::ReadDevice { file, .. }
+            | DiskOp::Sync(file)
+            | DiskOp::Create(file) => file.name(),
+            DiskOp::List(dir) | DiskOp::SyncDir(dir @ Dir::Saved) => format!("{dir:?}"),
+            DiskOp::SyncDir(_) | DiskOp::Rename(..) | DiskOp::Remove(_) | DiskOp::Len(_) => {
+                return None;
+            }
+        };
+        if !self.rng.chance_per_mille(per_mille) {
+            return None;
+        }
+
+        self.refusals += 1;
+        Some(DiskError::Refused { file, operation: "open", shortage: Shortage::Descriptors })
     }
 
     fn snapshot_for_sync(&self, io: &DiskOp) -> Option<(Inode, Snapshot)> {

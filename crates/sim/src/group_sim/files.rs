@@ -171,7 +171,7 @@ impl GroupSim {
                 }
                 Ok(())
             }
-            Err(OpenError::Disk(error)) => Err(Error::new(ErrorKind::System, error)),
+            Err(OpenError::Disk(error)) => Err(Error::caused_by(ErrorKind::System, error)),
             Err(OpenError::Corrupt(error)) => {
                 self.on_unusable_log(node);
                 Err(Error::new(ErrorKind::CorruptLog, error))

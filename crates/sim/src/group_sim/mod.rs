@@ -93,7 +93,7 @@ impl GroupPlan {
     /// Returns the run of a seed.
     #[must_use]
     pub(crate) fn swarm(seed: u64) -> Self {
-        let mut world = Plan::swarm(seed).with_drawn_store();
+        let mut world = Plan::swarm(seed).with_drawn_store().with_drawn_shortages();
         let rng = &mut Rng::new(seed).fork("group");
         let partition = world.faults.partition / 2;
         let forget = world.faults.forget * 3;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outrigger_net::Message;
 use outrigger_replica::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
-use outrigger_wal::disk::{Disk as _, DiskOp, FileId, OpId};
+use outrigger_wal::disk::{Disk as _, DiskError, DiskOp, FileId, OpId, Shortage};
 use outrigger_wal::format::{Block, BlockHeader};
 use outrigger_wal::{Epoch, Lsn, RunningHash};
 
@@ -245,6 +245,10 @@ impl<C: ControlPlane> World<C> {
             return self.exit(node, Exit::Killed);
         }
 
+        let is_refused =
+            matches!(truncated.log, Err(outrigger_wal::Error::Io(DiskError::Refused { .. })));
+        self.stats.refused_truncations += u64::from(is_refused);
+
         let input = Input::LogTruncated(Box::new(truncated.log));
         let delay = self.rng.micros(100..30_000);
         self.after_if_alive(delay, self.process_id(node), move |world| world.deliver(node, input));
@@ -276,6 +280,13 @@ impl<C: ControlPlane> World<C> {
             }
             CoreEvent::ReplicaLost { .. } => self.stats.lost_members += 1,
             CoreEvent::Rerouted { .. } => self.stats.rerouted += 1,
+            CoreEvent::Failed { ref text, .. } | CoreEvent::CorruptLog { ref text, .. }
+                if text.contains(&Shortage::Descriptors.to_string()) =>
+            {
+                self.record_violation(format!(
+                    "node {node} has not waited for descriptors: {text}"
+                ));
+            }
             CoreEvent::Failed { cause, .. } => {
                 self.stats.disk_failures += 1;
                 let is_missing = cause == FailureCause::MissingLog;

@@ -206,6 +206,17 @@ impl<C: ControlPlane> World<C> {
             self.end_disk_fault(node, duration, |disk| disk.set_capacity(None));
         }
 
+        if faults.no_descriptors > 0 && self.happens(faults.no_descriptors) {
+            let node = self.random_node();
+            let duration = self.fault_duration(20_000, 60);
+
+            // At a lower rate, work that takes several operations is refused halfway.
+            let per_mille = [1_000, 1_000, 300, 30][self.faults.index(4)];
+            self.trace(|| format!("n{node} lacks descriptors for {duration:?}"));
+            self.nodes[node].disk.set_refusals(per_mille);
+            self.end_disk_fault(node, duration, |disk| disk.set_refusals(0));
+        }
+
         if self.happens(faults.disk_slow) {
             let node = self.random_node();
             let duration = self.fault_duration(200_000, 60);
@@ -336,5 +347,6 @@ impl<C: ControlPlane> World<C> {
         disk.set_faults(FaultRates::default());
         disk.set_latency(self.plan.terrain.disk_latency(host));
         disk.set_capacity(None);
+        disk.set_refusals(0);
     }
 }

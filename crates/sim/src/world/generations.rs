@@ -165,11 +165,23 @@ impl<C: ControlPlane> World<C> {
         })
     }
 
-    fn with_files<T>(&mut self, node: usize, work: impl FnOnce(&mut SimDisk) -> T) -> T {
+    fn with_files<T, E>(
+        &mut self,
+        node: usize,
+        work: impl Fn(&mut SimDisk) -> Result<T, E>,
+    ) -> Result<T, E> {
         let disk = &mut self.nodes[node].disk;
         *disk = disk.reopen();
         disk.set_immediate(true);
-        let result = work(disk);
+
+        let refusals = disk.refusals();
+        let mut result = work(disk);
+        if result.is_err() && disk.refusals() > refusals {
+            // A node repeats refused work, on what the first attempt has left, until it is done.
+            disk.set_refusals(0);
+            result = work(disk);
+        }
+
         disk.set_immediate(false);
         disk.kill();
         result

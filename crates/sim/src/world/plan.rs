@@ -47,6 +47,8 @@ pub struct Faults {
     pub write_error: u32,
     /// Fills a disk.
     pub disk_full: u32,
+    /// Lets a disk refuse to open files, as in a process that has run out of descriptors.
+    pub no_descriptors: u32,
     /// Slows a disk down, and the voter of its host with it.
     pub disk_slow: u32,
     /// Lets a transaction or a reader hold a store for long, or lets it open slowly.
@@ -248,6 +250,13 @@ impl Plan {
         self.core.store_runs_ahead = Rng::new(self.seed).fork("engine").chance_per_mille(400);
         self.faults.store_slow = Rng::new(self.seed).fork("slow stores").rate(200, 10..80);
         self.faults.abandon_epoch = Rng::new(self.seed).fork("abandon").rate(150, 20..120);
+        self
+    }
+
+    /// Lets the seed decide whether processes run out of descriptors.
+    #[cfg(feature = "simulators")]
+    pub(crate) fn with_drawn_shortages(mut self) -> Self {
+        self.faults.no_descriptors = Rng::new(self.seed).fork("descriptors").rate(250, 10..80);
         self
     }
 

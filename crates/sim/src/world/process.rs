@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_replica::{Action, Event as CoreEvent, Identity, Input, ReplicaCore, Role};
-use outrigger_wal::disk::Disk as _;
+use outrigger_wal::disk::{Disk as _, DiskError};
 use outrigger_wal::{Epoch, Lsn};
 
 use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId, instance};
@@ -302,6 +302,7 @@ impl<C: ControlPlane> World<C> {
         }
 
         for (op, result) in completions {
+            self.stats.refused_opens += u64::from(matches!(result, Err(DiskError::Refused { .. })));
             self.deliver(node, Input::Io(op, result));
         }
         self.schedule_wakeups(node);

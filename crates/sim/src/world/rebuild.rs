@@ -81,6 +81,7 @@ impl Node {
 
         let mut disk = disk.reopen();
         disk.set_faults(FaultRates::default());
+        disk.set_refusals(0);
         disk.set_immediate(true);
         ControlFile::open(&mut disk.blocking()).ok().map(|(_, control)| control)
     }

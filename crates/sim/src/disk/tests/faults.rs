@@ -149,6 +149,21 @@ fn random_faults_match_their_rate() {
 }
 
 #[test]
+fn a_refused_operation_changes_nothing() {
+    let mut disk = disk_with_file(1);
+    let before = shard(&disk);
+
+    disk.set_refusals(1_000);
+    for io in [dsync_write_io(0, "x"), DiskOp::Create(FILE), DiskOp::Sync(FILE)] {
+        assert!(matches!(run(&mut disk, io), Err(DiskError::Refused { .. })));
+    }
+    assert_eq!((disk.refusals(), shard(&disk)), (3, before));
+
+    disk.set_refusals(0);
+    run_ok(&mut disk, dsync_write_io(0, "x"));
+}
+
+#[test]
 fn a_full_disk_refuses_growth_and_nothing_else() {
     let mut disk = disk_with_file(1);
     disk.set_capacity(Some((PAGES + 2) * 4096));
