@@ -194,17 +194,17 @@ impl Core {
     /// Writes what the disk has room for, and then the clean-close mark.
     ///
     /// # Errors
-    /// As [`Core::flush`], but a full disk is an error only if records are dropped.
+    /// As [`Core::flush`], but a shortage is an error only if records are dropped.
     pub(super) fn close(&mut self, timer: &Timer) -> Result<(), Error> {
         let flushed = self.flush(timer);
-        if flushed.is_err() && !self.log.is_out_of_space() {
+        if flushed.is_ok() || self.log.is_out_of_space() {
+            match self.mark_clean() {
+                Err(fault) if fault.shortage().is_none() => return Err(fault.into()),
+                // Every record is safe without the mark, and the next opening recovers the log.
+                _ => {}
+            }
+        } else if !flushed.as_ref().is_err_and(Error::is_retryable) {
             return flushed;
-        }
-
-        match self.mark_clean() {
-            // Every record is safe without the mark, and the next opening recovers the log.
-            Ok(()) | Err(DiskError::NoSpace { .. }) => {}
-            Err(fault) => return Err(fault.into()),
         }
 
         let has_dropped_records = self.log.records_end() > self.log.durable().max(self.opened_end);

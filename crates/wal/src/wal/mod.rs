@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::append::{DurableRange, LsnRange};
-use crate::disk::DiskError;
 use crate::disk::method::WriteMethod;
+use crate::disk::{DiskError, Shortage};
 use crate::error::Error;
 use crate::group_wait::{GroupWait, LogDriver};
 use crate::lsn::{LogId, Lsn};
@@ -387,6 +387,8 @@ impl Wal {
     /// - After any other error the log may be closed; open it again. The log was then truncated
     ///   completely, not at all, or at a later position.
     ///
+    /// Once it has begun, it waits while the process lacks the descriptors to open a file.
+    ///
     /// # Durability
     /// The truncation is durable when this returns.
     pub fn truncate(&self, to: Lsn) -> Result<Self, Error> {
@@ -398,14 +400,16 @@ impl Wal {
 
         // Callers that still wait for a higher LSN wait for records that are being truncated.
         self.shared().durable.fail(Error::Closed);
-        let flushed = match core.flush(self.shared().timer()) {
+        let flushed = match outwait_refusal(|| core.flush(self.shared().timer())) {
             // The blocks that wait for space lie after the truncation point.
             Err(_) if core.log.is_out_of_space() => Ok(()),
             flushed => flushed,
         };
-        let truncated = flushed.and_then(|()| {
-            recover(&mut core.disk, &open::recover_options(&self.handle.options, Some(boundary)))
-        });
+
+        // An interrupted truncation has removed only a suffix, so it can be repeated.
+        let options = open::recover_options(&self.handle.options, Some(boundary));
+        let truncated =
+            flushed.and_then(|()| outwait_refusal(|| recover(&mut core.disk, &options)));
 
         match truncated {
             Ok(Some(recovered)) => {
@@ -462,7 +466,7 @@ impl Wal {
     /// [`Error::Closed`] if the log was already closed; [`Error::Poisoned`]; disk errors. The log
     /// is closed in any case, and the next opening recovers it if necessary.
     ///
-    /// A full disk is an error only if records were still waiting for space. They are dropped.
+    /// A [pause](Wal::paused) is an error only if records were still waiting. They may be lost.
     pub fn close(&self) -> Result<(), Error> {
         self.handle.scrub_thread.stop();
         let Some(mut core) = self.shared().take_core() else { return Err(Error::Closed) };
@@ -476,5 +480,15 @@ impl Wal {
 
     fn shared(&self) -> &Shared {
         &self.handle.shared
+    }
+}
+
+/// Repeats `work` until the operating system no longer refuses it.
+fn outwait_refusal<T>(mut work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    loop {
+        match work() {
+            Err(Error::Io(DiskError::Refused { .. })) => std::thread::sleep(Shortage::RETRY_DELAY),
+            result => return result,
+        }
     }
 }

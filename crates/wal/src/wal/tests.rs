@@ -55,6 +55,11 @@ fn no_space() -> DiskError {
     DiskError::NoSpace { file: "a file".to_owned(), operation: "write" }
 }
 
+fn refused() -> DiskError {
+    let shortage = Shortage::Descriptors;
+    DiskError::Refused { file: "a file".to_owned(), operation: "open", shortage }
+}
+
 fn broken() -> DiskError {
     DiskError::Failed { file: "a file".to_owned(), operation: "write", cause: "broken".to_owned() }
 }
@@ -169,24 +174,18 @@ fn a_refused_operation_pauses_the_log_and_is_repeated() {
         |io| matches!(io, DiskOp::Zero { .. } | DiskOp::Allocate { .. }),
         |io| matches!(io, DiskOp::Sync(_)),
     ];
-    let refused = DiskError::Refused {
-        file: "a file".to_owned(),
-        operation: "open",
-        shortage: Shortage::Descriptors,
-    };
 
     for which in cases {
         let dir = tempfile::tempdir().expect("a directory");
         let wal = Wal::open(dir.path(), &options()).expect("a new log");
         put(&wal, 0).expect("nothing is refused yet");
 
-        let answer = refused.clone();
-        fail_with(&wal, Box::new(move |io| which(io).then(|| answer.clone())));
+        fail_with(&wal, Box::new(move |io| which(io).then(refused)));
         let mut last = Lsn::ZERO;
         for n in 1..30 {
             last = wal.append(record(n)).expect("the log is not poisoned").end;
         }
-        eventually("the log names the cause", || wal.paused() == Ok(Some(refused.clone())));
+        eventually("the log names the cause", || wal.paused() == Ok(Some(refused())));
         assert!(wal.durable() < last);
 
         fail_with(&wal, Box::new(|_| None));
@@ -195,6 +194,31 @@ fn a_refused_operation_pauses_the_log_and_is_repeated() {
         wal.close().expect("all is written");
         assert_eq!(readable(&reopened(dir.path())), 30);
     }
+}
+
+#[test]
+fn a_truncation_waits_out_a_refusal_and_a_close_does_not_need_to() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let wal = Wal::open(dir.path(), &options()).expect("a new log");
+    let to = put(&wal, 0).expect("the disk works");
+    for n in 1..15 {
+        put(&wal, n).expect("the disk works");
+    }
+
+    // The gaps between the refusals grow, so each attempt gets further than the one before.
+    let mut operations = 0_u32;
+    let fails = move |io: &DiskOp| {
+        let may_open = !matches!(io, DiskOp::Rename(..) | DiskOp::Remove(_) | DiskOp::SyncDir(_));
+        operations += u32::from(may_open);
+        (may_open && operations.is_power_of_two()).then(refused)
+    };
+    fail_with(&wal, Box::new(fails));
+    let wal = wal.truncate(to).expect("the refusals end");
+    put(&wal, 1).expect("the log continues");
+
+    fail_with(&wal, Box::new(|io| matches!(io, DiskOp::Create(_)).then(refused)));
+    wal.close().expect("every record is durable");
+    assert_eq!(readable(&reopened(dir.path())), 2);
 }
 
 #[test]
