@@ -86,6 +86,7 @@ async fn a_clock_that_jumps_ahead_is_reported_and_time_does_not_go_back_in_a_fai
     let store = first.shared.running().unwrap().store.clone();
     let prepared = Journal::replies(&store).prepare::<Bytes>(None, Stamp::new(epoch, ahead), &[0]);
     assert!(replica(&first).append(prepared.unwrap().1).unwrap().committed().await.is_committed());
+    drop(store);
     wait_for_status(&third, |status| status.time_ahead.is_some()).await;
     first.shutdown().await.unwrap();
     let (_, next_epoch, time) = second.write_once(1, 1, EMPTY).await.unwrap();
@@ -191,7 +192,16 @@ async fn a_feed_that_reads_during_a_shutdown_reports_no_corruption() {
     node.changed(Lsn::ZERO).await.unwrap();
 
     let feed = node.subscribe(Lsn::ZERO);
-    let received = recv_overtaken_by(feed, async { node.shutdown().await.unwrap() }).await;
+    let replica = replica(&node);
+
+    // The shutdown itself waits for the read, so only the closing of the log overtakes it.
+    let mut shutdown = None;
+    let close_log = async {
+        shutdown = Some(tokio::spawn(node.shutdown()));
+        timeout(LONG, replica.applied(Lsn(u64::MAX))).await.unwrap().unwrap_err();
+    };
+    let received = recv_overtaken_by(feed, close_log).await;
+    shutdown.unwrap().await.unwrap().unwrap();
 
     let error = received.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
