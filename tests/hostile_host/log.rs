@@ -55,10 +55,10 @@ impl Log {
 
         scope.spawn(move || {
             while goes_on() {
-                // A reader that needs a descriptor may fail. The final check shows that it loses
-                // nothing by that.
                 let mut read = self.read.lock();
-                read.catch_up(&self.wal).ok();
+                if let Err(error) = read.catch_up(&self.wal) {
+                    assert!(error.is_retryable(), "{error}");
+                }
                 self.wal.recycle_below(read.end).unwrap();
                 drop(read);
                 thread::sleep(PAUSE * 10);
@@ -108,7 +108,7 @@ impl Log {
 
 impl Read {
     fn catch_up(&mut self, wal: &Wal) -> Result<(), outrigger::wal::Error> {
-        for record in wal.reader(self.end)? {
+        for record in wal.reader(self.end)?.durable() {
             let record = record?;
             if let [writer @ ..FILLER, number @ ..] = &record.body[..] {
                 let expected = &mut self.records[usize::from(*writer)];
