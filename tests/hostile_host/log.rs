@@ -69,9 +69,8 @@ impl Log {
     /// Appends more than the segments hold that the log has prepared.
     pub(super) fn fill_segments(&self) {
         let record = vec![FILLER; 128 << 10];
-        for _ in 0..4 * MIN_SEGMENT_BYTES / record.len() as u64 {
-            self.wal.append(&record).unwrap();
-        }
+        let end = self.wal.end().saturating_add(4 * MIN_SEGMENT_BYTES);
+        while self.wal.append(&record).unwrap().end < end {}
     }
 
     pub(super) fn wait_for_progress(&self) {
@@ -110,7 +109,9 @@ impl Read {
     fn catch_up(&mut self, wal: &Wal) -> Result<(), outrigger::wal::Error> {
         for record in wal.reader(self.end)?.durable() {
             let record = record?;
-            if let [writer @ ..FILLER, number @ ..] = &record.body[..] {
+            if let [writer, number @ ..] = &record.body[..]
+                && *writer != FILLER
+            {
                 let expected = &mut self.records[usize::from(*writer)];
                 assert_eq!(u64::from_le_bytes(number.try_into().unwrap()), *expected);
                 *expected += 1;

@@ -73,7 +73,11 @@ fn start_stream(world: &mut World, link: u64, number: u64, in_sync: bool) -> boo
     let link = LinkId(link);
     let from = world.core.log().end();
     let hash = world.core.log().hash();
-    world.hear(link, envelope(link, number), Message::Start { from, hash, in_sync });
+    world.hear(
+        link,
+        envelope(link, number),
+        Message::Start { from, hash, in_sync, is_store_corrupt: false },
+    );
     let ready = |action: &Action| match action {
         Action::Send { link: sent_on, message: Message::Ready { .. }, .. } => *sent_on == link,
         _ => false,
@@ -205,7 +209,7 @@ fn replica_with_marked_truncation() -> (World, Lsn) {
     assert!(matches!(hello_from_peer(&mut world, 1, 8), Message::Welcome { .. }));
 
     world.delays_slots = true;
-    let start = Message::Start { from: begin, hash, in_sync: true };
+    let start = Message::Start { from: begin, hash, in_sync: true, is_store_corrupt: false };
     world.hear(LinkId(1), envelope(LinkId(1), 8), start);
     assert!(world.core.control().truncation.is_some(), "{:?}", last_answer(&world, LinkId(1)));
     (world, end)

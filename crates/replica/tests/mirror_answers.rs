@@ -20,7 +20,10 @@ fn a_mirror_refuses_a_start_that_does_not_continue_its_committed_log() {
     ] {
         let mut world = World::primary_with_blocks();
         let primary = ScriptedPeer::primary(&mut world);
-        primary.send(&mut world, Message::Start { from, hash, in_sync: true });
+        primary.send(
+            &mut world,
+            Message::Start { from, hash, in_sync: true, is_store_corrupt: false },
+        );
 
         let is_refusal = |it: &Message| matches!(it, Message::NeedsBaseBackup { .. });
         assert_eq!(primary.received(&world, is_refusal), refusals, "from {from}");
@@ -43,7 +46,12 @@ fn each_answer_of_a_mirror_waits_until_its_control_file_is_durable() {
     assert_waits(&mut world, |it| matches!(it, Message::Welcome { .. }));
 
     let log = world.core.log();
-    let start = Message::Start { from: log.end(), hash: log.hash(), in_sync: false };
+    let start = Message::Start {
+        from: log.end(),
+        hash: log.hash(),
+        in_sync: false,
+        is_store_corrupt: false,
+    };
     primary.send(&mut world, start);
     assert_waits(&mut world, |it| matches!(it, Message::Ready { .. }));
 

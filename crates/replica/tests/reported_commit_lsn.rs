@@ -35,7 +35,11 @@ fn follow_peer(world: &mut World, link: LinkId, epoch: Epoch) -> Envelope {
     world.hear(link, envelope, hello);
     let from = world.core.log().end();
     let hash = world.core.log().hash();
-    world.hear(link, envelope, Message::Start { from, hash, in_sync: false });
+    world.hear(
+        link,
+        envelope,
+        Message::Start { from, hash, in_sync: false, is_store_corrupt: false },
+    );
 
     let ready = |action: &Action| match action {
         Action::Send { link: sent_on, message: Message::Ready { .. }, .. } => *sent_on == link,
