@@ -438,7 +438,7 @@ fn recover_options(control: Option<&Control>, segment_bytes: u64) -> RecoverOpti
         .with_shard(Some(SHARD))
         .with_segment_bytes(Some(segment_bytes))
         .with_instance(HERE);
-    let Some(control) = control else { return known };
+    let Some(control) = control else { return known.with_standalone(true) };
 
     known
         .with_evidence(control.evidence.clone())
