@@ -6,7 +6,6 @@ use std::sync::mpsc;
 use std::thread::{self, Scope};
 use std::time::Duration;
 
-use outrigger::wal::MIN_SEGMENT_BYTES;
 use outrigger::{Engine, ErrorKind, Node, NodeConfig, PrimaryGuard, ReadLevel, Readiness};
 use outrigger_testkit::{TIMEOUT, eventually};
 use parking_lot::Mutex;
@@ -18,6 +17,9 @@ use crate::support::{NODES, unused_addresses};
 type LedgerNode = Node<Engine<Ledger>>;
 
 const PAUSE: Duration = Duration::from_millis(5);
+const CHECKPOINT_BYTES: u64 = 1 << 20;
+/// Small enough that segments are recycled in a long run.
+const RETAINED_BYTES: u64 = 32 << 20;
 
 /// The nodes that are shut down in a round.
 #[derive(Clone, Copy)]
@@ -222,11 +224,9 @@ impl Group {
 
 fn open(host: &Host, peers: &[String], at: usize) -> LedgerNode {
     host.open_relative(&format!("node-{at}"), |dir| {
-        let mut config = NodeConfig::new(dir, &peers[at], peers)
-            .with_segment_bytes(MIN_SEGMENT_BYTES)
-            .with_max_command_bytes(1_000)
-            .with_write_timeout(TIMEOUT);
-        config.settings.checkpoint_bytes = MIN_SEGMENT_BYTES;
+        let mut config = NodeConfig::new(dir, &peers[at], peers).with_write_timeout(TIMEOUT);
+        config.settings.checkpoint_bytes = CHECKPOINT_BYTES;
+        config.settings.retain_bytes = RETAINED_BYTES;
         Node::open_with_blocking(config, Engine::new(Ledger::open)).unwrap()
     })
 }
