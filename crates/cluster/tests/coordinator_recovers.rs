@@ -842,7 +842,7 @@ fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused()
     let dbid = dbid_of(0, Mirror);
 
     fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, "it is busy".to_owned()));
-    recover_corrupt_mirror(&mut fleet);
+    let operation = recover_corrupt_mirror(&mut fleet);
     fleet.run(Duration::from_secs(3));
     fleet.fake(0, Mirror).fails = None;
     fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
@@ -853,6 +853,7 @@ fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused()
     let text = "the source refuses the base backup".to_owned();
     fleet.fake(0, Mirror).process = ProcessState::Exited { cause: ExitCause::Failed, text };
     fleet.orders.clear();
+    assert!(!fleet.finish(operation).failures.is_empty());
     fleet.run(Duration::from_secs(3));
     assert!(fleet.running(dbid) && !has_ordered_a_rebuild(&fleet));
 }

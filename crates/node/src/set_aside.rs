@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::{DataPart, Replica, Status};
+use outrigger_replica::{CORRUPTION_MARKER, DataPart, Replica, Status};
 use outrigger_wal::disk::{FileId, move_to, write_private};
 
 use crate::error::Error;
@@ -16,8 +16,13 @@ const DIRECTORY: &str = "set-aside";
 const MARKER: &str = "until-in-sync";
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Marks the old data in a data directory for removal.
+/// Marks the old data in a data directory for removal, unless its store was corrupt. The
+/// replacement may be corrupt elsewhere, and that may be found only much later.
 pub(crate) fn keep_until_in_sync(dir: &Path) {
+    if DataPart::store(dir).path_in(DIRECTORY).join(CORRUPTION_MARKER).exists() {
+        return;
+    }
+
     let directory = dir.join(DIRECTORY);
     // The directory is missing if there was no old data.
     if let Err(error) = write_private(directory.join(MARKER), "")

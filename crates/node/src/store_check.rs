@@ -6,13 +6,13 @@
 //! like any other mirror.
 //!
 //! A marker file preserves the finding across restarts, so that the store is not taken for a sound
-//! one and copied over others. It is not written for a finding of `verify` on a replica that goes
-//! on working, because a later checkpoint may replace the corrupt file, and `verify` would find it
-//! again otherwise.
+//! one and copied over others. A checkpoint may replace a corrupt file, so the marker of a finding
+//! of `verify` is removed again if a later check of the same open store succeeds.
 //!
 //! The scrubbing thread also retries failed `verify` and `snapshot` calls. Their errors stay in the
 //! replica's status until the same call succeeds, and no other code is certain to repeat the call.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -112,6 +112,7 @@ impl StoreCheck {
         let (running, owner) = mpsc::channel();
         let checker = Checker {
             marker: marker_path(dir),
+            has_marked: Cell::new(false),
             replica: replica.clone(),
             store,
             bytes_per_second,
@@ -121,7 +122,7 @@ impl StoreCheck {
             checker.replica.fail_on_panic(|| checker.run());
 
             // The replica may be closing because of a corruption that was found a moment ago.
-            checker.mark_if_corrupt(&checker.replica.status());
+            checker.update_marker(&checker.replica.status());
         })?;
         Ok(Self { running: Some(running), thread: Some(thread) })
     }
@@ -129,6 +130,8 @@ impl StoreCheck {
 
 struct Checker {
     marker: PathBuf,
+    /// Whether this thread has created the marker file, and so may remove it.
+    has_marked: Cell<bool>,
     replica: Replica,
     store: Arc<dyn StateStore>,
     bytes_per_second: u64,
@@ -155,7 +158,7 @@ impl Checker {
             }
 
             let status = self.replica.status();
-            self.mark_if_corrupt(&status);
+            self.update_marker(&status);
 
             // A copy that did not fit would fill the disk again, and hold up the log meanwhile.
             let fault = status.store_fault;
@@ -198,22 +201,23 @@ impl Checker {
         }
     }
 
-    fn mark_if_corrupt(&self, status: &Status) {
-        let awaits_rebuild =
-            status.needs_base_backup.as_ref().is_some_and(|need| need.is_store_corrupt);
-        if awaits_rebuild
-            && let Some(reason) = status.store_fault.as_ref().and_then(StoreFault::corruption)
-        {
-            self.replica.report_store_corruption(reason);
-        }
+    /// Makes the marker file show what the status does. A failed attempt is repeated at the next look.
+    fn update_marker(&self, status: &Status) {
+        let updated = match status.store_fault.as_ref().and_then(StoreFault::corruption) {
+            Some(reason) if !self.marker.exists() => {
+                self.has_marked.set(true);
+                write_marker(&self.marker, &reason)
+            }
+            None if self.has_marked.get() && self.marker.exists() => {
+                std::fs::remove_file(&self.marker)
+            }
+            _ => Ok(()),
+        };
 
-        if let Some(reason) = self.replica.reported_store_corruption()
-            && !self.marker.exists()
-            && let Err(error) = write_marker(&self.marker, &reason)
-        {
+        if let Err(error) = updated {
             outrigger_net::limited!(tracing::warn!(
                 %error,
-                "the marker file of a corrupt store cannot be written; trying again"
+                "the marker file of a corrupt store cannot be updated; trying again"
             ));
         }
     }

@@ -901,6 +901,23 @@ fn a_copy_is_not_installed_if_its_source_turns_out_to_be_corrupt_meanwhile() {
 }
 
 #[test]
+fn a_copy_is_not_installed_if_its_source_cannot_confirm_that_it_was_sound() {
+    let mut primary = filled(20);
+    let mut directory = Directory::replica_of(&mut primary);
+
+    // A source that finds a corruption switches over, and may end the transfer session by that.
+    let end_session = |_: &mut Wire, primary: &mut Primary, _: &mut RebuildTarget, answer| {
+        if answer != body(&TransferResponse::Done) {
+            return answer;
+        }
+        primary.corruption = Some("a bad row".to_owned());
+        body(&TransferResponse::SessionGone("this session has ended".to_owned()))
+    };
+    let ended = Wire::new(1).run(&mut primary, &mut directory, plan(), end_session);
+    assert!(matches!(ended, Err(RebuildError::Refused(_))), "{ended:?}");
+}
+
+#[test]
 fn a_corrupt_block_of_the_source_is_named_and_the_rebuild_stops() {
     let mut primary = filled(20);
     primary.put("last", b"row");

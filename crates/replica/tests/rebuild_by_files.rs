@@ -299,6 +299,21 @@ fn a_corrupt_source_table_is_named_and_the_rebuild_stops() {
 }
 
 #[test]
+fn an_empty_replica_copies_the_corrupt_table_of_a_source_that_is_known_to_be_corrupt() {
+    let mut fixture = Fixture::new(1);
+    let path = fixture.home.path().join("rotten");
+    std::fs::write(&path, "no longer what was hashed").unwrap();
+    let source = FileSource::OnDisk { path, hash: Some(0) };
+    let rotten = StoreFile { name: "tables/rotten".to_owned(), source };
+    fixture.primary.files.as_mut().unwrap().extra_files.push(rotten);
+    fixture.primary.corruption = Some("a bad table".to_owned());
+
+    let dir = fixture.target_dir();
+    assert!(run_until(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), never));
+    assert!(dir.join("store").join(outrigger_replica::CORRUPTION_MARKER).exists());
+}
+
+#[test]
 fn files_that_do_not_open_are_not_installed_and_not_fetched_again() {
     let mut fixture = Fixture::new(30);
     let dir = fixture.target_dir();

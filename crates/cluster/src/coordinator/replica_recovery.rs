@@ -154,24 +154,34 @@ impl Coordinator {
             }
             let Some(config) = self.catalog.config_in(state, row.shard) else { continue };
 
-            let status = self.agents.status(dbid, row).filter(|status| status.run == row.run);
-            let process = status.map(|status| &status.process);
-            let has_process = matches!(process, Some(ProcessState::Running { .. }));
-
-            // An unsound source itself decides whom it supplies, because an empty replica may copy
-            // it (S13).
-            let is_refused = self.detection.is_unsound(config.primary)
-                && matches!(process, Some(ProcessState::Exited { .. }));
-            let is_stuck = matches!(row.desired_state, DesiredState::Rebuild(_))
-                && (is_refused || self.detection.is_dead(config.primary));
+            let has_process = self.agents.status(dbid, row).is_some_and(|status| {
+                status.run == row.run && matches!(status.process, ProcessState::Running { .. })
+            });
+            let has_lost_source = matches!(row.desired_state, DesiredState::Rebuild(_))
+                && config.is_member(row.instance)
+                && self.detection.is_dead(config.primary);
 
             if has_process && self.is_reachable(row.shard, row.instance) {
                 changes.push(Change::ConfirmOrder { dbid, run: row.run });
-            } else if is_stuck && config.is_member(row.instance) {
+            } else if has_lost_source || self.is_refused_member(dbid, row, config) {
                 changes.push(reissue(dbid, row, DesiredState::Up));
             }
         }
         changes
+    }
+
+    /// Returns whether the rebuild of a member from an unsound primary has failed. It is left to
+    /// try, because an empty replica may copy a corrupt store, and only the source can tell (S13).
+    pub(super) fn is_refused_member(
+        &self,
+        dbid: Dbid,
+        row: &Instance,
+        config: &ShardConfig,
+    ) -> bool {
+        matches!(row.desired_state, DesiredState::Rebuild(_))
+            && config.is_member(row.instance)
+            && self.detection.is_unsound(config.primary)
+            && exit_cause(&self.agents, dbid, row).is_some()
     }
 
     /// Returns the next attempts for readmitted replicas whose process has exited.
@@ -213,10 +223,7 @@ impl Coordinator {
             let Some(config) = self.catalog.config(row.shard) else { continue };
 
             // `ended_rebuilds` starts such a member with its old files.
-            let is_refused_member = matches!(row.desired_state, DesiredState::Rebuild(_))
-                && config.is_member(row.instance)
-                && self.detection.is_unsound(config.primary);
-            if is_refused_member {
+            if self.is_refused_member(dbid, &row, &config) {
                 continue;
             }
 

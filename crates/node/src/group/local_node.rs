@@ -48,12 +48,14 @@ pub(crate) struct LocalNode {
     certificates: Certificates,
     member: Mutex<Weak<Member>>,
     /// Shared with the store, which a reader may keep after the node has closed.
-    lock: Mutex<Option<Arc<DirLock>>>,
+    lock: Weak<DirLock>,
+    own_share: Mutex<Option<Arc<DirLock>>>,
 }
 
 impl LocalNode {
     pub(crate) fn new(config: NodeConfig, files: NodeFiles, inbox: Inbox) -> Result<Self, Error> {
         let NodeFiles { lock, instance, replica_group, vote, .. } = files;
+        let lock = Arc::new(lock);
         let kind = ProcessKind::Instance(instance);
         let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
 
@@ -71,7 +73,8 @@ impl LocalNode {
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),
-            lock: Mutex::new(Some(Arc::new(lock))),
+            lock: Arc::downgrade(&lock),
+            own_share: Mutex::new(Some(lock)),
         })
     }
 
@@ -109,15 +112,15 @@ impl LocalNode {
         self.outlook.read().newest_value.iter().flat_map(RegisterValue::members).collect()
     }
 
-    /// Returns a share of the directory's lock, unless the node has closed.
+    /// Returns a share of the directory's lock, unless that has been released.
     pub(crate) fn lock(&self) -> Option<Arc<DirLock>> {
-        self.lock.lock().clone()
+        self.lock.upgrade()
     }
 
     /// Lets another node open the directory, as soon as the store is dropped too.
     pub(crate) fn unlock(&self) {
         // ORDER: the vote is closed while its directory is still locked.
         self.vote.close();
-        drop(self.lock.lock().take());
+        drop(self.own_share.lock().take());
     }
 }

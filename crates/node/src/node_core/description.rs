@@ -13,6 +13,7 @@ use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::NodeCore;
+use super::conditions::StateMismatch;
 use super::requests::Pending;
 
 /// The only shard of a group.
@@ -55,9 +56,12 @@ pub struct Description {
     /// The LSN up to which it has applied commands.
     #[serde(default)]
     pub(super) applied: Lsn,
-    /// Whether its state is stale or mismatched, its disk full, or its store faulty or held up.
+    /// Whether its state is stale or outvoted, its log paused, or its store faulty or held up.
     #[serde(default)]
     pub(super) is_troubled: bool,
+    /// Whether its state differed from a primary's, when no majority could say which was right.
+    #[serde(default)]
+    pub(super) differs_from_primary: bool,
     #[serde(default)]
     pub(super) state_hash: Option<StateHash>,
     pub(super) is_replica_open: bool,
@@ -197,6 +201,10 @@ impl NodeCore {
             client_address: options.client_address.clone(),
             applied: replica.map_or(Lsn::ZERO, |replica| replica.applied),
             is_troubled: self.is_troubled(),
+            differs_from_primary: matches!(
+                self.status.state_mismatch,
+                Some(StateMismatch::FromPrimary { .. })
+            ),
             state_hash: replica.and_then(|replica| replica.state_hash),
             is_replica_open: replica.is_some(),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
@@ -223,7 +231,8 @@ impl NodeCore {
     /// Returns whether this node would be a poor successor in a switchover.
     fn is_troubled(&self) -> bool {
         let status = &self.status;
-        if status.stale.is_some() || status.state_mismatch.is_some() || status.paused.is_some() {
+        let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
+        if status.stale.is_some() || is_outvoted || status.paused.is_some() {
             return true;
         }
 

@@ -258,6 +258,12 @@ pub struct ReplicaView {
     pub differs_at: Option<Lsn>,
 }
 
+impl ReplicaView {
+    pub(super) fn is_store_corrupt(&self) -> bool {
+        self.store_fault.as_ref().is_some_and(StoreFault::is_corruption)
+    }
+}
+
 /// Why a mirror cannot follow the primary of an epoch with the data that it has.
 #[derive(Clone, Debug)]
 pub struct RebuildNeed {

@@ -267,6 +267,13 @@ impl NodeCore {
     ) {
         self.now = self.now.max(now);
         self.seen = replica;
+
+        // A corrupt store takes no part in comparisons. Two copies of one could otherwise outvote
+        // the only sound store.
+        if let Some(replica) = self.seen.as_mut().filter(|replica| replica.is_store_corrupt()) {
+            replica.state_hash = None;
+        }
+
         self.report_primary_silence();
 
         self.handle(input);

@@ -38,10 +38,9 @@ impl NodeCore {
             watch.held_up_since = None;
         }
 
-        let is_corrupt = replica.store_fault.as_ref().is_some_and(StoreFault::is_corruption);
         let awaits_rebuild =
             replica.rebuild_need.as_ref().is_some_and(|it| it.epoch == replica.epoch);
-        if is_corrupt && !awaits_rebuild {
+        if replica.is_store_corrupt() && !awaits_rebuild {
             watch.corrupt_since.get_or_insert(self.now);
         } else {
             watch.corrupt_since = None;

@@ -16,7 +16,7 @@ use outrigger_wal::Micros;
 
 use super::NodeCore;
 use super::description::{Survey, find_instance, target};
-use super::event::{Action, ReplicaOrder, Request, RequestId, Response};
+use super::event::{Action, ReplicaOrder, ReplicaView, Request, RequestId, Response};
 use super::requests::Pending;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -78,13 +78,16 @@ enum Rank {
 }
 
 impl Rank {
-    fn of(mirror: &ReplicaInfo, nodes: &Survey) -> Self {
+    /// A mirror is not blamed for differing from a primary whose store is corrupt.
+    fn of(mirror: &ReplicaInfo, nodes: &Survey, primary: Option<&ReplicaView>) -> Self {
         let Some(node) = find_instance(nodes, mirror.instance) else { return Self::Silent };
         let most_applied = nodes.values().map(|node| node.applied).max().unwrap_or_default();
+        let may_be_wrong =
+            node.differs_from_primary && !primary.is_some_and(ReplicaView::is_store_corrupt);
 
         Self::Answered {
             is_lost: !node.is_intact,
-            is_troubled: node.is_troubled,
+            is_troubled: node.is_troubled || may_be_wrong,
             lag_steps: most_applied.since(node.applied) / LAG_STEP_BYTES,
         }
     }
@@ -225,11 +228,11 @@ impl NodeCore {
     /// Returns the mirrors that may take over, the best one first.
     fn successors(&self, nodes: &Survey, urgency: Urgency) -> VecDeque<RpcTarget> {
         let mut mirrors = self.mirrors();
-        mirrors.sort_by_key(|mirror| Rank::of(mirror, nodes));
+        mirrors.sort_by_key(|mirror| Rank::of(mirror, nodes, self.replica()));
 
         // A primary that can go on serving gains nothing from a successor that is in trouble too.
         if urgency == Urgency::MayStay {
-            mirrors.retain(|mirror| Rank::of(mirror, nodes).is_sound());
+            mirrors.retain(|mirror| Rank::of(mirror, nodes, self.replica()).is_sound());
         }
 
         let group = self.group().unwrap_or_default();

@@ -219,6 +219,9 @@ fn the_tag_of_a_struct_is_no_unknown_field() {
     }
 
     assert_eq!(load(save(Labelled { kept: 1 }).path()), Ok(Labelled { kept: 1 }));
+
+    let later_field = save(json!({"kept": 1, "role": "Known"}));
+    assert!(load::<Known>(later_field.path()).is_err());
 }
 
 /// Checks that a state with `unreadable` gets no snapshot, and that this loses nothing.

@@ -8,7 +8,7 @@
 //! Serde skips a value through `deserialize_ignored_any`, so [`Checked`] intercepts that call. The
 //! rest of this file only passes the wrapper on to every nested value.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::{self, Formatter};
 
 use serde::Deserializer;
@@ -29,7 +29,7 @@ pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
     unknown_fields: UnknownFields,
 ) -> Result<T, D::Error> {
-    let pass = Pass { unknown_fields, latest_name: RefCell::default() };
+    let pass = Pass { unknown_fields, latest_name: RefCell::default(), names_read: Cell::new(0) };
     T::deserialize(Checked { inner: deserializer, scope: Scope { pass: &pass, owner: "" } })
 }
 
@@ -38,6 +38,8 @@ struct Pass {
     unknown_fields: UnknownFields,
     /// A value is skipped right after the name of its field was read.
     latest_name: RefCell<String>,
+    /// The number of names that were read in the innermost map.
+    names_read: Cell<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -81,9 +83,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         let Scope { pass, owner } = self.scope;
+        let tag = (pass.names_read.get() == 1).then_some(owner);
+
         if pass.unknown_fields == UnknownFields::Skip {
             self.inner.deserialize_ignored_any(IgnoredAny)?;
-        } else if !self.inner.deserialize_any(IsEmpty { owner })? {
+        } else if !self.inner.deserialize_any(IsEmpty { tag })? {
             let name = pass.latest_name.borrow();
             return Err(de::Error::custom(format_args!(
                 "`{owner}` has no field `{name}`, whose value would be lost"
@@ -93,7 +97,9 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.inner.deserialize_identifier(Name { inner: visitor, pass: self.scope.pass })
+        let pass = self.scope.pass;
+        pass.names_read.update(|count| count + 1);
+        self.inner.deserialize_identifier(Name { inner: visitor, pass })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -169,7 +175,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Checked<'_, V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(self.scope.wrap(entries))
+        let names_read = &self.scope.pass.names_read;
+        let in_outer_map = names_read.replace(0);
+        let value = self.inner.visit_map(self.scope.wrap(entries));
+        names_read.set(in_outer_map);
+        value
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<V::Value, A::Error> {
@@ -295,8 +305,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Name<'_, V> {
 ///
 /// A struct of zeros is not empty, because in CBOR it looks like a map whose keys are the state.
 struct IsEmpty {
-    /// `#[serde(tag = "...")]` on a struct writes the struct's name into a field that it never reads.
-    owner: &'static str,
+    /// `#[serde(tag = "...")]` on a struct writes the struct's name into a first field, which it
+    /// never reads.
+    tag: Option<&'static str>,
 }
 
 macro_rules! is_default {
@@ -323,7 +334,7 @@ impl<'de> Visitor<'de> for IsEmpty {
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Result<bool, E> {
-        Ok(value.is_empty() || value == self.owner)
+        Ok(value.is_empty() || self.tag == Some(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<bool, A::Error> {

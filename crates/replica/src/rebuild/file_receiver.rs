@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::RebuildError;
 use super::staging::Staging;
-use crate::store::StoreError;
 use crate::store::files::is_safe_name;
+use crate::store::{CORRUPTION_MARKER, StoreError};
 use crate::transfer::chunk::MAX_CHUNK_BYTES;
 use crate::transfer::{ChunkHash, ChunkRange, ListedFile, TransferRequest};
 
@@ -145,7 +145,8 @@ impl FileReceiver {
 
         if ends_file {
             // Every chunk is what the source has read, so a mismatch comes from the source's disk.
-            if file.hash.is_some_and(|written| written != self.file_hash.digest128()) {
+            let is_changed = file.hash.is_some_and(|written| written != self.file_hash.digest128());
+            if is_changed && !self.is_marked_corrupt() {
                 return Err(RebuildError::CorruptSourceFile(file.name.clone()));
             }
             self.file_hash.reset();
@@ -196,8 +197,9 @@ impl FileReceiver {
         })
     }
 
-    pub(super) fn contains(&self, name: &str) -> bool {
-        self.files.iter().any(|file| file.name == name)
+    /// Returns whether the source has said that these files are corrupt.
+    pub(super) fn is_marked_corrupt(&self) -> bool {
+        self.files.last().is_some_and(|file| file.name == CORRUPTION_MARKER)
     }
 
     /// Returns whether every file is checked against the hash with which its store wrote it.

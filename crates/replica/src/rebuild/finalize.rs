@@ -17,7 +17,6 @@ use super::state_file::RebuildStep;
 use super::target::{Phase, RebuildTarget};
 use crate::log_recovery::recover_log;
 use crate::rules::Rules;
-use crate::store::CORRUPTION_MARKER;
 
 impl RebuildTarget {
     /// Verifies the new store and the log before anything of the old replica is touched.
@@ -72,7 +71,7 @@ fn verify_store(
     // change or lock them.
     files.finish()?;
     let has_all_hashes = files.has_all_hashes();
-    let is_marked_corrupt = files.contains(CORRUPTION_MARKER);
+    let is_marked_corrupt = files.is_marked_corrupt();
     drop(files);
 
     let store = staging.open_staged_store()?;

@@ -60,7 +60,8 @@ pub(super) enum Phase {
     Fetch,
     Log(Box<LogReceiver>),
     /// Tells the source that only its log is still needed. This happens before the new store is
-    /// verified, and again afterwards.
+    /// verified, and again afterwards. The first answer is required, because with it the source
+    /// confirms that it has found no corruption meanwhile (S13).
     ReleaseSnapshot {
         verified: bool,
     },
@@ -248,7 +249,7 @@ impl RebuildTarget {
             }
             (
                 TransferResponse::SessionGone(reason) | TransferResponse::Refused { reason, .. },
-                Phase::ReleaseSnapshot { .. },
+                Phase::ReleaseSnapshot { verified: true },
             ) => {
                 // All data is here. At worst the replica has to be rebuilt once more.
                 tracing::warn!(%reason, "the source no longer retains the log for this replica; \
@@ -319,7 +320,9 @@ impl RebuildTarget {
     /// Handles a broken connection. The latest request is sent again on the next one, unless the
     /// rebuild can continue without its response.
     pub fn connection_lost(&mut self, now: Micros) {
-        self.after_release();
+        if matches!(self.phase, Phase::ReleaseSnapshot { verified: true }) {
+            self.after_release();
+        }
         self.not_before = self.not_before.max(now.plus(RETRY_DELAY));
     }
 

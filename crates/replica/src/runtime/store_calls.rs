@@ -57,7 +57,7 @@ impl Replica {
         let calls = self.store_calls();
         let mut is_complete = true;
         let mut go_on = |bytes| {
-            let is_needed = calls.faults.lock().reported().is_none();
+            let is_needed = !calls.faults.lock().is_corruption_reported();
             is_complete &= is_needed && keep_going(bytes);
             is_complete
         };
@@ -79,12 +79,6 @@ impl Replica {
     /// base backup. A primary with one supplies a base backup only to an empty replica.
     pub fn report_store_corruption(&self, reason: String) {
         self.store_calls().report_corruption(reason);
-    }
-
-    /// Returns the reason of the first [reported](Self::report_store_corruption) corruption.
-    #[must_use]
-    pub fn reported_store_corruption(&self) -> Option<String> {
-        self.store_calls().faults.lock().reported()?.corruption()
     }
 
     /// Runs `work`, which uses this replica's store. If it panics, the replica fails, and the result

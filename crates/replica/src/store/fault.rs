@@ -125,7 +125,7 @@ impl StoreFaults {
 
     /// Returns the fault, unless an earlier one was reported.
     pub(crate) fn report_corruption(&mut self, reason: String) -> Option<&StoreFault> {
-        if self.reported.is_some() {
+        if self.is_corruption_reported() {
             return None;
         }
 
@@ -137,8 +137,8 @@ impl StoreFaults {
         }))
     }
 
-    pub(crate) const fn reported(&self) -> Option<&StoreFault> {
-        self.reported.as_ref()
+    pub(crate) const fn is_corruption_reported(&self) -> bool {
+        self.reported.is_some()
     }
 
     pub(crate) fn worst(&self) -> Option<&StoreFault> {

@@ -20,7 +20,7 @@ pub(super) struct ServedSnapshot {
 }
 
 impl ServedSnapshot {
-    /// The snapshot of a corrupt store gets the marker as another file, so that no copy can be
+    /// The snapshot of a corrupt store gets the marker as its last file, so that no copy can be
     /// installed without it.
     pub(super) fn new(snapshot: Snapshot, corruption: Option<String>) -> Result<Self, StoreError> {
         let mut sources = snapshot.files().to_vec();

@@ -91,6 +91,11 @@ impl Coordinator {
             _ if !row.desired_state.should_run() => {
                 return Err("it was stopped, or could not be rebuilt; see `outrigger state -e`");
             }
+            _ if config.is_some_and(|config| self.is_refused_member(dbid, row, config)) => {
+                return Err(
+                    "its primary is unsound and has refused the rebuild, so its files are kept",
+                );
+            }
             RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
             _ if config

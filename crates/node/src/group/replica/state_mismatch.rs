@@ -96,7 +96,9 @@ async fn lead_round(
     timeout(BEGIN_LIMIT, rounds.wait_for(|round| round.at >= at)).await.ok()?.ok()?;
     let round = rounds.wait_for(is_over).await.ok()?.clone();
 
-    if let Some(value) = round.own.value() {
+    // A sound mirror must not be marked for differing from a corrupt store.
+    let is_corrupt = replica_of(member)?.status().store_fault.is_some_and(|it| it.is_corruption());
+    if let Some(value) = round.own.value().filter(|_| !is_corrupt) {
         let build = member.upgrade()?.local.build;
         let build = spawn_blocking(move || build.value()).await.ok()?;
         replica_of(member)?

@@ -136,7 +136,9 @@ async fn the_directory_stays_locked_until_the_store_is_dropped() {
         let node = eventually_async("the directory is free", async || open().await).await;
         let store = node.primary().await.unwrap().store().unwrap();
         if is_shut_down {
-            assert_eq!(node.shutdown().await.unwrap_err().kind(), ErrorKind::InUse);
+            for handle in [node.clone(), node] {
+                assert_eq!(handle.shutdown().await.unwrap_err().kind(), ErrorKind::InUse);
+            }
         } else {
             drop(node);
         }
@@ -154,7 +156,7 @@ async fn a_shutdown_waits_for_a_read_that_holds_the_store() {
     let store = node.primary().await.unwrap().store().unwrap();
 
     let shutdown = tokio::spawn(node.clone().shutdown());
-    eventually_async("the node has closed", async || node.shared.local.lock().is_none()).await;
+    eventually_async("the node has closed", async || node.shared.running().is_none()).await;
     assert_eq!(open().await.unwrap_err().kind(), ErrorKind::InUse);
     assert!(!shutdown.is_finished());
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use outrigger_replica::ReadLevel;
 use outrigger_testkit::eventually_async;
+use outrigger_wal::Lsn;
 
 use super::state::{config, open_all, without_failover};
 use super::{Counters, Group, add, wait_for_ready, wait_for_status};
@@ -116,4 +117,17 @@ async fn a_store_that_is_replaced_for_a_reported_corruption_is_set_aside() {
     eventually_async("the store is replaced", async || kept.exists()).await;
     wait_for_ready(&nodes[2]).await;
     assert!(kept.exists() && !path(&group, 2, MARKER).exists());
+}
+
+#[tokio::test]
+async fn a_corrupt_primary_switches_over_to_a_sound_mirror_that_has_differed_from_it() {
+    let group = Group::new(3);
+    let nodes =
+        open_all::<Counters>(|at| (without_failover(&group, at).with_replicas(2), ())).await;
+    let state_mismatch = nodes[1].shared.local.member().unwrap().state_mismatch.clone();
+    state_mismatch.update(|findings| findings.differs_at = Some(Lsn(1)));
+    wait_for_status(&nodes[1], |status| status.state_mismatch.is_some()).await;
+
+    nodes[0].handle().report_corruption("a bad row");
+    wait_for_status(&nodes[1], |status| status.role == NodeRole::Primary).await;
 }
