@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
 use outrigger_wal::{
     DurabilityEvidence, Error, InstanceId, Lsn, RecoverOptions, VerifyOptions, recover, verify,
 };
@@ -100,6 +100,21 @@ fn no_interrupted_recovery_of_a_standalone_log_looks_like_a_lost_segment() {
     cuts.interrupt_twice(&disk, &standalone().with_truncate_at(Some(log.blocks[2].end())));
 
     assert!(cuts.count > 1000, "only {} power cuts", cuts.count);
+}
+
+// R39
+#[test]
+fn a_recovery_gives_no_successor_to_a_segment_whose_removal_was_being_repeated() {
+    let (_, mut disk) = crashed_log(STANDALONE, 0);
+    for file in [FileId::Segment(2), FileId::RewrittenSegment(2), FileId::RewrittenSegment(3)] {
+        disk.blocking().run(DiskOp::Create(file)).unwrap();
+    }
+    disk.blocking().run(DiskOp::SyncDir(Dir::Log)).unwrap();
+
+    let mut cuts = PowerCuts::default();
+    for moment in moments(&disk, &standalone()) {
+        cuts.cut(&moment.disk);
+    }
 }
 
 /// Cuts the power during recoveries, and checks what is left.

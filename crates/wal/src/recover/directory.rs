@@ -202,11 +202,11 @@ impl LogDirectory {
     /// always leaves such a head, so only a log that starts at LSN 0 can be without one.
     pub(crate) fn find_lost_first_segment(&self) -> Option<LostSegment> {
         let segment_bytes = self.segments.values().copied().max()?;
-        let first = self.segments.keys().next()?;
-        let Some(number) = first.checked_sub(1) else {
-            return self.find_lost_segment(segment_bytes);
-        };
+        if let Some(lost) = self.find_lost_segment(segment_bytes) {
+            return Some(lost);
+        }
 
+        let number = self.segments.keys().next()?.checked_sub(1)?;
         let lsn = Lsn(number.saturating_mul(segment_bytes));
         Some(LostSegment { file: FileId::Segment(number), lsn, cause: ChainBreak::Missing })
     }

@@ -362,13 +362,14 @@ fn remove_obsolete_files(
 
     // ORDER: interrupted rewrites are deleted before new ones are created. After a power cut, both
     // names may lead to one file, and emptying the rewrite would empty the segment too.
-    let last = directory.segments.keys().next_back().copied().unwrap_or_default();
+    let (&last, &last_bytes) = directory.segments.last_key_value().unwrap_or((&0, &0));
     for number in &directory.partial_rewrites {
         // A standalone log loses its segments one at a time, each durably, so only the one after
-        // the last is in doubt. Creating a later name would make a gap.
+        // the last is in doubt. Creating a later name would make a gap. An empty last segment is
+        // left from repeating its own removal, which began after that of its successor.
         let is_in_doubt = match number.saturating_sub(last) {
             0 => false,
-            1 => true,
+            1 if last_bytes > 0 => true,
             _ => !options.is_standalone,
         };
         if is_in_doubt {

@@ -170,8 +170,10 @@ impl Core {
     /// [`Error::Poisoned`], and a shortage that keeps blocks from being written.
     pub(super) fn flush(&mut self, timer: &Timer) -> Result<(), Error> {
         // The shortage may be over, so refused operations get another attempt at once.
-        for (op, io) in self.retries.due(Micros(u64::MAX)) {
-            self.disk.submit(op, io);
+        if self.log.poison().is_none() {
+            for (op, io) in self.retries.due(Micros(u64::MAX)) {
+                self.disk.submit(op, io);
+            }
         }
 
         loop {
@@ -184,7 +186,7 @@ impl Core {
             }
             if !self.retries.awaits_disk() {
                 // Blocks wait for a segment that cannot be created or opened.
-                let fault = self.shortage().cloned();
+                let fault = self.retries.refusal().or(self.log.space_fault()).cloned();
                 return Err(fault.map_or(Error::Closed, Error::Io));
             }
             self.disk.reap(Some(REAP_WAIT), &mut self.completions);
