@@ -77,10 +77,13 @@ fn marker_path(dir: &Path) -> PathBuf {
 
 /// Writes the marker file durably. One that a crash has left empty marks the store all the same.
 fn write_marker(path: &Path, reason: &str) -> io::Result<()> {
+    // ORDER: the directory is opened first, because an attempt that has created the file is not
+    // repeated, and so must not run out of descriptors.
+    let dir = File::open(path.parent().unwrap_or(path))?;
     let mut file = create_private(path)?;
-    file.write_all(reason.as_bytes())?;
-    file.sync_data()?;
-    path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+
+    let written = file.write_all(reason.as_bytes()).and_then(|()| file.sync_data());
+    written.and(dir.sync_all())
 }
 
 /// The thread that verifies the store of a running replica. It stops when this is dropped.

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::{evict, free_bytes, make_dir, private_options};
+use outrigger_wal::disk::{DiskError, evict, free_bytes, make_dir, private_options};
 
 use crate::archive::{Archive, ObjectRef, content_hash};
 use crate::error::{ArchiveError, Result};
@@ -65,9 +65,8 @@ pub(super) fn download(
     let payloads = archive.read_each(objects);
     for (MissingChunk { path, offset, .. }, payload) in missing.iter().zip(payloads) {
         let payload = payload?;
-        let failed = ArchiveError::file(path);
-        let file = private_options().open(path).map_err(&failed)?;
-        file.write_all_at(&payload, *offset).map_err(&failed)?;
+        let file = private_options().open(path).map_err(ArchiveError::file(path))?;
+        file.write_all_at(&payload, *offset).map_err(failed_write(path, "write"))?;
 
         // This hint starts the write-back, so the disk works while the next chunks are read.
         evict(&file, *offset..offset.saturating_add(payload.len() as u64));
@@ -76,9 +75,16 @@ pub(super) fn download(
     }
 
     for path in &paths {
-        File::open(path).and_then(|file| file.sync_all()).map_err(ArchiveError::file(path))?;
+        let file = File::open(path).map_err(ArchiveError::file(path))?;
+        file.sync_all().map_err(failed_write(path, "fsync"))?;
     }
     Ok(())
+}
+
+/// Unlike a refused open, this is never retried: the next attempt would find the chunks in the page
+/// cache, and its fsync could succeed without having written them.
+fn failed_write(path: &Path, operation: &'static str) -> impl Fn(std::io::Error) -> ArchiveError {
+    move |cause| ArchiveError::disk(DiskError::of_write(path, operation, &cause))
 }
 
 /// Returns the hash of the bytes that a file has in the place of a chunk, if it is long enough.

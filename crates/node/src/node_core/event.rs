@@ -151,7 +151,7 @@ pub enum FileJob {
 
 impl FileJob {
     /// Returns whether the job is repeated in its place if the operating system refuses it. The
-    /// core has its own pauses for opening and fetching, and the jobs that stop a node must end.
+    /// core has its own pauses for opening and fetching, and a shutdown must end.
     pub(crate) const fn waits_out_refusal(&self) -> bool {
         matches!(
             self,
@@ -160,6 +160,7 @@ impl FileJob {
                 | Self::StandDown(_)
                 | Self::Admit { .. }
                 | Self::CloseReplica { .. }
+                | Self::DiscardVote
         )
     }
 }

@@ -63,8 +63,8 @@ impl VoterFile {
     /// Handles one request.
     ///
     /// # Errors
-    /// An I/O error. The request must stay unanswered, and so must all others until the file is
-    /// reopened.
+    /// An I/O error. The request must stay unanswered. So must all others until the file is
+    /// reopened, unless the error is [`ConfigError::Refused`], after which nothing has changed.
     ///
     /// # Durability
     /// The state that the reply describes is durable when this returns.

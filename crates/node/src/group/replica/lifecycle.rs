@@ -350,10 +350,17 @@ impl<S: ReplicatedState> Shared<S> {
     fn discard_vote(&self) -> Result<(), Error> {
         // ORDER: the vote is removed before the replica is closed, which may take long.
         self.local.vote.close();
-        if let Err(error) = directory::discard_vote(&self.local.config.data_dir) {
+        let discarded = directory::discard_vote(&self.local.config.data_dir);
+        let withdrawn = self.withdraw();
+
+        if let Err(error) = discarded {
+            // The job is repeated, because the vote must be gone before the node restarts.
+            if error.is_refusal() && !self.is_closing() {
+                return Err(error);
+            }
             tracing::error!(%error, "this node may serve old data again; do not restart it");
         }
-        self.withdraw()
+        withdrawn
     }
 
     /// Closes everything even if a part fails, and waits until the directory is unlocked.
