@@ -8,8 +8,8 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupRefused, BlockRange, CORRUPTION_MARKER, ChunkRange, OldStore, OpenParams, RebuildAction,
-    RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
+    BackupRefused, BlockRange, ChunkRange, OldStore, OpenParams, RebuildAction, RebuildError,
+    RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
     TransferResponse, TransferServer,
 };
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
@@ -870,7 +870,7 @@ fn the_old_files_are_kept_if_an_interrupted_attempt_was_told_to_keep_them() {
 }
 
 #[test]
-fn a_corrupt_source_supplies_only_an_empty_replica_and_marks_the_copy() {
+fn a_corrupt_source_supplies_only_an_empty_replica() {
     let mut primary = filled(20);
     let mut existing = Directory::replica_of(&mut primary);
     primary.corruption = Some("a bad row".to_owned());
@@ -882,7 +882,7 @@ fn a_corrupt_source_supplies_only_an_empty_replica_and_marks_the_copy() {
 
     let mut empty = Directory::default();
     Wire::new(2).run(&mut primary, &mut empty, plan(), unchanged).unwrap();
-    assert_eq!(empty.made_files.lock()[CORRUPTION_MARKER], b"a bad row");
+    check_rebuilt(&mut primary, &mut empty);
 }
 
 #[test]
