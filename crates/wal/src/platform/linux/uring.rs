@@ -7,23 +7,20 @@
     reason = "the kernel reads and writes memory that it shares with this process"
 )]
 
-use std::ffi::{c_int, c_uint};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::thread;
 use std::time::Duration;
 
 use io_uring::{IoUring, opcode, squeue, types};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::event::{EventfdFlags, PollFlags, eventfd};
 use rustix::io::{Errno, ReadWriteFlags};
 
 use crate::platform::{CompletionEntry, IoVec, WriteQueue, is_refused};
 
 /// `user_data` of the entry that polls the eventfd.
 const WAKE: u64 = u64::MAX;
-
-const POLLIN: u32 = 1;
 
 /// Pause before another attempt, while the kernel has no memory for a request.
 const NO_MEMORY_PAUSE: Duration = Duration::from_millis(1);
@@ -63,7 +60,7 @@ impl Uring {
 
         Ok(Self {
             state: Mutex::new(State { ring, is_polling: false, failure: None }),
-            waker: new_eventfd()?,
+            waker: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         })
     }
 }
@@ -90,7 +87,7 @@ impl WriteQueue for Uring {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.is_polling, true) {
             let waker = types::Fd(self.waker.as_raw_fd());
-            let poll = opcode::PollAdd::new(waker, POLLIN);
+            let poll = opcode::PollAdd::new(waker, PollFlags::IN.bits().into());
             state.push(&poll.build().user_data(WAKE));
         }
         state.enter(1);
@@ -142,21 +139,6 @@ impl State {
             Err(errno) => self.failure = Some(errno),
         }
     }
-}
-
-fn new_eventfd() -> io::Result<OwnedFd> {
-    unsafe extern "C" {
-        safe fn eventfd(count: c_uint, flags: c_int) -> c_int;
-    }
-
-    // The call takes the flags of `open`.
-    let descriptor = eventfd(0, (OFlags::CLOEXEC | OFlags::NONBLOCK).bits().cast_signed());
-    if descriptor < 0 {
-        return Err(io::Error::last_os_error());
-    }
-
-    // SAFETY: the descriptor is new, so nothing else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(descriptor) })
 }
 
 fn errno_of(error: &io::Error) -> Errno {
