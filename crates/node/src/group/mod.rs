@@ -144,7 +144,8 @@ impl<S: ReplicatedState> Node<S> {
     ///
     /// # Errors
     /// The configuration or the files are invalid, the port is taken, another process uses the
-    /// directory, or the directory holds data that no node has written.
+    /// directory, or the directory holds data that no node has written. After an error with a
+    /// [`shortage`](Error::shortage), the same call may succeed later.
     pub async fn open(config: NodeConfig) -> Result<Self, Error>
     where
         S::Options: Default,

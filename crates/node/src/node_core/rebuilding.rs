@@ -30,7 +30,7 @@ use super::tasks::{Answers, Task};
 use super::{Attempt, NodeCore, Phase};
 use crate::error::{Error, ErrorKind};
 
-/// Pause after the replica could not be opened.
+/// Pause after the replica could not be opened, or the operating system has refused a fetch.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed fetch, before the next one in the same epoch.
 const FAILURE_PAUSE: Duration = Duration::from_secs(5);
@@ -215,8 +215,9 @@ impl NodeCore {
         // The same primary would probably fail again at once, but its successor need not.
         match rebuild.source.take() {
             Some(source) if source.epoch >= self.newest_epoch() => {
+                let pause = if error.is_refusal() { REOPEN_INTERVAL } else { FAILURE_PAUSE };
                 self.failed_fetch = Some(FailedFetch { source, error });
-                self.retry_rebuild(FAILURE_PAUSE);
+                self.retry_rebuild(pause);
             }
             _ => self.retry_rebuild(Duration::ZERO),
         }

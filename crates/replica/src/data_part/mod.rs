@@ -21,8 +21,8 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use outrigger_wal::disk::{
-    DiskError, VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry, make_dir, move_to,
-    remove_all,
+    DiskError, Shortage, VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry, make_dir,
+    move_to, remove_all,
 };
 
 pub use self::ownership::{VolumeError, check_volumes, claim_volumes};
@@ -194,7 +194,8 @@ impl<'a> DataPart<'a> {
     /// A volume that cannot be listed does not count as empty.
     pub(crate) fn is_empty(self) -> bool {
         !path_exists(&self.transit_dir())
-            && self.entries(&self.path()).is_ok_and(|names| names.is_empty())
+            && outwait_refusal(|| Ok(self.entries(&self.path())?))
+                .is_ok_and(|names| names.is_empty())
     }
 
     /// Lists what belongs to this part in a directory, which may be missing.
@@ -241,6 +242,19 @@ impl Step {
             Self::Create(path) => make_dir(path),
             Self::Rename { from, to } => move_to(from, to),
             Self::Remove(path) => remove_all(path),
+        }
+    }
+}
+
+/// Repeats a look at a volume until the operating system no longer refuses it. A guess would not
+/// do, because the answer decides which files are preserved and which are deleted.
+fn outwait_refusal<T>(look: impl Fn() -> Result<T, VolumeError>) -> Result<T, VolumeError> {
+    loop {
+        match look() {
+            Err(VolumeError::Disk(DiskError::Refused { .. })) => {
+                std::thread::sleep(Shortage::RETRY_DELAY);
+            }
+            found => return found,
         }
     }
 }

@@ -16,14 +16,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
 
 use outrigger_wal::disk::{
-    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, Shortage, VOLUME_DIR, make_dir, remove_all,
-    replace, write_private,
+    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, VOLUME_DIR, make_dir, remove_all, replace,
+    write_private,
 };
 
-use super::{DataPart, STORE, failed, path_exists};
+use super::{DataPart, STORE, failed, outwait_refusal, path_exists};
 
 /// Records the new volumes of a data directory, and settles interrupted moves of their files. The
 /// caller must hold the lock of the directory, and must know that the directory is its own.
@@ -140,19 +139,9 @@ impl DataPart<'_> {
         Ok(())
     }
 
-    /// Waits while the proof cannot be opened. A guess would not do, because the answer decides
-    /// which files are preserved and which are deleted.
     pub(super) fn is_claimed(self) -> bool {
-        if !self.is_volume() {
-            return false;
-        }
-
-        loop {
-            match self.inspect() {
-                Err(VolumeError::Disk(DiskError::Refused { .. })) => sleep(Shortage::RETRY_DELAY),
-                claim => return matches!(claim, Ok(Claim::Begun | Claim::Complete)),
-            }
-        }
+        self.is_volume()
+            && matches!(outwait_refusal(|| self.inspect()), Ok(Claim::Begun | Claim::Complete))
     }
 
     pub(super) fn record_path(self) -> PathBuf {

@@ -161,11 +161,11 @@ pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
 /// Refuses a new directory that holds foreign data under a name that the node would overwrite.
 fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     // A start that failed early leaves its lock file, which holds only a process id.
-    let is_own_lock = std::fs::read_to_string(dir.join(LOCK_NAME))
-        .is_ok_and(|text| text.trim().bytes().all(|byte| byte.is_ascii_digit()));
+    let is_own_lock = unless_refused(&dir.join(LOCK_NAME), |lock| std::fs::read_to_string(lock))?
+        .is_some_and(|text| text.trim().bytes().all(|byte| byte.is_ascii_digit()));
 
     for name in ownership::ENTRIES.into_iter().chain(["store", "wal", BOOTSTRAP_DIR]) {
-        if is_in_use(&dir.join(name)) && !(name == LOCK_NAME && is_own_lock) {
+        if is_in_use(&dir.join(name))? && !(name == LOCK_NAME && is_own_lock) {
             return Err(Error::path(
                 dir,
                 format!("is not the directory of a node, and `{name}` in it has other data"),
@@ -176,15 +176,29 @@ fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn is_in_use(path: &Path) -> bool {
+fn is_in_use(path: &Path) -> Result<bool, Error> {
     if DataPart::is_preparation(path) {
-        return false;
+        return Ok(false);
     }
 
-    match path.read_dir() {
-        Ok(mut entries) => entries.next().is_some(),
+    match unless_refused(path, Path::read_dir)? {
+        Some(mut entries) => Ok(entries.next().is_some()),
         // A file, or a directory that cannot be listed, may hold anything.
-        Err(_) => path.exists(),
+        None => Ok(path.exists()),
+    }
+}
+
+/// Returns `None` for what cannot be read. A shortage is an error instead, because it says nothing
+/// about the file.
+fn unless_refused<T>(
+    path: &Path,
+    read: impl FnOnce(&Path) -> std::io::Result<T>,
+) -> Result<Option<T>, Error> {
+    match read(path) {
+        Err(cause) if Shortage::of(&cause).is_some() => {
+            Err(Error::file("cannot be read", path, cause))
+        }
+        read => Ok(read.ok()),
     }
 }
 
@@ -204,7 +218,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
         opened.applied() > Lsn::ZERO
     };
 
-    if has_state || is_in_use(&dir.join("wal")) {
+    if has_state || is_in_use(&dir.join("wal"))? {
         return Err(Error::path(
             dir,
             "holds a log or a state, but neither a control file nor a vote",
@@ -217,12 +231,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
 /// Returns the id that the replica of this node is going to have.
 fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
     let path = instance_file(&config.data_dir);
-    let text = match std::fs::read_to_string(&path) {
-        Err(cause) if Shortage::of(&cause).is_some() => {
-            return Err(Error::file("cannot be read", &path, cause));
-        }
-        text => text.unwrap_or_default(),
-    };
+    let text = unless_refused(&path, |path| std::fs::read_to_string(path))?.unwrap_or_default();
 
     // A machine may be cloned after the program has run on it. The clone has a different address,
     // and must not inherit the id.
