@@ -74,7 +74,7 @@ pub(super) fn check<S: StateStore, T: PartialEq + Debug + Send>(
     }
 
     let snapshot = dir.join("snapshot");
-    save_and_shut_down(&primary, &guard, &snapshot)?;
+    save_and_close(&primary, &guard, &snapshot)?;
 
     // A copy made while the store is still open has the files that a crash would leave.
     let closed = dir.join("primary/store");
@@ -82,6 +82,7 @@ pub(super) fn check<S: StateStore, T: PartialEq + Debug + Send>(
     copy_files(&closed, &crashed)
         .map_err(|error| format!("cannot copy the checkpoint: {error}"))?;
     drop(store);
+    primary.blocking().shutdown()?;
 
     check_saved_store(subject, "the store after a crash", &crashed, checkpointed, &committed)?;
     check_saved_store(subject, "the reopened store", &closed, checkpointed, &committed)?;
@@ -102,9 +103,10 @@ fn open_node<S: StateStore + 'static>(
     Ok(Node::open_with_blocking(config, engine.clone())?)
 }
 
-/// Saves a snapshot and shuts the primary down. The snapshot runs on another thread, because a
-/// faulty store would wait for a commit that cannot happen.
-fn save_and_shut_down<S: StateStore + 'static>(
+/// Saves a snapshot and closes the primary's replica, without waiting for the users of its store.
+/// The snapshot runs on another thread, because a faulty store would wait for a commit that cannot
+/// happen.
+fn save_and_close<S: StateStore + 'static>(
     primary: &Node<Engine<S>>,
     guard: &PrimaryGuard<Engine<S>>,
     snapshot_dir: &Path,
@@ -113,7 +115,7 @@ fn save_and_shut_down<S: StateStore + 'static>(
     thread::scope(|scope| {
         scope.spawn(|| done.send(save(guard, snapshot_dir)).is_ok());
         let saved = saved.recv_timeout(PATIENCE);
-        primary.blocking().shutdown()?;
+        primary.shared.withdraw()?;
         saved.map_err(|_| "a snapshot waits for the mirror, which may be waiting for a snapshot")?
     })
 }

@@ -340,7 +340,7 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Stops voting, listening and replicating.
-    fn withdraw(&self) -> Result<(), Error> {
+    pub(crate) fn withdraw(&self) -> Result<(), Error> {
         self.local.vote.close();
         self.close_port();
         let running = self.running.write().take();
