@@ -841,11 +841,9 @@ fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused()
     fleet.change(0, &config, next(&config, |new| new.min_in_sync = MinInSync::Two));
     let dbid = dbid_of(0, Mirror);
 
-    fleet.fake(0, Mirror).fails = Some((ExitCause::SourceUnavailable, "it is busy".to_owned()));
+    fleet.fake(0, Mirror).rebuilds_slowly = true;
     let operation = recover_corrupt_mirror(&mut fleet);
     fleet.run(Duration::from_secs(3));
-    fleet.fake(0, Mirror).fails = None;
-    fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
     fleet.fake(0, Primary).store_fault = fleet.fake(0, Mirror).store_fault;
     fleet.run(Duration::from_secs(3));
     assert_eq!(fleet.row(dbid).desired_state, FULL);

@@ -42,6 +42,8 @@ pub(crate) struct FakeInstance {
     pub(crate) disk_hangs: bool,
     pub(crate) flapping: Option<outrigger_cluster::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
+    /// Whether a rebuild lasts until the test ends it.
+    pub(crate) rebuilds_slowly: bool,
     pub(crate) store_fault: Option<outrigger_cluster::StoreFaultSummary>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
@@ -629,6 +631,7 @@ impl Fleet {
             starts: 0,
             fails: None,
             fails_once: None,
+            rebuilds_slowly: false,
             link: None,
         });
         if order.run < fake.run {
@@ -656,6 +659,10 @@ impl Fleet {
                 closed = fake.link.take();
             }
             DesiredState::New | DesiredState::Up if running => {}
+            DesiredState::Rebuild(_) if fresh && fake.rebuilds_slowly => {
+                closed = fake.link.take();
+                fake.process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 2 };
+            }
             DesiredState::New | DesiredState::Up | DesiredState::Rebuild(_) if fresh => {
                 closed = fake.link.take();
                 fake.start();
