@@ -41,8 +41,10 @@ const LAYERS: &[(&str, &[&str])] = &[
 
 /// The code that may rename or link files itself. A new name is durable only once its directory is
 /// synced, so all other code uses the helpers of the log's `disk` module.
-const MAY_RENAME: [&str; 5] = [
+const MAY_RENAME: [&str; 6] = [
     "crates/wal/src/disk/",
+    // This renames only what is to be deleted, and has to work without a free descriptor.
+    "/state_machine/file_snapshot.rs",
     // These steps cannot block. The step after each of them syncs the directory.
     "crates/wal/src/log/segments/",
     // These files lie outside the directories of an instance.

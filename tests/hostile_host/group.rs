@@ -119,15 +119,16 @@ impl Group {
             scope.spawn(move || {
                 let transaction = || {
                     let (primary, guard) = self.primary()?;
-                    let mut has_run = None;
+                    let mut has_run = false;
                     let work = || {
-                        has_run = Some(has_begun.send(primary).unwrap());
+                        has_run = true;
+                        has_begun.send(primary).unwrap();
                         while guard.store().is_ok() && is_ended.try_recv().is_err() {
                             thread::sleep(Duration::from_micros(100));
                         }
                     };
                     drop(Ledger::add(&guard, self.next_id(), work));
-                    has_run
+                    has_run.then_some(())
                 };
                 eventually("a long transaction has run", transaction);
             });
