@@ -851,6 +851,7 @@ fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused()
     let text = "the source refuses the base backup".to_owned();
     fleet.fake(0, Mirror).process = ProcessState::Exited { cause: ExitCause::Failed, text };
     fleet.orders.clear();
+    fleet.status(&fleet.host_of(dbid));
     assert!(!fleet.finish(operation).failures.is_empty());
     fleet.run(Duration::from_secs(3));
     assert!(fleet.running(dbid) && !has_ordered_a_rebuild(&fleet));

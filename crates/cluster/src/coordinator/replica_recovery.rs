@@ -161,9 +161,14 @@ impl Coordinator {
                 && config.is_member(row.instance)
                 && self.detection.is_dead(config.primary);
 
+            // ORDER: an operation reports the refusal first. It would otherwise see the member
+            // return with its old files, and take that for the end of the rebuild.
+            let is_refused = self.is_refused_member(dbid, row, config)
+                && !is_being_recovered(state, row.instance);
+
             if has_process && self.is_reachable(row.shard, row.instance) {
                 changes.push(Change::ConfirmOrder { dbid, run: row.run });
-            } else if has_lost_source || self.is_refused_member(dbid, row, config) {
+            } else if has_lost_source || is_refused {
                 changes.push(reissue(dbid, row, DesiredState::Up));
             }
         }
