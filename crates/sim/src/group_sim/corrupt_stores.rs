@@ -8,7 +8,7 @@ use std::time::Duration;
 use outrigger_replica::{Input, StoreCall, StoreError, StoreFault};
 
 use super::GroupSim;
-use crate::world::instance;
+use crate::world::{NodeState, instance};
 
 pub(super) const REASON: &str = "a simulated bad row";
 /// The time for a refused fetch, two attempts to switch over, and the rebuilds that follow.
@@ -97,8 +97,19 @@ impl GroupSim {
 
         let plan = self.control.plan;
         let has_spare = self.control.nodes.len() < plan.initial_members + plan.spares;
-        if let Some(mirror) = self.pick_node(Self::is_member_mirror)
+
+        // The lost disk takes a vote with it, which only a majority can replace.
+        let newest = self.newest_value(self.present_nodes());
+        let can_replace_vote = newest.is_some_and(|value| value.voters.len() >= 3);
+
+        // A node that was given up is still a member in its own, earlier generation.
+        let is_present_mirror = |sim: &Self, node: usize| {
+            sim.nodes[node].state != NodeState::Absent && sim.is_member_mirror(node)
+        };
+
+        if let Some(mirror) = self.pick_node(is_present_mirror)
             && has_spare
+            && can_replace_vote
             && self.is_redundant(mirror)
         {
             let node = self.replace_disk(mirror);
