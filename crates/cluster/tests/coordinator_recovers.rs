@@ -832,6 +832,27 @@ fn a_corrupt_mirror_keeps_its_files_if_the_primary_turns_out_to_be_corrupt_too()
     assert!(fleet.running(dbid_of(0, Mirror)));
 }
 
+#[test]
+fn a_recovery_fails_if_the_member_returns_with_its_old_files_because_its_source_has_died() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.shrinks = false;
+    let config = fleet.config(0);
+    fleet.change(0, &config, next(&config, |new| new.min_in_sync = MinInSync::Two));
+    let dbid = dbid_of(0, Mirror);
+
+    fleet.fake(0, Mirror).rebuilds_slowly = true;
+    let operation = recover_corrupt_mirror(&mut fleet);
+    fleet.run(Duration::from_secs(3));
+    assert_eq!(fleet.row(dbid).desired_state, FULL);
+
+    fleet.lose_host(&fleet.host_of(dbid_of(0, Primary)));
+    fleet.orders.clear();
+    let outcome = fleet.finish(operation);
+    assert!(outcome.failures.iter().any(|it| it.contains("during the rebuild")), "{outcome:?}");
+    fleet.run(Duration::from_secs(3));
+    assert!(fleet.running(dbid) && !has_ordered_a_rebuild(&fleet));
+}
+
 /// An empty member may copy a corrupt primary, and only the primary knows whether it is empty.
 #[test]
 fn the_rebuild_of_a_member_from_a_corrupt_primary_ends_only_when_it_is_refused() {

@@ -157,22 +157,27 @@ impl Coordinator {
             let has_process = self.agents.status(dbid, row).is_some_and(|status| {
                 status.run == row.run && matches!(status.process, ProcessState::Running { .. })
             });
-            let has_lost_source = matches!(row.desired_state, DesiredState::Rebuild(_))
-                && config.is_member(row.instance)
-                && self.detection.is_dead(config.primary);
+            let cannot_finish =
+                self.has_lost_source(row, config) || self.is_refused_member(dbid, row, config);
 
-            // ORDER: an operation reports the refusal first. It would otherwise see the member
+            // ORDER: an operation reports the failure first. It would otherwise see the member
             // return with its old files, and take that for the end of the rebuild.
-            let is_refused = self.is_refused_member(dbid, row, config)
-                && !is_being_recovered(state, row.instance);
+            let is_given_up = cannot_finish && !is_being_recovered(state, row.instance);
 
             if has_process && self.is_reachable(row.shard, row.instance) {
                 changes.push(Change::ConfirmOrder { dbid, run: row.run });
-            } else if has_lost_source || is_refused {
+            } else if is_given_up {
                 changes.push(reissue(dbid, row, DesiredState::Up));
             }
         }
         changes
+    }
+
+    /// Returns whether a member is to be rebuilt from a primary that is dead.
+    pub(super) fn has_lost_source(&self, row: &Instance, config: &ShardConfig) -> bool {
+        matches!(row.desired_state, DesiredState::Rebuild(_))
+            && config.is_member(row.instance)
+            && self.detection.is_dead(config.primary)
     }
 
     /// Returns whether the rebuild of a member from an unsound primary has failed. It is left to

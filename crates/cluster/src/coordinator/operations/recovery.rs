@@ -96,6 +96,9 @@ impl Coordinator {
                     "its primary is unsound and has refused the rebuild, so its files are kept",
                 );
             }
+            _ if config.is_some_and(|config| self.has_lost_source(row, config)) => {
+                return Err("its primary has failed during the rebuild; see `outrigger state -e`");
+            }
             RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
             _ if config
