@@ -147,16 +147,16 @@ pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) ->
         return Ok(());
     }
 
-    let is_only_behind = false;
-    fetch_replica(dir, tls, options, is_only_behind).await
+    let is_log_intact = false;
+    fetch_replica(dir, tls, options, is_log_intact).await
 }
 
-/// Replaces the replica in a locked directory. See [`RebuildPlan::is_only_behind`].
+/// Replaces the replica in a locked directory. See [`RebuildPlan::is_log_intact`].
 pub(crate) async fn fetch_replica(
     dir: &Path,
     tls: Option<&Tls>,
     options: &RebuildOptions,
-    is_only_behind: bool,
+    is_log_intact: bool,
 ) -> Result<(), Error> {
     claim_volumes(dir)?;
     set_other_generation_aside(dir, options)?;
@@ -172,7 +172,7 @@ pub(crate) async fn fetch_replica(
     plan.bytes_per_second = options.bytes_per_second;
     // A corrupt store may still have the only good copy of what is corrupt elsewhere.
     plan.keep_old = options.keep_old || options.keep_until_in_sync || is_marked_corrupt(dir);
-    plan.is_only_behind = is_only_behind;
+    plan.is_log_intact = is_log_intact;
 
     let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;
     let mut source = SourceClient::new(&client, &options.from, identity)?;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
-    BackupRefused, BlockRange, ChunkRange, OldStore, OpenParams, RebuildAction, RebuildError,
-    RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
+    BackupRefused, BlockRange, ChunkRange, ControlFile, OldStore, OpenParams, RebuildAction,
+    RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
     TransferResponse, TransferServer,
 };
 use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
@@ -883,6 +883,21 @@ fn a_corrupt_source_supplies_only_an_empty_replica() {
     let mut empty = Directory::default();
     Wire::new(2).run(&mut primary, &mut empty, plan(), unchanged).unwrap();
     check_rebuilt(&mut primary, &mut empty);
+}
+
+#[test]
+fn a_replica_is_not_empty_just_because_its_control_file_knows_no_log_yet() {
+    let mut primary = filled(20);
+    let mut young = Directory::replica_of(&mut primary);
+    let first = ControlFile { identity: young.control().identity, ..ControlFile::default() };
+    for slot in 0..2 {
+        young.home.disk.blocking().remove(FileId::Control(slot)).unwrap();
+    }
+    first.create(&mut young.home.disk.blocking()).unwrap();
+    primary.corruption = Some("a bad row".to_owned());
+
+    let ended = Wire::new(1).run(&mut primary, &mut young, plan(), unchanged);
+    assert!(matches!(ended, Err(RebuildError::Refused(_))), "{ended:?}");
 }
 
 #[test]

@@ -118,7 +118,7 @@ counters! {
     reopened_stores [Shard] "stores that were reopened after they had run ahead";
     undone_stores [Shard] "reopened stores that had uncommitted changes";
     corrupt_stores [Group] "stores that were found to be corrupt";
-    corrupt_groups [] "groups without a sound member";
+    corrupt_groups [Group] "groups without a sound member";
     refused_corrupt_copies [] "copies of a corrupt store that were refused";
     inherited_corruptions [] "empty nodes that have copied a corrupt store";
     healed_nodes [Group] "damaged nodes that have healed";

@@ -135,9 +135,11 @@ pub enum FileJob {
     /// Replace the files of the closed replica with the state of the primary at these addresses.
     FetchState {
         from: Vec<String>,
-        /// Whether the replica is intact, and only lacks log that was recycled. Otherwise its old
-        /// files are set aside, and the new one counts in no election until it has caught up.
-        is_only_behind: bool,
+        /// Whether the replica has all the log that it acknowledged. Otherwise the new one counts in
+        /// no election until it has caught up.
+        is_log_intact: bool,
+        /// Whether the old files are set aside instead of being deleted.
+        keep_old: bool,
     },
     /// Forget that the state differed from the primary's at this LSN.
     UpholdState { at: Lsn },

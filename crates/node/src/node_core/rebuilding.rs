@@ -342,17 +342,20 @@ impl NodeCore {
         }
 
         let from = source.addresses.clone();
-        let is_only_behind = match cause {
+        let (is_log_intact, is_store_sound) = match cause {
             Cause::OtherGeneration => {
                 self.actions.push(Action::Files(FileJob::Admit { from }));
                 return self.show_rebuild();
             }
-            Cause::Behind(need) => need.risk == RebuildRisk::None && !need.is_store_corrupt,
-            Cause::Damaged(_) | Cause::Outvoted(_) => false,
+            Cause::Behind(need) => (need.risk == RebuildRisk::None, !need.is_store_corrupt),
+            Cause::Damaged(_) | Cause::Outvoted(_) => (false, false),
         };
 
+        // Any other old files may hold commits or rows that the primary lacks.
+        let keep_old = !(is_log_intact && is_store_sound);
+
         *is_fetching = true;
-        self.actions.push(Action::Files(FileJob::FetchState { from, is_only_behind }));
+        self.actions.push(Action::Files(FileJob::FetchState { from, is_log_intact, keep_old }));
         self.show_rebuild();
     }
 

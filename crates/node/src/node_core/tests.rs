@@ -126,12 +126,21 @@ impl Member {
 
     /// Lets the primary of `value` demand a rebuild. Returns the fetch, if the node begins one.
     fn demand_rebuild(&mut self, value: &RegisterValue) -> Option<FileJob> {
+        let is_store_corrupt = false;
+        self.report_rebuild_need(value, is_store_corrupt)
+    }
+
+    fn report_rebuild_need(
+        &mut self,
+        value: &RegisterValue,
+        is_store_corrupt: bool,
+    ) -> Option<FileJob> {
         self.replica.config = None;
         self.replica.rebuild_need = Some(RebuildNeed {
             epoch: value.config.epoch,
             reason: "its log is too old".to_owned(),
             risk: RebuildRisk::None,
-            is_store_corrupt: false,
+            is_store_corrupt,
         });
         let close = next_job(self.step(Input::ReplicaChanged));
         self.replica.rebuild_need = None;
@@ -296,6 +305,19 @@ fn a_new_epoch_cancels_a_fetch_and_the_next_one_begins_without_a_pause() {
 
     let fetch = third.demand_rebuild(&after_takeover());
     assert!(matches!(fetch, Some(FileJob::FetchState { from, .. }) if from == ["b"]));
+}
+
+#[test]
+fn a_mirror_that_is_rebuilt_for_its_store_keeps_the_old_one_and_still_counts_in_elections() {
+    for is_store_corrupt in [false, true] {
+        let mut third = Member::open("c", value_with(3));
+        let fetch = third.report_rebuild_need(&value_with(3), is_store_corrupt);
+        let Some(FileJob::FetchState { is_log_intact, keep_old, .. }) = fetch else {
+            panic!("{fetch:?}");
+        };
+        assert!(is_log_intact);
+        assert_eq!(keep_old, is_store_corrupt);
+    }
 }
 
 #[test]

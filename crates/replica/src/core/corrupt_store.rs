@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::ReplicaCore;
 use super::event::Action;
-use crate::control::ControlFile;
 use crate::rules::{Rule, Rules};
 
 /// The store that a base backup would replace.
@@ -25,15 +24,6 @@ pub enum OldStore {
 }
 
 impl OldStore {
-    /// Classifies the store of a replica with this control file, if that can be read.
-    #[must_use]
-    pub fn of(control: Option<&ControlFile>, has_files: bool) -> Self {
-        let has_no_log = control.is_some_and(|control| {
-            control.durable.lsn.0 == 0 && control.commit.lsn.0 == 0 && control.epochs.is_empty()
-        });
-        if has_no_log || !has_files { Self::Empty } else { Self::Existing }
-    }
-
     /// Returns whether a copy of a corrupt store may take its place.
     #[must_use]
     pub fn may_copy_corrupt_source(self, rules: Rules) -> bool {

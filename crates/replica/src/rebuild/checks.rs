@@ -1,12 +1,14 @@
 //! Checks before a rebuild: the directory must not belong to another replica, and the source's
 //! description of the base backup and its files must be consistent.
 
-use outrigger_wal::disk::DiskExt;
+use outrigger_wal::disk::{Disk, DiskExt};
 use outrigger_wal::format::is_segment_bytes;
+use outrigger_wal::{Lsn, scan_blocks};
 
 use super::RebuildError;
 use super::staging::Staging;
 use crate::control::{ControlError, ControlFile, Identity};
+use crate::core::OldStore;
 use crate::store::files::is_safe_name;
 use crate::transfer::{ListedFile, SessionInfo};
 
@@ -26,6 +28,22 @@ pub(super) fn read_old_control(
             tracing::warn!(%error, "the old control file cannot be read; continuing without it");
             Ok(None)
         }
+    }
+}
+
+impl OldStore {
+    /// Classifies the store of the stopped replica on `disk`. `control` is its control file, if
+    /// that can be read. In case of doubt, the store counts as existing.
+    #[must_use]
+    pub fn of(disk: &mut dyn Disk, control: Option<&ControlFile>, has_files: bool) -> Self {
+        let records_no_log = control.is_some_and(|control| {
+            control.durable.lsn.0 == 0 && control.commit.lsn.0 == 0 && control.epochs.is_empty()
+        });
+
+        // The control file is written lazily, so only the log can prove that nothing was applied.
+        let has_no_log = records_no_log
+            && scan_blocks(disk, Lsn::ZERO).is_ok_and(|mut blocks| blocks.next().is_none());
+        if has_no_log || !has_files { Self::Empty } else { Self::Existing }
     }
 }
 

@@ -31,9 +31,9 @@ impl RebuildTarget {
         };
         verify_store(staging, files, info.state_lsn)?;
 
-        let RebuildPlan { identity, is_only_behind, .. } = self.plan;
+        let RebuildPlan { identity, is_log_intact, .. } = self.plan;
         let mut control =
-            rebuilt_control(identity, self.old_control.as_ref(), &info, is_only_behind);
+            rebuilt_control(identity, self.old_control.as_ref(), &info, is_log_intact);
         control.create(&mut staging.staging_dir().blocking())?;
         let found =
             recover_log(staging.staging_dir(), &mut control, info.state_lsn, Rules::all(), None)?;

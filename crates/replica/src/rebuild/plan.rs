@@ -21,9 +21,10 @@ pub struct RebuildPlan {
     /// Whether the old files stay in `set-aside/`. They also do if an interrupted attempt of the
     /// same rebuild was told to keep them. Default false.
     pub keep_old: bool,
-    /// Whether the old replica is intact, and only lacks log that the source has recycled. The new
-    /// one then counts in elections at once, and otherwise when it has caught up. Default false.
-    pub is_only_behind: bool,
+    /// Whether the old replica still has its control file and all the log that it acknowledged, as
+    /// when it has only fallen behind or only its store is corrupt. The new one then counts in
+    /// elections at once, and otherwise when it has caught up. Default false.
+    pub is_log_intact: bool,
 }
 
 impl RebuildPlan {
@@ -35,7 +36,7 @@ impl RebuildPlan {
             bytes_per_second: None,
             chunk_bytes: MAX_CHUNK_BYTES,
             keep_old: false,
-            is_only_behind: false,
+            is_log_intact: false,
         }
     }
 }

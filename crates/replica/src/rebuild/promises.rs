@@ -50,13 +50,13 @@ pub fn stale_source(
 }
 
 /// Returns the control file of the new replica: it has the log up to `log_end`, and has yet to
-/// join. See [`RebuildPlan::is_only_behind`](super::RebuildPlan::is_only_behind).
+/// join. See [`RebuildPlan::is_log_intact`](super::RebuildPlan::is_log_intact).
 #[must_use]
 pub fn rebuilt_control(
     identity: Identity,
     old: Option<&ControlFile>,
     info: &SessionInfo,
-    is_only_behind: bool,
+    is_log_intact: bool,
 ) -> ControlFile {
     let epochs: Vec<_> =
         info.epochs.iter().filter(|entry| entry.start < info.log_end).copied().collect();
@@ -65,10 +65,10 @@ pub fn rebuilt_control(
     let epoch = epochs.last().map_or(0, |entry| entry.epoch.number);
     let durable = DurableMark { epoch, lsn: info.log_end };
 
-    // S6: a replica that has merely fallen behind gives up nothing. It keeps its promise, since
-    // the source is not stale, and the grant covers all that it has acknowledged. It has to
-    // count, or the loss of the primary would now stop a set of three.
-    let was_only_behind = is_only_behind && old.is_some_and(|old| !old.is_lost);
+    // S6: a replica whose log is intact gives up nothing. It keeps its promise, since the source
+    // is not stale, and the grant covers all that it has acknowledged. It has to count, or the loss
+    // of the primary would now stop a set of three.
+    let keeps_promises = is_log_intact && old.is_some_and(|old| !old.is_lost);
 
     ControlFile {
         stepped_down_epoch: outrigger_wal::Epoch::NONE,
@@ -79,7 +79,7 @@ pub fn rebuilt_control(
         durable,
         commit: DurableMark { epoch, lsn: info.commit },
         has_joined: false,
-        is_lost: !was_only_behind,
+        is_lost: !keeps_promises,
         truncation: None,
         slots: Vec::new(),
         retain_from: info.log_start,

@@ -168,7 +168,9 @@ impl RebuildTarget {
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let request = match &mut self.phase {
             Phase::Open => {
-                let old_store = OldStore::of(self.old_control.as_ref(), staging.has_old_store());
+                let has_files = staging.has_old_store();
+                let old_store =
+                    OldStore::of(staging.instance_dir(), self.old_control.as_ref(), has_files);
                 let params = OpenParams { target: instance, cluster, shard, log, old_store };
                 TransferRequest::OpenBackup(params)
             }

@@ -62,8 +62,8 @@ impl GroupSim {
             FileJob::StandDown(standing) => fault.map(|()| self.stand_down(node, standing)),
             FileJob::Admit { from } => fault.and_then(|()| self.admit(node, &from)),
             FileJob::FetchState { .. } if fault.is_err() => fault,
-            FileJob::FetchState { from, is_only_behind } => {
-                return self.fetch(node, from, is_only_behind, FETCH_ATTEMPTS);
+            FileJob::FetchState { from, is_log_intact, .. } => {
+                return self.fetch(node, from, is_log_intact, FETCH_ATTEMPTS);
             }
             FileJob::Shut(_) => return self.kill(node),
             FileJob::Withdraw | FileJob::DiscardVote => {
@@ -184,7 +184,7 @@ impl GroupSim {
     }
 
     /// Replaces the files of a replica once the primary grants that.
-    fn fetch(&mut self, node: usize, from: Vec<String>, is_only_behind: bool, attempts_left: u32) {
+    fn fetch(&mut self, node: usize, from: Vec<String>, is_log_intact: bool, attempts_left: u32) {
         if self.control.nodes[node].process.as_ref().is_some_and(|it| it.is_fetch_cancelled) {
             self.stats.cancelled_fetches += 1;
             return self
@@ -207,7 +207,7 @@ impl GroupSim {
             return self.finish_job(node, Err(Error::new(ErrorKind::Refused, "it is corrupt")));
         }
         if let Some(source) = source
-            && self.rebuild_from(node, source, is_only_behind)
+            && self.rebuild_from(node, source, is_log_intact)
         {
             self.on_store_copied(node, source);
             self.stats.healed_nodes += u64::from(self.control.nodes[node].damage.take().is_some());
@@ -220,7 +220,7 @@ impl GroupSim {
             self.finish_job(node, Err(Error::new(ErrorKind::Unreachable, "no base backup")));
         } else {
             self.after_in_node(FETCH_PAUSE, id, move |world| {
-                world.fetch(node, from, is_only_behind, attempts_left - 1);
+                world.fetch(node, from, is_log_intact, attempts_left - 1);
             });
         }
     }

@@ -135,7 +135,7 @@ impl GroupPlan {
             loss_per_mille: rng.rate(300, 5..40),
             has_split: rng.chance_per_mille(250),
             has_upgrades: rng.chance_per_mille(300),
-            has_corruption: rng.chance_per_mille(300),
+            has_corruption: rng.chance_per_mille(700),
         };
         Self { world, nodes }
     }

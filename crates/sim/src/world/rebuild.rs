@@ -12,12 +12,12 @@ use outrigger_wal::disk::{DiskExt, FileId};
 use super::node::{DiskSnapshot, Node, SEGMENT_BYTES, instance};
 use super::{ControlPlane, World};
 use crate::checker::Shadow;
-use crate::disk::FaultRates;
+use crate::disk::{FaultRates, SimDisk};
 
 impl<C: ControlPlane> World<C> {
     /// Replaces the files of a stopped replica by those of `source`. Returns `false` if one of the two
-    /// refuses. `is_only_behind`: the replica's own files are intact.
-    pub fn rebuild_from(&mut self, node: usize, source: usize, is_only_behind: bool) -> bool {
+    /// refuses. `is_log_intact`: the replica's log and control file are intact.
+    pub fn rebuild_from(&mut self, node: usize, source: usize, is_log_intact: bool) -> bool {
         let Some(core) = self.core(source) else { return false };
         let Ok(grant) = core.grant_backup(instance(node)) else { return false };
         let BackupGrant { epoch, version, coordinator_epoch, commit, log_end, epochs, .. } = grant;
@@ -42,7 +42,7 @@ impl<C: ControlPlane> World<C> {
 
         // The copy has all that the source has written, so recovery removes what the backup lacks.
         let identity = self.nodes[node].identity;
-        let mut control = rebuilt_control(identity, old.as_ref(), &info, is_only_behind);
+        let mut control = rebuilt_control(identity, old.as_ref(), &info, is_log_intact);
         control.truncation = Some(Truncation { to: log_end, hash: None });
 
         self.trace(|| format!("n{node} is rebuilt from n{source}, up to {log_end}"));
@@ -61,7 +61,9 @@ impl<C: ControlPlane> World<C> {
         }
 
         let has_files = true;
-        let old_store = OldStore::of(self.nodes[node].read_control().as_ref(), has_files);
+        let node = &self.nodes[node];
+        let old_store =
+            OldStore::of(&mut node.copy_of_disk(), node.read_control().as_ref(), has_files);
         old_store.may_copy_corrupt_source(self.plan.rules)
     }
 
@@ -75,15 +77,19 @@ impl<C: ControlPlane> World<C> {
 
 impl Node {
     pub(crate) fn read_control(&self) -> Option<ControlFile> {
-        // The read must not disturb the disk of a running process.
+        ControlFile::open(&mut self.copy_of_disk().blocking()).ok().map(|(_, control)| control)
+    }
+
+    /// Returns a faultless copy, so that reading does not disturb the disk of a running process.
+    fn copy_of_disk(&self) -> SimDisk {
         let disk = self.disk.duplicate(0);
         disk.kill();
 
-        let mut disk = disk.reopen();
+        let disk = disk.reopen();
         disk.set_faults(FaultRates::default());
         disk.set_refusals(0);
         disk.set_immediate(true);
-        ControlFile::open(&mut disk.blocking()).ok().map(|(_, control)| control)
+        disk
     }
 
     fn remove_control(&self) {

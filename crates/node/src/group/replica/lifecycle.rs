@@ -153,8 +153,9 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
             FileJob::StandDown(standing) => self.stand_down(standing).await,
             FileJob::Admit { from } => self.unless_closed(shared.admit(from)).await?,
-            FileJob::FetchState { from, is_only_behind } => {
-                let fetched = blocking_task(move || shared.fetch_state(from, is_only_behind)).await;
+            FileJob::FetchState { from, is_log_intact, keep_old } => {
+                let fetched =
+                    blocking_task(move || shared.fetch_state(from, is_log_intact, keep_old)).await;
                 fetched.inspect_err(|error| {
                     tracing::warn!(%error, "the replica could not be replaced; trying again later");
                 })
@@ -298,12 +299,15 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     /// Fetches the state of the primary, unless the core cancels that or the node is closed.
-    fn fetch_state(&self, primary: Vec<String>, is_only_behind: bool) -> Result<(), Error> {
+    fn fetch_state(
+        &self,
+        primary: Vec<String>,
+        is_log_intact: bool,
+        keep_old: bool,
+    ) -> Result<(), Error> {
         let local = &self.local;
         let dir = &local.config.data_dir;
 
-        // Any other old files may hold commits or rows that the primary lacks.
-        let keep_old = !is_only_behind;
         if keep_old {
             tracing::warn!("the old files will stay in `set-aside` until you remove them");
         }
@@ -325,7 +329,7 @@ impl<S: ReplicatedState> Shared<S> {
 
         let mut is_cancelled = local.is_fetch_cancelled.subscribe();
         let rebuilding = async {
-            let fetch = rebuild::fetch_replica(dir, local.tls(), &options, is_only_behind);
+            let fetch = rebuild::fetch_replica(dir, local.tls(), &options, is_log_intact);
             tokio::select! {
                 biased;
                 _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
