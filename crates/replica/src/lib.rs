@@ -101,9 +101,9 @@ pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
 #[cfg(feature = "model")]
 pub use core::Timer;
 pub use core::{
-    Action, AtLimit, BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause,
-    Fitness, Growth, Holdup, HostFault, Input, Levels, Limit, LinkId, OldStore, ReplicaCore,
-    RetainReason, Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus,
+    Action, AtLimit, BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event,
+    FailureCause, Fitness, Growth, Holdup, HostFault, Input, Levels, Limit, LinkId, OldStore,
+    ReplicaCore, RetainReason, Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus,
     SwitchoverRequest, SyncLevel, slot_time_left,
 };
 pub use data_part::{DataPart, VolumeError, check_volumes, claim_volumes};
@@ -117,10 +117,10 @@ pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
 pub use rules::{Rule, Rules};
 pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
 pub use runtime::{
-    AcceptedVersion, AnnouncedFingerprint, BaseBackupNeed, ClientService, CommitOutcome,
-    ConfigSink, ConfigStore, Fingerprint, FingerprintRound, InvalidToken, Join, LogReport,
-    PendingCommit, ReadLevel, ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics,
-    ReplicaOptions, RequestPort, Status, UnrepairedRange,
+    AcceptedVersion, AnnouncedFingerprint, ClientService, CommitOutcome, ConfigSink, ConfigStore,
+    Fingerprint, FingerprintRound, InvalidToken, Join, LogReport, PendingCommit, ReadLevel,
+    ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status,
+    UnrepairedRange,
 };
 pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]

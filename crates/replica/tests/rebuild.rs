@@ -597,10 +597,10 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
     let accepted = directory.control();
     let above = DurableMark { epoch: 1, lsn: primary.log.durable().saturating_add(4096) };
     let controls = [
-        outrigger_replica::ControlFile { version: ConfigVersion(6), ..accepted.clone() },
-        outrigger_replica::ControlFile { epoch: Epoch { number: 2, nonce: 1 }, ..accepted.clone() },
-        outrigger_replica::ControlFile { coordinator_epoch: 2, ..accepted.clone() },
-        outrigger_replica::ControlFile { commit: above, ..accepted.clone() },
+        ControlFile { version: ConfigVersion(6), ..accepted.clone() },
+        ControlFile { epoch: Epoch { number: 2, nonce: 1 }, ..accepted.clone() },
+        ControlFile { coordinator_epoch: 2, ..accepted.clone() },
+        ControlFile { commit: above, ..accepted.clone() },
     ];
 
     for control in controls {
@@ -620,7 +620,7 @@ fn a_source_behind_the_accepted_configuration_is_refused() {
 
     let mut directory = Directory::replica_of(&mut primary);
     let foreign = Epoch { nonce: 666, ..accepted.epoch };
-    outrigger_replica::ControlFile { epoch: foreign, ..accepted }
+    ControlFile { epoch: foreign, ..accepted }
         .create(&mut directory.instance_dir().blocking())
         .unwrap();
     let end = Wire::new(1).run(&mut primary, &mut directory, plan(), unchanged);

@@ -609,6 +609,19 @@ fn a_member_is_rebuilt_in_its_place_with_all_that_it_has_acknowledged() {
 }
 
 #[test]
+fn a_corrupt_mirror_needs_no_base_backup_any_more_once_its_primary_is_corrupt_too() {
+    let mut shard = three_replicas(1);
+    let needs_backup = |shard: &ShardSim| shard.core(1).unwrap().base_backup_need().is_some();
+    shard.deliver_store_corruption(1);
+    shard.wait_until(PATIENCE, needs_backup);
+
+    shard.deliver_store_corruption(0);
+    shard.wait_until(PATIENCE, |shard| !needs_backup(shard));
+    shard.kill(2);
+    assert!(commits_within(&mut shard, 0, PATIENCE));
+}
+
+#[test]
 fn a_member_is_removed_only_once_the_others_can_commit_without_it() {
     let mut shard = one_behind(1);
     shard.set_kind(1, ReplicaKind::ReadReplica);

@@ -7,7 +7,7 @@ use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
 use outrigger_replica::generation::{Fence, ReplicaReport, Standing};
 use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
-use outrigger_replica::{FailureCause, Holdup, HostFault, Role, StoreFault};
+use outrigger_replica::{BaseBackupNeed, FailureCause, Holdup, HostFault, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
@@ -274,4 +274,11 @@ pub struct RebuildNeed {
     pub reason: String,
     pub risk: RebuildRisk,
     pub is_store_corrupt: bool,
+}
+
+impl From<BaseBackupNeed> for RebuildNeed {
+    fn from(need: BaseBackupNeed) -> Self {
+        let BaseBackupNeed { epoch, reason, risk, is_store_corrupt, .. } = need;
+        Self { epoch, reason, risk, is_store_corrupt }
+    }
 }

@@ -29,6 +29,21 @@ use crate::epoch_table::merge_epoch_tables;
 use crate::log_recovery::is_truncation_refused;
 use crate::rules::{Rule, Rules};
 
+/// Why a mirror cannot follow a primary with the data that it has.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct BaseBackupNeed {
+    /// The epoch of that primary. Another primary may have other data, so this says nothing about
+    /// later epochs.
+    pub epoch: Epoch,
+    /// Why streaming cannot bring the replica up to date, for an administrator.
+    pub reason: String,
+    /// What replacing the mirror's data by that primary's would cost.
+    pub risk: RebuildRisk,
+    /// Whether its own store is corrupt, so that it does not merely lack log.
+    pub is_store_corrupt: bool,
+}
+
 /// LIMIT: stored bytes that may wait for the disk. A primary that sends more ignores its window.
 const MAX_UNWRITTEN_BYTES: u64 = 64 << 20;
 /// Size of one message of a requested log tail, in bytes.
@@ -89,11 +104,24 @@ impl ReplicaCore {
         }
     }
 
+    /// Returns why this replica last needed a base backup, unless it has withdrawn that need.
+    #[must_use]
+    pub const fn base_backup_need(&self) -> Option<&BaseBackupNeed> {
+        self.base_backup_need.as_ref()
+    }
+
+    fn record_base_backup_need(&mut self, reason: String, risk: RebuildRisk) {
+        let epoch = self.epoch();
+        let is_store_corrupt = self.is_store_corrupt();
+        self.base_backup_need = Some(BaseBackupNeed { epoch, reason, risk, is_store_corrupt });
+    }
+
     /// Tells the primary that this replica needs a base backup, and ends the stream.
     fn request_base_backup(&mut self, text: String, risk: RebuildRisk, out: &mut Vec<Action>) {
         if let Some(stream) = self.phase.stream() {
             let link = stream.link();
             let session = stream.session();
+            self.record_base_backup_need(text.clone(), risk);
             self.output(out).send_needs_base_backup(link, session, text, risk);
             self.make_primary_reconnect(out);
         }
@@ -266,6 +294,7 @@ impl ReplicaCore {
             }
             (_, Message::Keepalive) => {}
             (_, Message::NeedsBaseBackup { text, risk }) => {
+                self.record_base_backup_need(text.clone(), risk);
                 out.push(Action::Event(Event::NeedsBaseBackup { text, risk }));
                 self.make_primary_reconnect(out);
             }
@@ -295,6 +324,11 @@ impl ReplicaCore {
 
     /// S7: marks the truncation in the control file before anything is removed.
     fn begin_stream(&mut self, from: Lsn, hash: RunningHash, in_sync: bool) {
+        // Either the store is sound again, or the primary's has turned out to be corrupt too and
+        // must not be copied (S13). A need for other reasons stays, because a primary may notice
+        // only after the start of each stream that it cannot read the log.
+        self.base_backup_need.take_if(|need| need.is_store_corrupt);
+
         let truncates = from < self.log.end() && self.rules.enforces(Rule::S7Truncate);
         self.control.truncation = truncates.then_some(Truncation { to: from, hash: Some(hash) });
 

@@ -97,6 +97,7 @@ pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
 pub use fitness::{Fitness, Holdup, HostFault};
 pub use levels::{Levels, SyncLevel};
+pub use mirror::BaseBackupNeed;
 #[cfg(feature = "model")]
 pub use model_check::Timer;
 pub use options::CoreOptions;
@@ -184,8 +185,9 @@ pub struct ReplicaCore {
     /// When progress was last reported to the configuration store.
     reported_at: Micros,
 
-    /// Why the store is corrupt. While this is set, the replica follows no primary.
+    /// Why the store is corrupt. While this is set, the replica follows no sound primary.
     store_corruption: Option<String>,
+    base_backup_need: Option<BaseBackupNeed>,
     host_fault: Option<HostFault>,
     is_store_busy: bool,
     stalls: Stalls,
@@ -276,6 +278,7 @@ impl ReplicaCore {
             config_requested_at: None,
             reported_at: now,
             store_corruption: None,
+            base_backup_need: None,
             host_fault: None,
             is_store_busy: false,
             stalls: Stalls::default(),

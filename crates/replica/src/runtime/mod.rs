@@ -39,14 +39,14 @@ use std::time::Duration;
 
 use ::metrics::{Label, counter};
 use driver::Shared;
-use outrigger_net::{ConfigVersion, RebuildRisk, ShardConfig, TransportConfig};
+use outrigger_net::{ConfigVersion, ShardConfig, TransportConfig};
 use outrigger_wal::disk::{DirLock, DiskError, InlineDisk, MethodConstraints, WriteMethod};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
-    BackupGrant, BackupRefused, CoreOptions, Counters, Event, FailureCause, Fitness, Holdup,
-    HostFault, Input, RetainReason, Role, StreamStatus,
+    BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event, FailureCause,
+    Fitness, Holdup, HostFault, Input, RetainReason, Role, StreamStatus,
 };
 use crate::store::{StateStore, StoreFault, StoreHooks};
 
@@ -201,7 +201,8 @@ pub struct Status {
     pub last_join: Option<Join>,
     /// The log removed by the last truncation since the replica was opened.
     pub last_truncation: Option<SavedRange>,
-    /// Why a mirror last needed a base backup since it was opened.
+    /// Why a mirror last needed a base backup since it was opened. A mirror with a corrupt store
+    /// withdraws its need when it follows a primary again.
     pub needs_base_backup: Option<BaseBackupNeed>,
     /// The most serious error of the store that is not cured yet, and has not failed the replica.
     pub store_fault: Option<StoreFault>,
@@ -217,21 +218,6 @@ impl Status {
     pub fn least_free_bytes(&self) -> Option<u64> {
         self.free_bytes.into_iter().chain(self.store_free_bytes).min()
     }
-}
-
-/// Why a mirror cannot follow a primary with the data that it has.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct BaseBackupNeed {
-    /// The epoch of that primary. Another primary may have other data, so this says nothing about
-    /// later epochs.
-    pub epoch: Epoch,
-    /// Why streaming cannot bring the replica up to date, for an administrator.
-    pub reason: String,
-    /// What replacing the mirror's data by that primary's would cost.
-    pub risk: RebuildRisk,
-    /// Whether its own store is corrupt, so that it does not merely lack log.
-    pub is_store_corrupt: bool,
 }
 
 /// The newest configuration and coordinator that an instance has accepted.

@@ -23,9 +23,9 @@ use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
 use outrigger_node::StateMismatch;
-use outrigger_node::node_core::{Input, NodeCore, RebuildNeed, Request, set_group_times};
+use outrigger_node::node_core::{Input, NodeCore, Request, set_group_times};
 use outrigger_replica::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
-use outrigger_replica::{ConfigError, Event, ReplicaCore, Role};
+use outrigger_replica::{ConfigError, Event, ReplicaCore};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::generations::RecoveryAdmin;
@@ -278,20 +278,7 @@ impl ControlPlane for Group {
         world.on_node_resumed(node);
     }
 
-    fn on_core_event(world: &mut GroupSim, node: usize, event: &Event) {
-        if let Event::NeedsBaseBackup { text, risk } = event
-            && let Some(core) = world.core(node).filter(|core| core.role() == Role::Mirror)
-        {
-            let need = RebuildNeed {
-                epoch: core.epoch(),
-                reason: text.clone(),
-                risk: *risk,
-                is_store_corrupt: core.is_store_corrupt(),
-            };
-            if let Some(process) = &mut world.control.nodes[node].process {
-                process.rebuild_need = Some(need);
-            }
-        }
+    fn on_core_event(world: &mut GroupSim, node: usize, _event: &Event) {
         world.tell(node, Input::ReplicaChanged);
     }
 }

@@ -64,7 +64,6 @@ pub(super) struct NodeProcess {
     /// The first one is being carried out.
     pub(super) jobs: VecDeque<FileJob>,
     pub(super) is_fetch_cancelled: bool,
-    pub(super) rebuild_need: Option<RebuildNeed>,
     pub(super) store_fault: Option<StoreFault>,
     pub(super) was_outvoted: bool,
     has_failed: bool,
@@ -129,7 +128,6 @@ impl GroupSim {
             open_questions: Vec::new(),
             jobs: VecDeque::new(),
             is_fetch_cancelled: false,
-            rebuild_need: None,
             store_fault: None,
             was_outvoted: false,
             has_failed: false,
@@ -155,7 +153,10 @@ impl GroupSim {
     }
 
     pub(super) fn on_replica_exit(&mut self, node: usize, exit: Exit) {
-        let Some(exited) = self.control.nodes.get_mut(node) else { return };
+        if node >= self.control.nodes.len() {
+            return;
+        }
+
         let cause = match exit {
             Exit::Killed | Exit::PowerCut => return self.on_node_exit(node, exit),
             Exit::Completed => None,
@@ -163,9 +164,6 @@ impl GroupSim {
             _ => Some(FailureCause::Other),
         };
 
-        if let Some(process) = &mut exited.process {
-            process.rebuild_need = None;
-        }
         self.nodes[node].state = NodeState::Up;
         if exit == Exit::MissingLog {
             self.on_unusable_log(node);
@@ -337,7 +335,7 @@ impl GroupSim {
             primary_heard_ago: core.primary_heard_at().map(|at| now.since(at)),
             mirrors_in_sync: core.mirrors_in_sync(),
             has_caught_up: core.has_caught_up(),
-            rebuild_need: process.rebuild_need.clone(),
+            rebuild_need: core.base_backup_need().cloned().map(RebuildNeed::from),
             paused: None,
             store_fault: corruption.or_else(|| process.store_fault.clone()),
             holdup: core.holdup(),

@@ -129,6 +129,11 @@ impl ShardSim {
         self.deliver(node, Input::HostFault(Some(fault)));
     }
 
+    /// Tells a replica that its store is corrupt.
+    pub fn deliver_store_corruption(&mut self, node: usize) {
+        self.deliver(node, Input::StoreCorruption(Some("a simulated bad row".to_owned())));
+    }
+
     /// Returns the last acknowledgement from one node to another, to deliver it again later.
     #[must_use]
     pub fn last_ack(&self, from: usize, to: usize) -> Option<StaleAck> {

@@ -95,12 +95,7 @@ impl Member {
             commit: status.commit,
             applied: status.applied,
             primary_heard_ago: status.primary_heard_at.map(|at| status.taken_at.since(at)),
-            rebuild_need: status.needs_base_backup.map(|need| RebuildNeed {
-                epoch: need.epoch,
-                reason: need.reason,
-                risk: need.risk,
-                is_store_corrupt: need.is_store_corrupt,
-            }),
+            rebuild_need: status.needs_base_backup.map(RebuildNeed::from),
             paused: paused.map(|fault| Error::caused_by(ErrorKind::System, fault)),
             store_fault: status.store_fault,
             holdup: status.holdup,

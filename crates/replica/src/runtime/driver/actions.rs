@@ -10,9 +10,9 @@ use outrigger_wal::format::Block;
 use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark, recover};
 
 use super::{CallerWrite, DriverState, Shared};
-use crate::core::{Action, Event, Fitness, Input, Role};
+use crate::core::{Action, Event, Fitness, Input};
+use crate::runtime::Join;
 use crate::runtime::commit::{EpochHandle, LevelMarks};
-use crate::runtime::{BaseBackupNeed, Join};
 
 /// Largest write that a waiting caller performs itself. A caller with more data can append the next
 /// records meanwhile.
@@ -202,15 +202,10 @@ impl Shared {
                 tracing::error!(%shard, %replica, %limit, advice, "writes are paused because a \
                                                                    replica is too far behind");
             }
-            Event::NeedsBaseBackup { text, risk } => {
-                // On a primary, this event is about one of its mirrors.
-                if state.core.role() == Role::Mirror {
-                    let epoch = state.core.epoch();
-                    let reason = text.clone();
-                    let is_store_corrupt = state.core.is_store_corrupt();
-                    let need = BaseBackupNeed { epoch, reason, risk: *risk, is_store_corrupt };
-                    self.status.lock().needs_base_backup = Some(need);
-                }
+            Event::NeedsBaseBackup { text, .. } => {
+                // ORDER: a listener reads the status when it gets this event, which may be before
+                // the status of this step is published.
+                self.status.lock().needs_base_backup = state.core.base_backup_need().cloned();
 
                 tracing::warn!(
                     %shard, %text,
