@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::{
-    FileSource, RebuildError, RebuildStep, RebuildTarget, Replica, ReplicaError, StagingDir,
-    StateStore, StoreError, StoreFile, TransferResponse,
+    ControlFile, FileSource, RebuildError, RebuildStep, RebuildTarget, Replica, ReplicaError,
+    Staging, StagingDir, StateStore, StoreError, StoreFile, TransferResponse,
 };
+use outrigger_wal::disk::{DiskExt, FileId};
 
 use crate::rebuild_support::directory::{check, open_store, run_in, run_until};
-use crate::rebuild_support::{Primary, REPLICA, Wire, body, plan, short_plan};
+use crate::rebuild_support::{Primary, REPLICA, Wire, body, identity, plan, short_plan};
 
 /// A primary whose store is on disk, and the directory of a replica.
 struct Fixture {
@@ -68,6 +69,27 @@ fn an_empty_replica_receives_the_store_files() {
     let source = fixture.home.path().join("source");
     assert_eq!(read(&dir.join("store")).unwrap(), read(&source).unwrap());
     assert!(fixture.primary.given[&REPLICA] > 0);
+}
+
+#[test]
+fn a_corrupt_source_does_not_replace_a_store_of_which_only_the_log_directory_knows() {
+    let mut fixture = Fixture::new(20);
+    let dir = fixture.target_dir();
+    assert!(run_until(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), never));
+
+    // This is the control file of a replica that was killed before it had recorded a position.
+    let mut staging = fixture.staging();
+    for slot in 0..2 {
+        staging.instance_dir().blocking().remove(FileId::Control(slot)).unwrap();
+    }
+    let first = ControlFile { identity: identity(REPLICA), ..ControlFile::default() };
+    first.create(&mut staging.instance_dir().blocking()).unwrap();
+    fixture.primary.corruption = Some("a bad row".to_owned());
+
+    let mut wire = Wire::new(2);
+    let unchanged = |_: &mut Primary, answer| answer;
+    let ended = run_in(&mut staging, &mut wire, &mut fixture.primary, &plan(), unchanged, never);
+    assert!(matches!(ended, Err(RebuildError::Refused(_))), "{ended:?}");
 }
 
 #[test]

@@ -325,7 +325,7 @@ impl ReplicaCore {
     /// S7: marks the truncation in the control file before anything is removed.
     fn begin_stream(&mut self, from: Lsn, hash: RunningHash, in_sync: bool) {
         // Either the store is sound again, or the primary's has turned out to be corrupt too and
-        // must not be copied (S13). A need for other reasons stays, because a primary may notice
+        // must not be copied (S13). The need of a sound replica stays, because a primary may notice
         // only after the start of each stream that it cannot read the log.
         self.base_backup_need.take_if(|need| need.is_store_corrupt);
 

@@ -32,8 +32,8 @@ pub(super) fn read_old_control(
 }
 
 impl OldStore {
-    /// Classifies the store of the stopped replica on `disk`. `control` is its control file, if
-    /// that can be read. In case of doubt, the store counts as existing.
+    /// Classifies the store of the stopped replica whose log is on `disk`. `control` is its control
+    /// file, if that can be read. In case of doubt, the store counts as existing.
     #[must_use]
     pub fn of(disk: &mut dyn Disk, control: Option<&ControlFile>, has_files: bool) -> Self {
         let records_no_log = control.is_some_and(|control| {

@@ -26,6 +26,7 @@ use super::file_receiver::StagedFiles;
 use super::state_file::{RebuildState, RebuildStep};
 use super::store_dir::StoreDir;
 use crate::control::ControlFile;
+use crate::core::OldStore;
 use crate::data_part::{DataPart, VolumeError, claim_volumes, failed, path_exists};
 use crate::if_missing::IfMissing;
 use crate::store::{StateStore, StoreError};
@@ -44,8 +45,9 @@ pub trait Staging {
     /// Returns the disk with the staging directory.
     fn staging_dir(&mut self) -> &mut dyn Disk;
 
-    /// Returns whether the old store has any files, or may have.
-    fn has_old_store(&mut self) -> bool;
+    /// Classifies the old store with [`OldStore::of`]. `control` is the old control file, if that
+    /// can be read.
+    fn old_store(&mut self, control: Option<&ControlFile>) -> OldStore;
 
     /// Empties the staging directory, and deletes what an earlier rebuild has set aside. Files of a
     /// new store may stay, because nothing is taken from them without a comparison.
@@ -138,7 +140,7 @@ impl StagingDir {
         claim_volumes(dir)?;
         DataPart::store(dir).check_replaceable()?;
 
-        // The old log is not read, and may be missing.
+        // This disk does not include the old log, which may be missing.
         let mut instance_disk = open_disk(dir, dir, IfMissing::Fail)?;
         let step = match RebuildState::read(&mut instance_disk.blocking()) {
             Ok(state) => state.map(|state| state.step),
@@ -283,8 +285,13 @@ impl Staging for StagingDir {
         &mut self.staging_disk
     }
 
-    fn has_old_store(&mut self) -> bool {
-        !DataPart::store(&self.dir).is_empty()
+    fn old_store(&mut self, control: Option<&ControlFile>) -> OldStore {
+        let has_files = !DataPart::store(&self.dir).is_empty();
+        match open_disk(&self.dir, &DataPart::log(&self.dir).path(), IfMissing::Fail) {
+            Ok(mut old_log) => OldStore::of(&mut old_log, control, has_files),
+            Err(_) if has_files => OldStore::Existing,
+            Err(_) => OldStore::Empty,
+        }
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {

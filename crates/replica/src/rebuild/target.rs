@@ -20,7 +20,6 @@ use super::promises::stale_source;
 use super::staging::Staging;
 use super::state_file::{RebuildState, RebuildStep};
 use crate::control::{ControlFile, Identity};
-use crate::core::OldStore;
 use crate::rules::Rules;
 use crate::transfer::{
     ListedFile, OpenParams, SessionInfo, TransferRequest, TransferResponse, UnreadableBlock,
@@ -168,9 +167,7 @@ impl RebuildTarget {
         let Identity { cluster, shard, log, instance, .. } = self.plan.identity;
         let request = match &mut self.phase {
             Phase::Open => {
-                let has_files = staging.has_old_store();
-                let old_store =
-                    OldStore::of(staging.instance_dir(), self.old_control.as_ref(), has_files);
+                let old_store = staging.old_store(self.old_control.as_ref());
                 let params = OpenParams { target: instance, cluster, shard, log, old_store };
                 TransferRequest::OpenBackup(params)
             }

@@ -23,9 +23,10 @@ use outrigger_net::rpc::Encoding;
 use outrigger_net::{ConfigVersion, ConnectionId};
 use outrigger_replica::{
     BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, ListedFile,
-    LogSource, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaError,
-    ReplicaSummary, Room, Rules, StagedFiles, Staging, StateStore, StoreError, TransferRequest,
-    TransferResponse, TransferServer, TransferSource, UnrepairedRange, recover_log,
+    LogSource, OldStore, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget,
+    ReplicaError, ReplicaSummary, Room, Rules, StagedFiles, Staging, StateStore, StoreError,
+    TransferRequest, TransferResponse, TransferServer, TransferSource, UnrepairedRange,
+    recover_log,
 };
 use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
 use outrigger_wal::format::Block;
@@ -361,8 +362,8 @@ impl Staging for Directory {
         &mut self.made
     }
 
-    fn has_old_store(&mut self) -> bool {
-        self.store.is_some()
+    fn old_store(&mut self, control: Option<&ControlFile>) -> OldStore {
+        OldStore::of(&mut self.home, control, self.store.is_some())
     }
 
     fn reset(&mut self) -> Result<(), DiskError> {
