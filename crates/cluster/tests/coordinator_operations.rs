@@ -9,9 +9,10 @@ use outrigger_cluster::admin::{
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{
     Change, Dbid, DesiredState, ExitCause, Host, Input, Instance, MoveProgress, PartitionMap,
-    ProcessState,
+    ProcessState, StoreFaultSummary,
 };
 use outrigger_net::Message;
+use outrigger_replica::StoreCall;
 use outrigger_wal::{InstanceId, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, host, instance_of, row};
@@ -75,6 +76,24 @@ fn a_move_is_completed_whenever_the_coordinator_is_lost() {
         assert_eq!(replicas(fleet), [instance_of(0, Primary), NEW]);
         assert!(fleet.state().instances.iter().all(|instance| instance.dbid != dbid_of(0, Mirror)));
     });
+}
+
+#[test]
+fn a_moved_mirror_keeps_its_files_if_its_replacement_is_a_copy_of_a_corrupt_primary() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    let fault = StoreFaultSummary { call: StoreCall::Verify, calls_for_switchover: true };
+    for role in [Mirror, Primary] {
+        fleet.fake(0, role).store_fault = Some(fault);
+        fleet.settle();
+    }
+
+    let operation = fleet.submit(mirror_move());
+    let outcome = fleet.finish(operation);
+    assert!(outcome.failures.iter().any(|it| it.contains("only good copy")), "{outcome:?}");
+
+    fleet.ask(&Request::Submit(RECOVER));
+    fleet.run(Duration::from_secs(10));
+    assert!(fleet.orders.iter().all(|(_, order, _)| *order != DesiredState::Removed));
 }
 
 #[test]

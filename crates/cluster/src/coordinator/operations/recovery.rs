@@ -267,9 +267,23 @@ impl Coordinator {
         }
 
         if row.desired_state != DesiredState::Removed {
+            // S13: the replacement was empty, so it was allowed to copy a corrupt primary.
+            if self.has_unsound_peer(row) {
+                return turn.fail(format!(
+                    "dbid {dbid} is not removed: the store that replaces it is unsound, so it may \
+                     have the only good copy of some rows"
+                ));
+            }
             turn.changes.push(self.order(dbid, row, DesiredState::Removed));
         }
         turn.operation.steps.push_front(Step::Remove(vec![row.instance]));
+    }
+
+    /// Returns whether another replica of the same shard reports an unsound store.
+    fn has_unsound_peer(&self, row: &Instance) -> bool {
+        let Some(config) = self.catalog.config(row.shard) else { return false };
+        let mut instances = config.replicas.iter().map(|replica| replica.instance);
+        instances.any(|other| other != row.instance && self.detection.is_unsound(other))
     }
 
     /// Orders the removal of replicas, and waits until the next operation can use their places.
