@@ -181,9 +181,16 @@ impl StoreCalls {
             StoreError::Command { lsn, .. } => FailureCause::Command { lsn: *lsn },
             _ => FailureCause::Other,
         };
-        if let Some(shared) = self.shared() {
-            shared.fail(cause, message);
+        let Some(shared) = self.shared() else { return };
+
+        // ORDER: whoever closes the failed replica reads this from its status, and marks the store.
+        // Otherwise it could pass for a sound one after a restart (S13).
+        if let StoreError::Corrupt { place, what } = error {
+            let mut faults = self.faults.lock();
+            faults.report_corruption(format!("{place}: {what}"));
+            shared.set_store_fault(faults.worst().cloned());
         }
+        shared.fail(cause, message);
     }
 
     fn publish(&self, faults: MutexGuard<'_, StoreFaults>) {

@@ -28,6 +28,8 @@ struct Controls {
     panics_in: Mutex<&'static str>,
     /// Ends the running check of the store with a finding.
     is_corrupt: AtomicBool,
+    /// Lets the next checkpoint find a corruption, which no check of the store finds.
+    has_rotten_page: AtomicBool,
 }
 
 impl Controls {
@@ -61,6 +63,9 @@ impl StateStore for ControlledStore {
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
         self.controls.enter("checkpoint");
+        if self.controls.has_rotten_page.swap(false, Ordering::SeqCst) {
+            return Err(StoreError::Corrupt { place: "a page".into(), what: "rotten".into() });
+        }
         self.ledger.checkpoint()
     }
 
@@ -230,6 +235,21 @@ fn a_lone_primary_reports_a_failed_check_of_its_store_and_goes_on() {
         eventually("the fault shows", || only.failing_call() == Some(StoreCall::Verify));
         assert!(only.commits());
     }
+}
+
+#[test]
+fn a_corruption_that_fails_a_checkpoint_is_still_known_after_a_restart() {
+    let group = Group::new(1);
+    let [only] = start(&group);
+    only.controls.has_rotten_page.store(true, Ordering::SeqCst);
+    only.node.blocking().take_snapshot().ok();
+    eventually("the node is not ready", || !only.is_ready());
+    only.node.blocking().shutdown().ok();
+    drop(only);
+
+    let restarted = TestNode::open(config(&group, 0));
+    eventually("the node commits", || restarted.commits());
+    eventually("the corruption shows", || restarted.failing_call() == Some(StoreCall::Verify));
 }
 
 #[test]
