@@ -90,6 +90,9 @@ async fn running_nodes_are_removed_down_to_one_beginning_with_the_primary() {
         })
         .await;
         assert!(removed.changed(outrigger_wal::Lsn(u64::MAX)).await.is_err());
+
+        // A removed node forwards writes for as long as it runs.
+        assert_eq!(removed.write_once(2, total, add("b")).await, Ok(total));
         removed.shutdown().await.unwrap();
         assert_eq!(third.write_once(1, total, add("a")).await, Ok(total));
     }
