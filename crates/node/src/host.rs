@@ -45,7 +45,7 @@ const MIN_BACKUP_BYTES_PER_SECOND: u64 = 64 << 10;
 #[derive(Debug)]
 pub struct LockedReplica {
     dir: PathBuf,
-    lock: DirLock,
+    lock: Arc<DirLock>,
     identity: Identity,
     settings: ReplicaSettings,
     probe: DiskProbe,
@@ -88,7 +88,7 @@ impl LockedReplica {
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
         Ok(Self {
             dir: dir.to_owned(),
-            lock,
+            lock: Arc::new(lock),
             identity,
             settings,
             probe,
@@ -106,6 +106,12 @@ impl LockedReplica {
     #[must_use]
     pub fn store_dir(&self) -> PathBuf {
         self.dir.join("store")
+    }
+
+    /// Returns a share of the directory's lock, for a store that may outlive the replica.
+    #[must_use]
+    pub fn share_lock(&self) -> Arc<DirLock> {
+        Arc::clone(&self.lock)
     }
 
     /// Returns the time since the disk last accepted a write, which stays up to date.
@@ -151,15 +157,17 @@ impl LockedReplica {
             None => ClientService::Requests(Arc::clone(&services)),
         };
 
-        let open = |lock| {
+        let open = || {
+            let lock = Arc::clone(&lock);
             let store = Arc::clone(&store);
             let config_store = Arc::clone(&config_store);
             Replica::open_locked(lock, options.clone(), store, config_store, clients.clone())
                 .map_err(|error| replica_error(&dir, error))
         };
-        let replica = match open(lock) {
+        let replica = match open() {
             Err(error) if error.kind() == ErrorKind::CorruptLog && is_sole_in_sync(&dir) => {
-                open(repair_log(&dir, tls, &error)?)?
+                repair_log(&dir, tls, &error)?;
+                open()?
             }
             opened => opened?,
         };
@@ -202,19 +210,18 @@ impl LockedReplica {
 }
 
 /// Repairs a log from replicas that are behind, which may still have the lost range.
-fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<DirLock, Error> {
+fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<(), Error> {
     tracing::error!(
         %corruption,
         "the log is corrupt and no in-sync replica can take over; repairing it from the others"
     );
 
-    let lock = DirLock::acquire(dir)?;
     build_runtime()?.block_on(repair_offline(dir, &[], tls)).map_err(|cause| {
         let cause = format!("{corruption}; it could not be repaired: {cause}");
         Error::path(dir, cause, "start the other replicas, then this one again")
             .with_kind(ErrorKind::CorruptLog)
     })?;
-    Ok(lock)
+    Ok(())
 }
 
 /// An open replica with its disk probe, scrub and repair of the log, check of the store, service

@@ -85,6 +85,20 @@ fn an_engine_may_be_slow_give_up_its_epoch_and_report_corruption() {
     client.wait_for_mirror(0, 5);
     cluster.ask("recover -r -a").ok();
     cluster.wait_in_sync();
+
+    let is_kept = |dir| cluster.path(&format!("{dir}/set-aside/store/outrigger-damaged")).exists();
+    assert!(is_kept(PRIMARY) || is_kept(MIRROR), "the corrupt store was deleted");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_directory_of_a_stopped_instance_stays_locked_while_its_program_has_the_store() {
+    let (cluster, client) = cluster(2, 2, PATIENT, "try-lock");
+    client.add(0, 1);
+    cluster.ask("stop -a").ok();
+
+    let found = std::fs::read_to_string(cluster.path(&format!("{PRIMARY}/lock-at-exit")));
+    assert_eq!(found.unwrap(), "held");
 }
 
 #[test]

@@ -50,7 +50,8 @@ const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs an instance until it is told to stop. `incarnation` identifies this process in its
-/// heartbeats; without one a random number is used.
+/// heartbeats; without one a random number is used. The data directory stays locked until the
+/// process exits.
 ///
 /// # Errors
 /// The instance could not start, or it failed.
@@ -239,6 +240,9 @@ fn open(
     let identity = own_directory::read_identity(dir, config.identity)?;
     let locked = LockedReplica::lock(dir, config.settings)?;
     finish_data_dir(dir)?;
+
+    // The embedder's threads are never joined, so they can use the store until the process exits.
+    std::mem::forget(locked.share_lock());
 
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,

@@ -344,13 +344,13 @@ impl Replica {
     /// # Errors
     /// The same as for [`Replica::open`].
     pub fn open_locked(
-        lock: DirLock,
+        lock: impl Into<Arc<DirLock>>,
         options: ReplicaOptions,
         store: Arc<dyn StateStore>,
         config_store: Arc<dyn ConfigStore>,
         service: impl Into<ClientService>,
     ) -> Result<Self, ReplicaError> {
-        Ok(Self { shared: open::open(lock, options, store, config_store, service.into())? })
+        Ok(Self { shared: open::open(lock.into(), options, store, config_store, service.into())? })
     }
 
     /// Locks the directory of an instance for this process.

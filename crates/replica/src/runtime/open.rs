@@ -188,7 +188,7 @@ fn check_not_rebuilding(data_dir: &Path) -> Result<(), ReplicaError> {
 }
 
 pub(super) fn open(
-    lock: DirLock,
+    lock: Arc<DirLock>,
     mut options: ReplicaOptions,
     store: Arc<dyn StateStore>,
     config_store: Arc<dyn ConfigStore>,
@@ -252,7 +252,6 @@ pub(super) fn open(
         core.mark_store_corrupt(reason.clone());
     }
 
-    let lock = Arc::new(lock);
     let shared_cell = Arc::new(OnceLock::new());
     let applier = Applier::start(
         store,

@@ -1,7 +1,8 @@
 //! The embedder's program of `embedders_program.rs`: a counter as an engine that runs ahead.
 //!
 //! With the argument `no-fingerprint` the engine has none, and with `state-machine` the counter is
-//! one. A client sends one line, and gets the total or an error.
+//! one. With `try-lock`, the program records whether it can lock its directory before it exits. A
+//! client sends one line, and gets the total or an error.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -10,17 +11,21 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use outrigger_cluster::ClusterInstance;
 use outrigger_node::{Engine, ReplicatedState, StateHandle, StateMachine};
 use outrigger_replica::{FingerprintJob, ReadLevel, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 type Answer = Result<u64, Box<dyn Error>>;
+
+static STORE_DIR: OnceLock<PathBuf> = OnceLock::new();
 
 fn main() -> ExitCode {
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
@@ -31,6 +36,13 @@ fn main() -> ExitCode {
         let engine = Engine::new(Store::open);
         ClusterInstance::run_if_started_by_agent(engine, |instance| serve(&instance, execute))
     };
+
+    if has_argument("try-lock")
+        && let Some(dir) = STORE_DIR.get().and_then(|store| store.parent())
+    {
+        let found = if DirLock::acquire(dir).is_ok() { "free" } else { "held" };
+        fs::write(dir.join("lock-at-exit"), found).expect("the directory is writable");
+    }
     exit_code.unwrap_or(ExitCode::FAILURE)
 }
 
@@ -141,6 +153,7 @@ fn decode(bytes: &[u8]) -> Result<u64, StoreError> {
 
 impl Store {
     fn open(dir: &Path) -> Result<Self, StoreError> {
+        STORE_DIR.get_or_init(|| dir.to_owned());
         let mut state = State::default();
         match fs::read(dir.join("counter")) {
             Ok(bytes) => {
