@@ -575,6 +575,33 @@ fn a_read_only_log_shows_the_records_of_its_owner_and_changes_no_file() {
     assert!(files() == before);
 }
 
+#[test]
+fn a_read_only_log_that_is_kept_sees_a_truncation_by_its_owner() {
+    let dir = tempfile::tempdir().unwrap();
+    let wal = Wal::open(dir.path(), &options()).unwrap();
+    let kept = wal.append_durable("kept").unwrap();
+    wal.append_durable("truncated").unwrap();
+
+    // Each of these has read the segment that the truncation replaces.
+    let [mut reading, mut verifying, mut salvaging] = [(); 3].map(|()| {
+        let mut log = Wal::read_only(dir.path()).unwrap();
+        assert_eq!(log.records(Lsn::ZERO).unwrap().count(), 2);
+        log
+    });
+
+    let wal = wal.truncate(kept.end).unwrap();
+    wal.append_durable("new").unwrap();
+    wal.append_durable("newer").unwrap();
+
+    let read = reading.records(Lsn::ZERO).unwrap().map(|record| record.unwrap().body);
+    assert_eq!(read.collect::<Vec<_>>(), ["kept", "new", "newer"]);
+    assert_eq!(verifying.verify().unwrap().end, wal.durable());
+
+    let mut salvaged = Vec::new();
+    salvaging.salvage(|record| salvaged.push(record.body)).unwrap();
+    assert_eq!(salvaged, ["kept", "new", "newer"]);
+}
+
 /// An export once returned 2 of 200 records, and looked complete.
 #[test]
 fn a_read_only_log_reports_that_recycling_has_overtaken_it() {

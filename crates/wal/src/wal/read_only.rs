@@ -1,12 +1,12 @@
 //! Read-only access to a log, without locking it or running recovery.
 
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::disk::FileId;
 use crate::disk::plain::{PlainDisk, PlainOptions};
+use crate::disk::{DiskError, FileId};
 use crate::error::Error;
 use crate::format::{Block, Record, RecordFlag};
 use crate::lsn::Lsn;
@@ -15,8 +15,8 @@ use crate::verify::{Finding, VerifyOptions, VerifyReport, scan_blocks, verify};
 
 /// The files of a log, also of a replica's, and also while another process writes them.
 ///
-/// It shows what the files hold. The newest records of a running or crashed log may not be durable
-/// or committed, and its owner may still truncate them.
+/// Each call shows what the files hold at that time. The newest records of a running or crashed log
+/// may not be durable or committed, and its owner may still truncate them.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), outrigger_wal::Error> {
@@ -29,12 +29,23 @@ use crate::verify::{Finding, VerifyOptions, VerifyReport, scan_blocks, verify};
 /// # Ok(()) }
 /// ```
 pub struct ReadOnlyWal {
+    /// Absolute, because the working directory may change between calls.
+    dir: PathBuf,
     disk: PlainDisk,
 }
 
 impl ReadOnlyWal {
     pub(super) fn open(dir: &Path) -> Result<Self, Error> {
-        Ok(Self { disk: PlainDisk::open(PlainOptions { threads: 1, ..PlainOptions::new(dir) })? })
+        let dir =
+            std::path::absolute(dir).map_err(|error| DiskError::of_open(dir, "open", &error))?;
+        Ok(Self { disk: open_disk(&dir)?, dir })
+    }
+
+    /// Returns a disk without open segments. The owner replaces a segment's file when it truncates
+    /// or recovers the log, and a descriptor from an earlier call would still read the old file.
+    fn reopen(&mut self) -> Result<&mut PlainDisk, Error> {
+        self.disk = open_disk(&self.dir)?;
+        Ok(&mut self.disk)
     }
 
     /// Returns the oldest LSN that is not recycled.
@@ -42,7 +53,7 @@ impl ReadOnlyWal {
     /// # Errors
     /// Disk errors.
     pub fn start_lsn(&mut self) -> Result<Lsn, Error> {
-        match scan_blocks(&mut self.disk, Lsn::ZERO) {
+        match scan_blocks(self.reopen()?, Lsn::ZERO) {
             Ok(_) => Ok(Lsn::ZERO),
             Err(Error::Recycled { start, .. }) => Ok(start),
             Err(error) => Err(error),
@@ -59,7 +70,7 @@ impl ReadOnlyWal {
         &mut self,
         from: Lsn,
     ) -> Result<impl Iterator<Item = Result<Record, Error>>, Error> {
-        let blocks = scan_blocks(&mut self.disk, from)?;
+        let blocks = scan_blocks(self.reopen()?, from)?;
         let records = blocks.flat_map(|block| match block.and_then(|block| decode(&block)) {
             Ok(records) => records.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -73,7 +84,7 @@ impl ReadOnlyWal {
     /// There is no log, it has a newer format, or the disk fails. [`Error::Recycled`] if the owner
     /// recycles segments before they are checked.
     pub fn verify(&mut self) -> Result<VerifyReport, Error> {
-        let report = verify(&mut self.disk, &VerifyOptions::default())?;
+        let report = verify(self.reopen()?, &VerifyOptions::default())?;
 
         let in_segments = |finding: &&Finding| matches!(finding.file, FileId::Segment(_));
         let breaks = report.findings.iter().filter(in_segments).map(|finding| finding.lsn);
@@ -88,7 +99,7 @@ impl ReadOnlyWal {
     /// [`Error::Recycled`] if the owner recycles records before they are read.
     pub fn salvage(&mut self, mut take: impl FnMut(Record)) -> Result<SalvageReport, Error> {
         let mut failure = None;
-        let report = salvage(&mut self.disk, &mut |_, block| match decode(block) {
+        let report = salvage(self.reopen()?, &mut |_, block| match decode(block) {
             Ok(records) => {
                 records.into_iter().for_each(&mut take);
                 ControlFlow::Continue(())
@@ -125,6 +136,10 @@ impl std::fmt::Debug for ReadOnlyWal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ReadOnlyWal").finish_non_exhaustive()
     }
+}
+
+fn open_disk(dir: &Path) -> Result<PlainDisk, DiskError> {
+    PlainDisk::open(PlainOptions::new(dir).with_threads(1))
 }
 
 /// Returns the records of a block, without voids. They are copies, because the block is part of a
