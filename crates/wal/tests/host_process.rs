@@ -10,8 +10,9 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use outrigger_wal::disk::{Backend, MethodConstraints};
+use outrigger_wal::disk::{Backend, DiskError, MethodConstraints};
 use outrigger_wal::{Error, Lsn, Wal, WalOptions};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 use crate::inputs_support::{all, must_finish, options, put, record};
@@ -101,6 +102,34 @@ fn an_open_log_does_not_depend_on_the_working_directory() {
 
         wal.close().unwrap();
         assert!(files.verify().unwrap().is_sound());
+    });
+}
+
+#[test]
+fn a_salvage_fails_if_it_cannot_tell_whether_recycling_has_overtaken_it() {
+    in_own_process(|| {
+        let dir = disk_dir();
+        let wal = Wal::open(dir.path(), &options()).unwrap();
+        let fill = || {
+            for n in 0..20 {
+                put(&wal, &record(n, LARGE_RECORD_BYTES));
+            }
+        };
+        fill();
+
+        // The salvage has opened its segments by then, so only its last check needs a descriptor.
+        let limit = getrlimit(Resource::Nofile);
+        let mut overtake = Some(|| {
+            fill();
+            fill();
+            wal.recycle_below(wal.durable()).unwrap();
+            setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+        });
+
+        let mut log = Wal::read_only(dir.path()).unwrap();
+        let salvaged = log.salvage(|_| overtake.take().map_or((), |overtake| overtake()));
+        setrlimit(Resource::Nofile, limit).unwrap();
+        assert!(matches!(salvaged, Err(Error::Io(DiskError::Refused { .. }))), "{salvaged:?}");
     });
 }
 

@@ -126,6 +126,14 @@ pub fn salvage(
     disk: &mut dyn Disk,
     take: &mut dyn FnMut(&Run, &Block) -> ControlFlow<()>,
 ) -> Result<SalvageReport, Error> {
+    salvage_with_segment_bytes(disk, take).map(|(report, _)| report)
+}
+
+/// As [`salvage()`], and also returns the size of a segment on which the report's LSNs are based.
+pub(crate) fn salvage_with_segment_bytes(
+    disk: &mut dyn Disk,
+    take: &mut dyn FnMut(&Run, &Block) -> ControlFlow<()>,
+) -> Result<(SalvageReport, u64), Error> {
     let mut disk = disk.blocking();
     let files = Files::scan(&mut disk)?;
     if files.segments.is_empty() && files.mark.is_none() {
@@ -133,7 +141,8 @@ pub fn salvage(
     }
     let named = files.named_identity();
     let Some(identity) = named.or_else(|| files.guess_identity()) else {
-        return report_unidentified(&mut disk, &files);
+        let size = files.longest().unwrap_or(crate::format::DEFAULT_SEGMENT_BYTES);
+        return Ok((report_unidentified(&mut disk, &files, size)?, size));
     };
 
     let mut report = SalvageReport {
@@ -144,7 +153,7 @@ pub fn salvage(
 
     let closed_at = files.mark.filter(|mark| mark.log == identity.log).map(|mark| mark.end);
     walk::Walk::new(disk, identity, files.segments).run(closed_at, take, &mut report)?;
-    Ok(report)
+    Ok((report, identity.segment_bytes))
 }
 
 /// Readable information in the directory.
@@ -232,9 +241,12 @@ fn gap_cause(disk: &mut BlockingDisk<'_>, file: FileId, len: u64) -> Result<Opti
 
 /// Reports a log that nothing identifies. No block of it can be checked, so it is empty, or each
 /// used segment is a gap.
-fn report_unidentified(disk: &mut BlockingDisk<'_>, files: &Files) -> Result<SalvageReport, Error> {
+fn report_unidentified(
+    disk: &mut BlockingDisk<'_>,
+    files: &Files,
+    size: u64,
+) -> Result<SalvageReport, Error> {
     let mut report = SalvageReport::default();
-    let size = files.longest().unwrap_or(crate::format::DEFAULT_SEGMENT_BYTES);
     for (number, len) in &files.segments {
         let start = Lsn(number.saturating_mul(size));
         if let Some(cause) = gap_cause(disk, FileId::Segment(*number), *len)? {

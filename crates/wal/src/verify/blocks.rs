@@ -111,7 +111,7 @@ impl FusedIterator for Blocks<'_> {}
 
 /// Fails if the log now starts after `lsn`. A segment loses its name before its file is written
 /// again, so this finds every recycling that can have spoiled an earlier read.
-fn check_not_recycled(
+pub(crate) fn check_not_recycled(
     disk: &mut BlockingDisk<'_>,
     segment_bytes: u64,
     lsn: Lsn,

@@ -16,6 +16,7 @@ use crate::format::EpochEntry;
 use crate::lsn::{LogId, Lsn, RunningHash, ShardId};
 use crate::recover::{CleanMarkState, LogBytes, LogDirectory};
 
+pub(crate) use blocks::check_not_recycled;
 pub use blocks::{Blocks, scan_blocks};
 
 /// Options of [`verify()`].
@@ -117,6 +118,14 @@ impl VerifyReport {
 /// - [`Error::NewerFormat`] and [`Error::UnknownFeature`]: only a newer program can read the log.
 /// - Disk errors.
 pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyReport, Error> {
+    verify_with_segment_bytes(disk, options).map(|(report, _)| report)
+}
+
+/// As [`verify()`], and also returns the size of a segment if the log could be identified.
+pub(crate) fn verify_with_segment_bytes(
+    disk: &mut dyn Disk,
+    options: &VerifyOptions,
+) -> Result<(VerifyReport, Option<u64>), Error> {
     let mut disk = disk.blocking();
     let directory = LogDirectory::scan(&mut disk)?;
     let mut report = VerifyReport {
@@ -136,12 +145,13 @@ pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyRepo
 
     if directory.segments.is_empty() {
         report.add_finding(FileId::Segment(0), Lsn::ZERO, "every segment is missing");
-        return Ok(report);
+        return Ok((report, None));
     }
 
     let known = directory.identity();
     report.shard = known.map(|identity| identity.shard);
-    if let Some(identity) = known.or_else(|| directory.guess_identity()) {
+    let identity = known.or_else(|| directory.guess_identity());
+    if let Some(identity) = identity {
         report.log = Some(identity.log);
         check::check_files(&mut report, &directory, identity);
         let mut bytes = LogBytes::new(identity.segment_bytes, directory.segments.clone());
@@ -152,5 +162,5 @@ pub fn verify(disk: &mut dyn Disk, options: &VerifyOptions) -> Result<VerifyRepo
     }
 
     report.findings.truncate(options.max_findings);
-    Ok(report)
+    Ok((report, identity.map(|identity| identity.segment_bytes)))
 }

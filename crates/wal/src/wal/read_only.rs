@@ -6,12 +6,15 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::disk::plain::{PlainDisk, PlainOptions};
-use crate::disk::{DiskError, FileId};
+use crate::disk::{DiskError, DiskExt, FileId};
 use crate::error::Error;
 use crate::format::{Block, Record, RecordFlag};
 use crate::lsn::Lsn;
-use crate::salvage::{SalvageReport, salvage};
-use crate::verify::{Finding, VerifyOptions, VerifyReport, scan_blocks, verify};
+use crate::salvage::{SalvageReport, salvage_with_segment_bytes};
+use crate::verify::{
+    Finding, VerifyOptions, VerifyReport, check_not_recycled, scan_blocks,
+    verify_with_segment_bytes,
+};
 
 /// The files of a log, also of a replica's, and also while another process writes them.
 ///
@@ -84,11 +87,13 @@ impl ReadOnlyWal {
     /// There is no log, it has a newer format, or the disk fails. [`Error::Recycled`] if the owner
     /// recycles segments before they are checked.
     pub fn verify(&mut self) -> Result<VerifyReport, Error> {
-        let report = verify(self.reopen()?, &VerifyOptions::default())?;
+        let (report, segment_bytes) =
+            verify_with_segment_bytes(self.reopen()?, &VerifyOptions::default())?;
+        let Some(segment_bytes) = segment_bytes else { return Ok(report) };
 
         let in_segments = |finding: &&Finding| matches!(finding.file, FileId::Segment(_));
         let breaks = report.findings.iter().filter(in_segments).map(|finding| finding.lsn);
-        self.check_not_overtaken(report.start, breaks.fold(report.end, Lsn::min))?;
+        self.check_not_overtaken(segment_bytes, report.start, breaks.fold(report.end, Lsn::min))?;
         Ok(report)
     }
 
@@ -99,36 +104,39 @@ impl ReadOnlyWal {
     /// [`Error::Recycled`] if the owner recycles records before they are read.
     pub fn salvage(&mut self, mut take: impl FnMut(Record)) -> Result<SalvageReport, Error> {
         let mut failure = None;
-        let report = salvage(self.reopen()?, &mut |_, block| match decode(block) {
-            Ok(records) => {
-                records.into_iter().for_each(&mut take);
-                ControlFlow::Continue(())
-            }
-            Err(error) => {
-                failure = Some(error);
-                ControlFlow::Break(())
-            }
-        });
+        let salvaged =
+            salvage_with_segment_bytes(self.reopen()?, &mut |_, block| match decode(block) {
+                Ok(records) => {
+                    records.into_iter().for_each(&mut take);
+                    ControlFlow::Continue(())
+                }
+                Err(error) => {
+                    failure = Some(error);
+                    ControlFlow::Break(())
+                }
+            });
 
         if let Some(error) = failure {
             return Err(error);
         }
 
-        let report = report?;
+        let (report, segment_bytes) = salvaged?;
         let end = report.runs().last().map_or(report.start, |run| run.to);
-        self.check_not_overtaken(report.start, report.gaps().next().map_or(end, |gap| gap.from))?;
+        let first_break = report.gaps().next().map_or(end, |gap| gap.from);
+        self.check_not_overtaken(segment_bytes, report.start, first_break)?;
         Ok(report)
     }
 
     /// Fails if a pass over the log that began at `began` may have found nothing valid at `lsn`
     /// only because the owner has recycled that position since.
-    fn check_not_overtaken(&mut self, began: Lsn, lsn: Lsn) -> Result<(), Error> {
-        // The files may be too corrupt to tell, and the report of the pass says more about them.
-        let start = self.start_lsn().unwrap_or(began);
-        if began < start && lsn < start {
-            return Err(Error::Recycled { lsn, start });
-        }
-        Ok(())
+    fn check_not_overtaken(
+        &mut self,
+        segment_bytes: u64,
+        began: Lsn,
+        lsn: Lsn,
+    ) -> Result<(), Error> {
+        // Log that was already gone when the pass began has not overtaken it.
+        check_not_recycled(&mut self.disk.blocking(), segment_bytes, lsn.max(began))
     }
 }
 
