@@ -233,6 +233,34 @@ mod seccomp {
     }
 
     #[test]
+    fn only_a_missing_or_forbidden_ioctl_means_that_a_segment_is_not_shared() {
+        if outrigger_wal::is_portable_forced() {
+            return;
+        }
+
+        in_own_process(|| {
+            let dir = disk_dir();
+            let wal = Wal::open(dir.path(), &options()).unwrap();
+            put(&wal, b"record");
+            wal.close().unwrap();
+
+            refuse(libc::SYS_ioctl, libc::ENOMEM);
+            let opened = Wal::open(dir.path(), &options());
+            assert!(matches!(opened, Err(Error::Io(DiskError::Refused { .. }))), "{opened:?}");
+
+            refuse(libc::SYS_ioctl, libc::EIO);
+            let opened = Wal::open(dir.path(), &options());
+            assert!(matches!(opened, Err(Error::Io(DiskError::Failed { .. }))), "{opened:?}");
+
+            let missing = [libc::ENOSYS, libc::ENOTTY, libc::EOPNOTSUPP, libc::EINVAL];
+            for errno in missing.into_iter().chain([libc::EPERM, libc::EACCES]) {
+                refuse(libc::SYS_ioctl, errno);
+                assert_eq!(all(&Wal::open(dir.path(), &options()).unwrap()), [b"record"]);
+            }
+        });
+    }
+
+    #[test]
     fn buffered_writes_are_chosen_only_where_direct_ones_are_refused() {
         in_own_process(|| {
             let dir = disk_dir();

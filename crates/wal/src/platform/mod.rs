@@ -99,6 +99,8 @@ pub(crate) trait Platform {
     fn disable_copy_on_write(&self, file: &File);
 
     /// See [`Disk::shared_bytes`](crate::disk::Disk::shared_bytes). `len` is the file's length.
+    /// Where extents cannot be listed, this fails with an error for which [`is_ioctl_refused`]
+    /// holds.
     fn shared_bytes(&self, file: &File, len: u64) -> Result<u64, Errno>;
 
     /// Returns whether a file or directory is on ext4 with the feature `fast_commit`, or `None` if
@@ -158,6 +160,12 @@ pub(crate) struct CompletionEntry {
 /// its fallback should be used. The call has then changed nothing.
 pub(crate) const fn is_refused(errno: Errno) -> bool {
     matches!(errno, Errno::NOSYS | Errno::OPNOTSUPP | Errno::INVAL | Errno::PERM)
+}
+
+/// As [`is_refused`], for an ioctl. A file system that does not know the request answers `ENOTTY`,
+/// and a security module such as SELinux forbids it with `EACCES`.
+pub(crate) const fn is_ioctl_refused(errno: Errno) -> bool {
+    is_refused(errno) || matches!(errno, Errno::NOTTY | Errno::ACCESS)
 }
 
 /// Returns whether an open, read or write with [`Platform::direct_io`] should go through the page

@@ -25,7 +25,7 @@ use crate::disk::plain::aligned::AlignedBuffers;
 use crate::disk::probe::PROBE_NAME;
 use crate::disk::volume::{SAVED_NAME, is_volume_entry};
 use crate::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId};
-use crate::platform::{is_refused, platform};
+use crate::platform::{is_ioctl_refused, is_refused, platform};
 
 mod durable;
 mod handles;
@@ -155,11 +155,18 @@ impl Files {
     }
 
     pub(super) fn shared_bytes(&self, file: FileId) -> Result<u64, DiskError> {
-        self.with_file(file, "inspection", |handle| {
-            let len = handle.file.metadata()?.len();
+        let operation = "inspection";
+        let handle = self.handle(file, operation)?;
+        let path = self.path(file)?;
+        // The inspection changes nothing, so it can be repeated after a shortage.
+        let fault = |error: io::Error| DiskError::of_open(&path, operation, &error);
+
+        let len = handle.file.metadata().map_err(fault)?.len();
+        match platform().shared_bytes(&handle.file, len) {
             // File systems that cannot list their extents, such as tmpfs, refuse the call.
-            Ok(platform().shared_bytes(&handle.file, len).unwrap_or(0))
-        })
+            Err(errno) if is_ioctl_refused(errno) => Ok(0),
+            shared => shared.map_err(|errno| fault(errno.into())),
+        }
     }
 
     #[cfg(test)]
