@@ -1,5 +1,5 @@
-//! A process without free file descriptors. The limit applies to all threads, so these tests have an
-//! executable of their own, and take turns.
+//! A process that cannot open files, mostly for lack of descriptors. Their limit applies to all
+//! threads, so these tests have an executable of their own, and take turns.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
@@ -121,4 +121,75 @@ fn a_log_and_its_reader_continue_once_there_are_descriptors() {
     wal.append_durable(record).unwrap();
     assert_eq!(records + reader.durable().map(Result::unwrap).count(), 61);
     wal.close().unwrap();
+}
+
+// Other C libraries may open files with another system call.
+#[cfg(all(target_os = "linux", target_env = "gnu", target_endian = "little"))]
+mod no_memory {
+    use outrigger_replica::{PairStore, StateStore};
+
+    use super::*;
+
+    /// Runs `work` on a thread where each open with this flag fails with `ENOMEM`.
+    fn without_memory_for_opens<T: Send>(flag: i32, work: impl FnOnce() -> T + Send) -> T {
+        const CALL_OFFSET: u32 = 0;
+        const FLAGS_OFFSET: u32 = 32;
+
+        let instruction = |code: u32, skip_if_false, k| libc::sock_filter {
+            code: code.try_into().unwrap(),
+            jt: 0,
+            jf: skip_if_false,
+            k,
+        };
+        let load = |offset| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, offset);
+        let mut filter = [
+            load(CALL_OFFSET),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ, 3, libc::SYS_openat.try_into().unwrap()),
+            load(FLAGS_OFFSET),
+            instruction(libc::BPF_JMP | libc::BPF_JSET, 1, flag.cast_unsigned()),
+            instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::ENOMEM.cast_unsigned()),
+            instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+        ];
+
+        let filtered = || {
+            let program = libc::sock_fprog { len: 6, filter: filter.as_mut_ptr() };
+            rustix::thread::set_no_new_privs(true).unwrap();
+
+            #[expect(unsafe_code, reason = "rustix has no wrapper for seccomp")]
+            // SAFETY: the program and its instructions outlive the call, which copies them.
+            let installed = unsafe {
+                libc::syscall(
+                    libc::SYS_seccomp,
+                    libc::SECCOMP_SET_MODE_FILTER,
+                    0,
+                    &raw const program,
+                )
+            };
+            assert_eq!(installed, 0);
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(filtered).join().unwrap())
+    }
+
+    #[test]
+    fn a_pair_store_writes_its_checkpoint_once_there_is_memory() {
+        let _turn = TURN.lock();
+        let dir = tempfile::tempdir().unwrap();
+        let store = PairStore::open(dir.path()).unwrap();
+        store.advance(Lsn(7));
+
+        let refused = without_memory_for_opens(libc::O_CREAT, || store.checkpoint()).unwrap_err();
+        assert_eq!(refused.shortage(), Some(Shortage::Memory), "{refused}");
+        assert_eq!(store.checkpoint(), Ok(Lsn(7)));
+    }
+
+    #[test]
+    fn a_pair_store_that_lacks_memory_to_open_says_try_again() {
+        let _turn = TURN.lock();
+        let dir = tempfile::tempdir().unwrap();
+
+        let opened = without_memory_for_opens(libc::O_CLOEXEC, || PairStore::open(dir.path()));
+        let refused = opened.unwrap_err();
+        assert_eq!(refused.shortage(), Some(Shortage::Memory), "{refused}");
+    }
 }

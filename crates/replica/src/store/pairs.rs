@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{make_dir, replace, write_private};
+use outrigger_wal::disk::{DiskError, create_private, make_dir, replace};
 use outrigger_wal::format::Record;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
@@ -48,7 +48,9 @@ impl PairStore {
         let saved = match fs::read(dir.join(FILE)) {
             Ok(bytes) => State::decode(&bytes).ok_or_else(|| corrupt(&dir.join(FILE)))?,
             Err(cause) if cause.kind() == ErrorKind::NotFound => State::default(),
-            Err(cause) => return Err(StoreError::io(dir, "reading the checkpoint", &cause)),
+            Err(cause) => {
+                return Err(DiskError::of_open(dir, "reading the checkpoint", &cause).into());
+            }
         };
         Ok(Self::at_checkpoint(saved, Some(dir.to_owned())))
     }
@@ -124,8 +126,13 @@ impl State {
 
     fn save(&self, dir: &Path) -> io::Result<()> {
         make_dir(dir).map_err(io::Error::other)?;
+
+        // A lack of memory is final for the write, but the open can be repeated.
         let new = dir.join("pairs-new");
-        write_private(&new, self.encode())?;
+        create_private(&new)
+            .map_err(|cause| DiskError::of_open(&new, "create", &cause))?
+            .write_all(&self.encode())?;
+
         replace(&new, &dir.join(FILE)).map_err(io::Error::other)
     }
 }
