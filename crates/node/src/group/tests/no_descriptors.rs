@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::{TIMEOUT, eventually, eventually_async};
 use outrigger_wal::disk::Shortage;
@@ -17,7 +18,7 @@ use super::{Counters, Group, add, bootstrap_config, wait_for_ready, wait_for_sta
 use crate::Engine;
 use crate::disk_probe::DiskProbe;
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
-use crate::group::{Node, NodeConfig, NodeStatus};
+use crate::group::{Node, NodeConfig, NodeStatus, Restore};
 
 /// While this exists, the process can open nothing.
 struct NoDescriptors(Rlimit);
@@ -59,6 +60,36 @@ fn lone_config(group: &Group) -> NodeConfig {
         .with_write_timeout(TIMEOUT)
 }
 
+fn archive_url(group: &Group) -> String {
+    format!("file://{}/archive", group.dir.path().display())
+}
+
+fn with_archive(config: NodeConfig, group: &Group) -> NodeConfig {
+    config.with_archive(archive_url(group)).with_archive_interval(Duration::from_millis(100))
+}
+
+/// Waits until the archive has a snapshot and all commits of this node, and no longer fails.
+async fn wait_for_archive(node: &Node<Counters>) {
+    eventually_async("the archive has caught up", async || {
+        let status = node.archive_status().ok_or("no archiver runs")?;
+        let works = status.failure.as_ref().is_none_or(|failure| failure.is_over);
+        if works && status.lag_bytes == 0 && status.restorable_until.is_some() {
+            Ok(())
+        } else {
+            Err(format!("{status:?}"))
+        }
+    })
+    .await;
+}
+
+/// Returns the counter "a" of a new group that is restored from the archive of this one.
+async fn restored_count(group: &Group) -> u64 {
+    let restored = Group::new(1);
+    let restore = Restore::new(Location::new(archive_url(group)), Target::Latest);
+    let node = Node::<Counters>::open(lone_config(&restored).with_restore(restore)).await.unwrap();
+    node.read(ReadLevel::Linearizable, |state| state.0["a"]).await.unwrap()
+}
+
 fn is_paused(status: &NodeStatus) -> bool {
     status.paused.as_ref().is_some_and(|error| error.shortage() == Some(Shortage::Descriptors))
 }
@@ -95,6 +126,29 @@ fn writes_and_snapshots_wait_and_the_status_names_the_cause() {
         node.take_snapshot().await.unwrap();
         wait_for_status(&node, |it| it.readiness.is_ready() && it.store_fault.is_none()).await;
         node.shutdown().await.unwrap();
+    });
+}
+
+#[test]
+fn archiving_reports_the_shortage_and_catches_up_afterwards() {
+    in_own_process(async || {
+        let group = Group::new(1);
+        let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
+        let config = with_archive(config.with_replicas(1).with_write_timeout(TIMEOUT), &group);
+        let node = Node::<Counters>::open(config).await.unwrap();
+        assert_eq!(node.write(add("a")).await, Ok(1));
+        wait_for_archive(&node).await;
+
+        let shortage = NoDescriptors::begin();
+        assert_eq!(node.write(add("a")).await, Ok(2));
+        eventually_async("archiving fails", async || {
+            node.archive_status()?.failure.filter(|failure| !failure.is_over)
+        })
+        .await;
+        drop(shortage);
+
+        wait_for_archive(&node).await;
+        assert_eq!(restored_count(&group).await, 2);
     });
 }
 
@@ -167,7 +221,8 @@ fn a_lack_of_descriptors_does_not_look_like_a_dead_disk() {
     });
 }
 
-/// The shortage comes and goes while the nodes bootstrap, and while one of them is rebuilt.
+/// The shortage comes and goes while the nodes bootstrap and archive, and while one of them is
+/// rebuilt.
 #[test]
 fn no_node_fails_wherever_a_shortage_interrupts_its_work_on_files() {
     in_own_process(async || {
@@ -177,6 +232,7 @@ fn no_node_fails_wherever_a_shortage_interrupts_its_work_on_files() {
             let config = bootstrap_config(dir, &group.peers[at], &group.peers)
                 .with_replicas(3)
                 .with_segment_bytes(4 << 20);
+            let config = with_archive(config, &group);
             eventually_async("the node opens", async || {
                 let opened = Node::<Counters>::open(config.clone()).await;
                 opened.inspect_err(|error| assert!(error.shortage().is_some(), "{error}"))
@@ -221,7 +277,9 @@ fn no_node_fails_wherever_a_shortage_interrupts_its_work_on_files() {
         for node in [&first, &second, &third] {
             wait_for_ready(node).await;
             assert_eq!(node.read(ReadLevel::Linearizable, |state| state.0["a"]).await, Ok(2));
+            wait_for_archive(node).await;
         }
+        assert_eq!(restored_count(&group).await, 2);
     });
 }
 
