@@ -25,8 +25,10 @@ struct NoDescriptors(Rlimit);
 
 impl NoDescriptors {
     fn begin() -> Self {
+        // The standard streams and the test's runtime hold descriptors 0 to 3. With a lower limit,
+        // `try_clone`, which asks for descriptor 3 or above, would fail with `EINVAL` instead.
         let limit = getrlimit(Resource::Nofile);
-        setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+        setrlimit(Resource::Nofile, Rlimit { current: Some(4), ..limit }).unwrap();
         Self(limit)
     }
 }
