@@ -209,10 +209,16 @@ impl Archiver {
         let now = Time::now();
         let is_primary = (0..CONFIRM_ATTEMPTS).any(|_| shared.source.confirm().is_some());
 
-        // If the files cannot be opened, the uploads fail and report that the log cannot be read.
-        if let Ok(files) = PlainDisk::open(PlainOptions::new(log_dir)) {
-            shared.source.reopened.get_or_init(|| files);
-        }
+        // Until the files can be opened, the uploads fail and report that the log cannot be read.
+        // The cause may be a shortage, so each attempt below tries again.
+        let reopen_log = || {
+            if shared.source.reopened.get().is_none()
+                && let Ok(files) = PlainDisk::open(PlainOptions::new(log_dir))
+            {
+                shared.source.reopened.get_or_init(|| files);
+            }
+        };
+        reopen_log();
 
         close();
         shared.notify(|state| {
@@ -221,6 +227,7 @@ impl Archiver {
 
         let began = Instant::now();
         while !shared.status().is_complete && began.elapsed() < max_wait {
+            reopen_log();
             self.flush();
             drop(shared.wait_until(TICK, |state| state.is_complete));
         }

@@ -155,6 +155,32 @@ fn archiving_reports_the_shortage_and_catches_up_afterwards() {
 }
 
 #[test]
+fn the_last_upload_succeeds_after_a_shortage_at_its_start() {
+    in_own_process(async || {
+        let group = Group::new(1);
+        let dir = group.dir.path().join("0");
+        let config = bootstrap_config(dir.clone(), &group.peers[0], &group.peers);
+        let config = with_archive(config.with_replicas(1).with_write_timeout(TIMEOUT), &group);
+        let node = Node::<Counters>::open(config).await.unwrap();
+        assert_eq!(node.write(add("a")).await, Ok(1));
+        wait_for_archive(&node).await;
+
+        let shortage = NoDescriptors::begin();
+        assert_eq!(node.write(add("a")).await, Ok(2));
+
+        let member = node.shared.local.member().unwrap();
+        let archiver = member.host.archiver().unwrap();
+        let close = || {
+            member.host.close().unwrap();
+            drop(shortage);
+        };
+        let finish = || archiver.finish(&dir.join("wal"), TIMEOUT, close);
+        let status = std::thread::scope(|scope| scope.spawn(finish).join().unwrap());
+        assert!(status.is_complete, "{status:?}");
+    });
+}
+
+#[test]
 fn a_bootstrap_waits_for_descriptors() {
     in_own_process(async || {
         let group = Group::new(1);
