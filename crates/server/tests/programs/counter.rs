@@ -41,7 +41,9 @@ fn main() -> ExitCode {
         && let Some(dir) = STORE_DIR.get().and_then(|store| store.parent())
     {
         let found = if DirLock::acquire(dir).is_ok() { "free" } else { "held" };
-        fs::write(dir.join("lock-at-exit"), found).expect("the directory is writable");
+        if let Err(error) = fs::write(dir.join("lock-at-exit"), found) {
+            tracing::error!(%error, "cannot record the state of the lock");
+        }
     }
     exit_code.unwrap_or(ExitCode::FAILURE)
 }
