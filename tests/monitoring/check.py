@@ -73,6 +73,7 @@ def a_healthy_cluster_under_load():
     assert phone.evaluate("document.title").startswith("monitored")
     assert "FTS" not in phone.evaluate("document.body.textContent")
     assert phone.text(PRIMARY_OF_CONTENT_2) == "sdw3"
+    assert phone.text('.primary[data-content="2"]') == "#2"
     points = "document.querySelector('#commits_per_second .line')?.getAttribute('d').split('L')"
     until("the graphs grow", lambda: len(phone.evaluate(points)) > 10)
     phone.ask("/url", {"url": url("sdw1", 7000, "/")})
@@ -112,7 +113,7 @@ def a_primary_dies_and_cannot_start():
     os.kill(int(Path("sdw3/agent/instances/4.pid").read_text().split()[0]), signal.SIGKILL)
     shows("the agent is unhealthy", lambda: health("sdw3", 7070), "503 .*dbid 4")
     shows("the page follows by itself", lambda: phone.text(PRIMARY_OF_CONTENT_2), "sdw1")
-    shows("top follows", top.text, r"(?s)needs attention.*\n2 +sdw1 .*single copy")
+    shows("top follows", top.text, r"(?s)needs attention.*\n#2 +sdw1 .*single copy")
     shows("the page says since when, and what to type", lambda: phone.text("#problems"),
           r"(?s)single copy is left of content 2.*Since\s+\d.*outrigger recover")
     alerts("ReplicaOut", "PrimaryChanged", "RolesSwitched", "ProcessUnhealthy")

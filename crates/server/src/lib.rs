@@ -20,6 +20,7 @@ mod output_file;
 mod repeat_limit;
 mod scratch;
 mod wait_progress;
+mod wrap;
 
 use std::process::ExitCode;
 
@@ -66,7 +67,9 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
 
             if let Some(text) = error.message() {
                 let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
-                print_error(format_args!("{label} {text}"));
+                let width = wrap::terminal_width(&std::io::stderr());
+                let text = wrap::wrap(&format!("error: {text}"), 0, width);
+                print_error(format_args!("{}", text.replacen("error:", &label, 1)));
             }
             error.exit_code()
         }

@@ -13,10 +13,11 @@ use super::time::rough_duration;
 use crate::Error;
 use crate::colour::{self, Colours};
 use crate::output::{Lines, print_json};
+use crate::wrap::{self, longest_word, terminal_width, wrap};
 
 /// Marks table rows that need attention.
 const BAD_ROW_MARK: &str = "<<<<<<<<";
-const RULE: &str = "-----------------------------------------------------";
+const RULE_WIDTH: usize = 53;
 
 /// A single value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -191,18 +192,33 @@ impl Page {
     }
 
     pub(super) fn print_text(&self) -> Result<(), Error> {
+        self.print_within(None)
+    }
+
+    /// Prints the page so that it fits the terminal. This suits only a page whose commands are in
+    /// backticks, because any other text may be broken into lines.
+    pub(super) fn print_wrapped(&self) -> Result<(), Error> {
+        self.print_within(terminal_width(&std::io::stdout()))
+    }
+
+    fn print_within(&self, width: Option<usize>) -> Result<(), Error> {
         let mut lines = Lines::new();
-        lines.text(format_args!("{}", self.render(Colours::of_stdout())))?;
+        lines
+            .text(format_args!("{}", self.render(Look { colours: Colours::of_stdout(), width })))?;
         lines.finish()
     }
 
     /// Returns the page as text, without a final line break.
     pub(super) fn text(&self) -> String {
-        self.render(Colours::Off)
+        self.text_within(None)
     }
 
-    fn render(&self, colours: Colours) -> String {
-        self.parts.iter().map(|part| text_of(part, colours)).collect::<Vec<_>>().join("\n")
+    pub(super) fn text_within(&self, width: Option<usize>) -> String {
+        self.render(Look { colours: Colours::Off, width })
+    }
+
+    fn render(&self, look: Look) -> String {
+        self.parts.iter().map(|part| look.part(part)).collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the page as one JSON object.
@@ -258,52 +274,115 @@ fn style_of(key: &str) -> Style {
     }
 }
 
-fn text_of(part: &Part, colours: Colours) -> String {
-    let titled = |title: &str, text: &str| match title {
-        UNTITLED => text.to_owned(),
-        title => format!("{}\n{text}", colours.paint(colour::TITLE, title)),
-    };
+/// What an output can show.
+#[derive(Clone, Copy, Debug)]
+struct Look {
+    colours: Colours,
+    /// The number of columns; `None` if lines may have any length.
+    width: Option<usize>,
+}
 
-    match part {
-        Part::Line(text) => text.clone(),
-        Part::Remark { key, text } => colours.paint(style_of(key), text),
-        Part::Rule => RULE.to_owned(),
-        Part::Facts { title, facts, .. } => titled(title, &text_of_facts(facts, colours)),
-        Part::Blocks { blocks, .. } => {
-            let blocks: Vec<_> = blocks.iter().map(|facts| text_of_facts(facts, colours)).collect();
-            blocks.join(&format!("\n{RULE}\n"))
+impl Look {
+    fn part(self, part: &Part) -> String {
+        let titled = |title: &str, text: &str| match title {
+            UNTITLED => text.to_owned(),
+            title => format!("{}\n{text}", self.line(colour::TITLE, title)),
+        };
+
+        match part {
+            Part::Line(text) => wrap(text, 0, self.width),
+            Part::Remark { key, text } => self.line(style_of(key), text),
+            Part::Rule => self.rule(),
+            Part::Facts { title, facts, .. } => titled(title, &self.facts(facts)),
+            Part::Blocks { blocks, .. } => self.blocks(blocks.iter().map(|it| self.facts(it))),
+            Part::Rows { title, columns, rows, .. } => titled(title, &self.table(columns, rows)),
         }
-        Part::Rows { title, columns, rows, .. } => titled(title, &grid(columns, rows, colours)),
     }
-}
 
-fn text_of_facts(facts: &[Fact], colours: Colours) -> String {
-    let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
-    let line = |((title, key), cell): &Fact| {
-        let text = cell.text().replace('\n', &format!("\n   {:width$}   ", ""));
-        format!("   {title:width$} = {}", colours.paint(style_of(key), &text))
-    };
-    facts.iter().map(line).collect::<Vec<_>>().join("\n")
-}
+    fn line(self, style: Style, text: &str) -> String {
+        self.colours.paint(style, &wrap(text, 0, self.width))
+    }
 
-fn grid(columns: &[Label], rows: &[Row], colours: Colours) -> String {
-    let mut grid = Grid::new();
-    grid.load_preset(presets::NOTHING);
-    grid.set_header(columns.iter().map(|(title, _)| *title));
+    fn rule(self) -> String {
+        "-".repeat(self.width.map_or(RULE_WIDTH, |width| width.min(RULE_WIDTH)))
+    }
 
-    for row in rows {
-        let mut cells: Vec<_> = row.cells.iter().map(Cell::text).collect();
+    fn blocks(self, blocks: impl Iterator<Item = String>) -> String {
+        blocks.collect::<Vec<_>>().join(&format!("\n{}\n", self.rule()))
+    }
+
+    fn facts(self, facts: &[Fact]) -> String {
+        let width = facts.iter().map(|((title, _), _)| title.len()).max().unwrap_or(0);
+        let line = |((title, key), cell): &Fact| {
+            let label = format!("   {title:width$} =");
+            let indent = label.len() + 1;
+            let value = cell.text().replace('\n', &format!("\n{:indent$}", ""));
+            let text = wrap(&format!("{label} {value}"), indent, self.width);
+
+            match text.split_once("= ") {
+                Some((label, value)) => {
+                    format!("{label}= {}", self.colours.paint(style_of(key), value))
+                }
+                None => text,
+            }
+        };
+        facts.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Wraps the cells of a table that is too wide. If that is not enough, each row becomes a list.
+    fn table(self, columns: &[Label], rows: &[Row]) -> String {
+        let mut texts = vec![Vec::from_iter(columns.iter().map(|(title, _)| (*title).to_owned()))];
+        for row in rows {
+            let mark = row.bad.then(|| BAD_ROW_MARK.to_owned());
+            texts.push(row.cells.iter().map(Cell::text).chain(mark).collect());
+        }
+
+        if let Some(width) = self.width {
+            let Some(widths) = column_widths(&texts, width) else {
+                return self.blocks(rows.iter().map(|row| self.row_as_facts(columns, row)));
+            };
+            for (text, width) in texts.iter_mut().flat_map(|row| row.iter_mut().zip(&widths)) {
+                *text = wrap(text, 0, Some(*width));
+            }
+        }
+
+        let mut grid = Grid::new();
+        grid.load_preset(presets::NOTHING).add_rows(texts);
+
+        let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
+        let lines = lines.map(|line| {
+            if line.ends_with(BAD_ROW_MARK) { self.colours.paint(colour::BAD, &line) } else { line }
+        });
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    fn row_as_facts(self, columns: &[Label], row: &Row) -> String {
+        let facts: Vec<_> = columns.iter().copied().zip(row.cells.iter().cloned()).collect();
+        let text = self.facts(&facts);
         if row.bad {
-            cells.push(BAD_ROW_MARK.to_owned());
+            format!("{text}\n   {}", self.colours.paint(colour::BAD, BAD_ROW_MARK))
+        } else {
+            text
         }
-        grid.add_row(cells);
     }
+}
 
-    let lines = grid.lines().map(|line| format!("  {}", line.trim_end()));
-    let lines = lines.map(|line| {
-        if line.ends_with(BAD_ROW_MARK) { colours.paint(colour::BAD, &line) } else { line }
-    });
-    lines.collect::<Vec<_>>().join("\n")
+/// Narrows the widest columns until a table fits. Returns `None` if that would split a word.
+fn column_widths(rows: &[Vec<String>], terminal_width: usize) -> Option<Vec<usize>> {
+    let count = rows.iter().map(Vec::len).max()?;
+    let measure = |size: fn(&str) -> usize| -> Vec<usize> {
+        let cells = |column| rows.iter().filter_map(move |row| row.get(column));
+        (0..count).map(|column| cells(column).map(|text| size(text)).fold(1, usize::max)).collect()
+    };
+    let narrowest = measure(longest_word);
+    let mut widths = measure(wrap::columns);
+
+    // Two spaces separate the columns, and three come before the first one.
+    while widths.iter().sum::<usize>() + 2 * count + 1 > terminal_width {
+        let shrinkable = widths.iter_mut().zip(&narrowest).filter(|(width, min)| **width > **min);
+        *shrinkable.map(|(width, _)| width).max()? -= 1;
+    }
+    Some(widths)
 }
 
 #[cfg(test)]

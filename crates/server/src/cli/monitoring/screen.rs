@@ -14,6 +14,7 @@ use super::overview::{Content, Host, Operation, Overview, Replica};
 use crate::cli::state::findings::Level;
 use crate::cli::state::replicas::CATALOG;
 use crate::colour::Colours;
+use crate::wrap::wrap;
 
 const TABS: [&str; 6] = ["All", "Contents", "Hosts", "Problems", "Archive", "History"];
 const CONTENTS: [&str; 6] = ["Content", "Primary", "Mirrors", "Lag", "Commits/s", "State"];
@@ -71,7 +72,7 @@ impl Screen {
         let [head, body, foot] = Layout::vertical(heights).areas(frame.area());
         frame.render_widget(Paragraph::new(self.head(now)), head);
 
-        let mut lines = self.body();
+        let mut lines = self.body(Some(body.width.into()));
         self.first_line = self.first_line.min(lines.len().saturating_sub(1));
         let lines = lines.split_off(self.first_line);
         frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }), body);
@@ -81,7 +82,7 @@ impl Screen {
 
     /// Returns all lines without styles.
     pub(super) fn text(&self, now: Instant) -> String {
-        let lines = self.head(now).into_iter().chain(self.body());
+        let lines = self.head(now).into_iter().chain(self.body(None));
         lines.map(|line| line.to_string()).collect::<Vec<_>>().join("\n")
     }
 
@@ -110,8 +111,9 @@ impl Screen {
         vec![Line::styled(headline.to_owned(), self.style(level).bold()), summary.into()]
     }
 
-    fn body(&self) -> Vec<Line<'static>> {
-        let error = self.error.iter().flat_map(|text| text.lines());
+    fn body(&self, width: Option<usize>) -> Vec<Line<'static>> {
+        let error = self.error.as_ref().map(|text| wrap(text, 0, width));
+        let error = error.iter().flat_map(|text| text.lines());
         let mut lines: Vec<_> = error.map(|line| Line::from(line.to_owned())).collect();
         let Some((_, overview)) = &self.latest else { return lines };
 
@@ -132,7 +134,8 @@ impl Screen {
             problems.push(Line::styled(finding.what.clone(), self.style(assessment.level)));
             for ((name, _), cell) in finding.facts().iter().skip(1) {
                 for line in cell.text().lines() {
-                    problems.push(Line::from(format!("  {name}: {line}")));
+                    let text = wrap(&format!("  {name}: {line}"), 4, width);
+                    problems.extend(text.lines().map(|line| Line::from(line.to_owned())));
                 }
             }
         }
@@ -192,7 +195,9 @@ fn content_row(content: &Content, replicas: &[Replica]) -> (Level, [String; 6]) 
             .join(", ")
     };
 
-    let name = if content.id == CATALOG.0 { "catalog".to_owned() } else { content.id.to_string() };
+    // The sign sets an id apart from the counts in the table of hosts.
+    let name =
+        if content.id == CATALOG.0 { "catalog".to_owned() } else { format!("#{}", content.id) };
     let lag = or_dash(content.lag_bytes.map(HumanBytes));
     let rate = or_dash(content.commits_per_second.map(f64::round));
     (content.level, [name, places(true), places(false), lag, rate, content.condition.to_owned()])

@@ -46,6 +46,8 @@ function duration(seconds) {
   return `${Math.max(0, Math.floor(seconds / size))} ${unit}`;
 }
 
+// Without the sign, "Primaries 2 down" would read as a count.
+const contentName = (id) => (id === CATALOG ? "catalog" : `#${id}`);
 const small = (...children) => element("small", {}, children);
 const split = (...children) => element("div", { class: "split" }, children);
 const pill = (level, text) => element("span", { class: `pill ${level}` }, text);
@@ -142,7 +144,7 @@ function hostMap({ hosts, replicas, mirroring }) {
     const look = levelOf(it) ?? `${homes.get(it.content) ?? "plain"} ${role}`;
     const note = it.trouble ?? promoted;
     const attributes = { class: `replica ${look}`, title: it.label, "data-content": it.content };
-    return element("span", attributes, `${it.content}`, note && small(note));
+    return element("span", attributes, contentName(it.content), note && small(note));
   };
   const badge = (it) => {
     const wasReplaced = !it.is_primary && it.trouble && it.prefers_primary;
@@ -188,7 +190,7 @@ function contents({ contents, replicas }) {
     const hosts = (isPrimary) => replicas
       .filter((it) => it.content === id && it.is_primary === isPrimary)
       .map((it) => element(it.trouble && !it.is_recovering ? "s" : "span", {}, `${it.host} `));
-    return row("td", [id === CATALOG ? "catalog" : `${id}`, hosts(true), hosts(false),
+    return row("td", [contentName(id), hosts(true), hosts(false),
       bytes(lag_bytes), count(commits_per_second), pill(level, condition)]);
   };
   const titles = ["Content", "Primary", "Mirror", "Lag", "Commits/s", "State"];

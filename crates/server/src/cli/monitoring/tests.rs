@@ -35,8 +35,8 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
 
     for (state, row) in [
         (healthy(), "Cluster sales is healthy"),
-        (failed_over(), "0 sdw2 sdw1 (down) - - single copy"),
-        (rebuilding(), "0 sdw2 sdw1 (84% copied) - - single copy"),
+        (failed_over(), "#0 sdw2 sdw1 (down) - - single copy"),
+        (rebuilding(), "#0 sdw2 sdw1 (84% copied) - - single copy"),
         // A replica that runs without being in sync is no mirror to count on.
         (catching_up(), "sdw1 connected 0 1 1 - coordinator"),
     ] {
@@ -46,6 +46,18 @@ fn the_overview_names_the_acting_primary_and_what_is_going_on() {
         let text = draw(&mut screen, now, 80, 24);
         let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(text.lines().any(|line| words(line).contains(row)), "{text}");
+    }
+}
+
+#[test]
+fn top_keeps_a_command_on_one_line() {
+    let mut screen = Screen::default();
+    let now = Instant::now();
+    screen.update(now, Ok(overview(&double_fault())));
+
+    for width in 60..=80 {
+        let text = draw(&mut screen, now, width, 80);
+        assert!(text.contains("`outrigger promote --content 0 --accept-data-loss`"), "{text}");
     }
 }
 

@@ -27,7 +27,8 @@ use super::admin_client::AdminClient;
 use super::hosts::is_same_cluster;
 use super::page::Page;
 use crate::colour::{self, Colours};
-use crate::output::{print_json, print_line};
+use crate::output::{print_error, print_json, print_line};
+use crate::wrap::{terminal_width, wrap};
 use crate::{Error, Verdict};
 
 #[derive(Debug, Args)]
@@ -116,11 +117,12 @@ impl State {
 
         let now = SystemTime::now();
         if !is_same_cluster(&client, &state, &client.address.agents()).await? {
-            crate::output::print_error(format_args!(
+            let warning = format!(
                 "warning: none of the agents that were named answers for cluster {}, which is \
                  shown here",
                 state.cluster
-            ));
+            );
+            print_error(format_args!("{}", wrap(&warning, 0, terminal_width(&std::io::stderr()))));
         }
 
         let mut others = Vec::new();
@@ -157,8 +159,9 @@ impl State {
                 Level::Warning => (colour::WARNING, assessment.verdict),
                 Level::Critical => (colour::BAD, assessment.verdict),
             };
+            let line = wrap(&line, 0, terminal_width(&std::io::stdout()));
             print_line(format_args!("{}", Colours::of_stdout().paint(style, &line)))?;
-            page.print_text()?;
+            page.print_wrapped()?;
         }
 
         Ok(Verdict::good_if(!is_wrong))

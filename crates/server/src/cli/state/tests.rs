@@ -2,6 +2,7 @@
 
 mod causes;
 mod explanations;
+mod narrow_terminals;
 pub(in crate::cli) mod sample_clusters;
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, InstanceCondition, ShardCondition};

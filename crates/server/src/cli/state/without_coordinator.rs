@@ -40,7 +40,7 @@ pub(super) async fn print(client: &AdminClient, named: Vec<Host>) -> Result<(), 
     if let Some(diagnosis) = survey.diagnosis() {
         page.rule().remark("next", diagnosis);
     }
-    page.print(client.json)
+    if client.json { page.print(true) } else { page.print_wrapped() }
 }
 
 fn row(host: &Host, instance: &InstanceInventory) -> Row {
