@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::archive::Archive;
 use crate::document::{Checked, Flaw};
@@ -53,10 +54,15 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Returns a value that changes whenever rows move. A recovered catalog has the same one.
+    /// Returns a value that changes whenever shards are added or rows move. A recovered catalog has
+    /// the same one.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
-        self.map.as_ref().map_or(0, |map| xxhash_rust::xxh3::xxh3_64(&map.value))
+        let Some(map) = &self.map else { return 0 };
+
+        // The map of an embedder's program is empty, so only the shards tell its layouts apart.
+        let shards: Vec<_> = self.shards.iter().flat_map(|shard| shard.to_le_bytes()).collect();
+        xxh3_64_with_seed(&map.value, xxh3_64(&shards))
     }
 }
 

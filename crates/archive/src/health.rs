@@ -47,6 +47,8 @@ pub struct Health {
     pub losses: Vec<ArchiveError>,
     /// The moments that the sound objects restore, the oldest first.
     pub restorable: Vec<RangeInclusive<Time>>,
+    /// The shards of the newest layout that have a manifest.
+    pub shards: BTreeSet<i32>,
     /// Whether the latest state of a shard is lost, until the requested snapshot is complete.
     pub is_broken: bool,
     /// When every object was last read, and found sound.
@@ -112,6 +114,7 @@ impl Archive {
         Ok(Health {
             losses: found.findings,
             restorable: found.sound.restorable(),
+            shards: found.sound.present_shards().map(|manifest| manifest.shard).collect(),
             is_broken: !found.broken.is_empty(),
             read_at: before.read_sound_at,
             objects: found.listed,

@@ -266,6 +266,13 @@ impl Inventory {
         common.last().map(|times| *times.end())
     }
 
+    /// Returns the layout that a restore to this time has.
+    #[must_use]
+    pub fn layout_at(&self, time: Time) -> Option<&Layout> {
+        let (period, _) = self.cluster.timed_periods().rfind(|(_, times)| times.contains(&time))?;
+        Some(&period.layout)
+    }
+
     /// Returns the times to which all shards can be restored, the oldest first.
     #[must_use]
     pub fn restorable(&self) -> Vec<RangeInclusive<Time>> {
@@ -311,9 +318,19 @@ impl Inventory {
         }
         let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
 
-        // Only the latest state depends on what the copy of a manifest may lack.
+        // Only the latest state may come from an earlier period than its target, or depend on what
+        // the copy of a manifest lacks.
         if *target != Target::Latest {
             return Ok(plan);
+        }
+
+        if let Some(shard) = self.left_out_by(&plan) {
+            return Err(ArchiveError::NotRestorable(format!(
+                "the archive has no state of all contents since content {shard} was added. It \
+                 reaches {} without that content; give a time, or ask for the nearest restorable \
+                 state",
+                plan.time
+            )));
         }
 
         let of_shards = plan.shards.iter().map(|plan| Manifest::name(plan.shard));
@@ -326,6 +343,21 @@ impl Inventory {
             ))),
             None => Ok(plan),
         }
+    }
+
+    /// Returns a shard of the newest layout whose data a plan of the latest state would leave out.
+    fn left_out_by(&self, plan: &Plan) -> Option<i32> {
+        let newest = &self.cluster.periods.last()?.layout;
+
+        // The key-value store had the rows of a new shard in the old ones, so its earlier state is
+        // complete, and serves until the uploads reach the new layout. Rows move only to a shard
+        // that has a snapshot, so a shard without one is lost rather than late.
+        let is_only_late = |shard: &i32| newest.is_key_value && self.has_snapshot(*shard);
+        newest.shards.difference(&plan.layout.shards).find(|shard| !is_only_late(shard)).copied()
+    }
+
+    fn has_snapshot(&self, shard: i32) -> bool {
+        self.shards.get(&shard).is_some_and(|manifest| manifest.windows().next().is_some())
     }
 
     /// Plans with the manifests as they were read, also from copies.
@@ -423,14 +455,17 @@ impl Inventory {
     fn lacks(&self, target: &Target) -> ArchiveError {
         if !self.restorable().is_empty() {
             let restorable = self.describe_restorable();
+            let cause = match self.missing_shards().next() {
+                Some(shard) => format!(", and lacks content {shard}"),
+                None => String::new(),
+            };
             return ArchiveError::NotRestorable(format!(
-                "the archive cannot restore {target}; it has {restorable}"
+                "the archive cannot restore {target}{cause}; it has {restorable}"
             ));
         }
 
         for shard in self.cluster.periods.iter().flat_map(|period| &period.layout.shards) {
-            let manifest = self.shards.get(shard);
-            if manifest.is_none_or(|manifest| manifest.windows().next().is_none()) {
+            if !self.has_snapshot(*shard) {
                 return not_archived(*shard);
             }
         }

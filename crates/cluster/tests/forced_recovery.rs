@@ -582,7 +582,8 @@ fn a_plan_says_whether_an_emptied_content_was_archived_under_another_map() {
 
         if let Some(value) = archived_map {
             let map = Some(RowMap { version: 1, moves: None, value: value.into() });
-            let layout = Some(Layout { map, ..Layout::default() }.fingerprint());
+            let layout =
+                Some(Layout { shards: [0, 1].into(), map, is_key_value: true }.fingerprint());
             let end = DurableMark { epoch: 1, lsn: Lsn(100) };
             let content = ArchivedContent { generation: CLUSTER, end, point: Time(9), layout };
             agents.archived = Ok([(ShardId(0), content)].into());

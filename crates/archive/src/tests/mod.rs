@@ -11,6 +11,8 @@ mod health;
 mod site;
 mod snapshots;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use outrigger_replica::PairStore;
 use outrigger_wal::ClusterId;
@@ -330,11 +332,60 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
         |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();
     record(Layout::default());
     record(Layout { shards: [0, 1].into(), map, is_key_value: true });
-    assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004), "it may be new");
 
-    site.round(1030).unwrap();
-    site.inventory().plan(&Target::Latest).unwrap_err();
-    assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
+    for now in [1006, 1030] {
+        site.round(now).unwrap();
+        let refusal = site.inventory().plan(&Target::Latest).unwrap_err().to_string();
+        assert!(refusal.contains("content 1"), "{refusal}");
+        assert_eq!(site.inventory().plan_nearest(&Target::Latest).unwrap().time, time(1004));
+    }
+}
+
+/// Returns a site whose second shard was added at second 1,010, right after a commit of the first
+/// one that is not uploaded yet. The second shard is archived up to second 1,020.
+fn expanded_site(is_key_value: bool) -> Site {
+    let record = |site: &Site, ends: &[Position], seconds| {
+        let value = if is_key_value { vec![0; ends.len()] } else { Vec::new() };
+        let positions: BTreeMap<_, _> = (0..).zip(ends.iter().copied()).collect();
+        let map = Some(RowMap { version: ends.len() as u64, moves: None, value });
+        let layout = Layout { shards: positions.keys().copied().collect(), map, is_key_value };
+        let cut = Cut { began: time(seconds), ended: time(seconds), positions };
+        site.archive.record_layout(CLUSTER, 1, &layout, OPEN, Some(&cut)).unwrap();
+    };
+
+    let mut first = Site::new();
+    record(&first, &[first.replica.end()], 1005);
+
+    let mut second = first.other_shard(1);
+    second.write([1008]);
+    first.replica.commit(1, 1009);
+    record(&first, &[first.replica.end(), second.replica.end()], 1010);
+    second.write([1015]);
+    second.round(1020).unwrap();
+    first
+}
+
+#[test]
+fn a_shard_that_an_embedder_has_added_is_restored_although_its_map_is_the_same() {
+    let mut site = expanded_site(false);
+    site.round(1020).unwrap();
+
+    let shards = |target| site.inventory().plan(&target).unwrap().shards.len();
+    assert_eq!(shards(Target::Latest), 2);
+    assert_eq!(shards(Target::Time(time(1016))), 2);
+    assert_eq!(shards(Target::Time(time(1005))), 1);
+    assert_eq!(site.archive.check_health().unwrap().shards, [0, 1].into());
+}
+
+#[test]
+fn only_the_key_value_store_has_all_its_data_in_the_layout_before_an_expansion() {
+    let plan = expanded_site(true).inventory().plan(&Target::Latest).unwrap();
+    assert_eq!((plan.shards.len(), plan.time), (1, time(1005)));
+
+    let inventory = expanded_site(false).inventory();
+    let refusal = inventory.plan(&Target::Latest).unwrap_err().to_string();
+    assert!(refusal.contains("since content 1 was added"), "{refusal}");
+    assert_eq!(inventory.plan_nearest(&Target::Latest).unwrap().time, time(1005));
 }
 
 #[test]

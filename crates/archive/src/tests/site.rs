@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use outrigger_replica::{Identity, PairStore, Replay, StateStore, StoreError};
 use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, Record, RecordFlag, Seal};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use parking_lot::Mutex;
 
 use crate::error::Result;
@@ -127,6 +127,7 @@ impl Objects for Bucket {
 #[derive(Default)]
 pub(super) struct Replica {
     pub(super) cluster: ClusterId,
+    shard: ShardId,
     pub(super) log: outrigger_wal::LogId,
     pub(super) is_mirror: bool,
     pub(super) has_mirror: bool,
@@ -179,7 +180,8 @@ impl Replica {
 impl Source for Replica {
     fn identity(&self) -> Identity {
         let instance = InstanceId(1 + u128::from(self.is_mirror));
-        Identity { cluster: self.cluster, log: self.log, instance, ..Identity::default() }
+        let Self { cluster, shard, log, .. } = *self;
+        Identity { cluster, shard, log, instance, ..Identity::default() }
     }
 
     fn now(&self) -> Time {
@@ -284,6 +286,13 @@ impl Site {
         let mut copy = Self::open(Arc::clone(&self.bucket), ArchiveOptions::default());
         copy.replica.catch_up(&self.replica);
         copy
+    }
+
+    /// Returns the empty primary of another shard, with the same archive.
+    pub(super) fn other_shard(&self, shard: i32) -> Self {
+        let mut other = Self::open(Arc::clone(&self.bucket), ArchiveOptions::default());
+        other.replica.shard = ShardId(shard);
+        other
     }
 
     pub(super) fn inventory(&self) -> Inventory {

@@ -4,6 +4,7 @@
 //! No failover waits for any of this. Only an expansion does: its rows move once the archive knows
 //! that they may.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::instance::Order;
 use super::relay::RelayServer;
-use super::settings::{ArchiveReport, ArchiveSettings};
+use super::settings::{ArchiveReport, ArchiveSettings, OPEN_ENDED};
 use super::survey::{Survey, Surveyor, layout};
 use super::verification::Verifier;
 use crate::admin::ArchiveRequest;
@@ -36,9 +37,6 @@ const START_ROUNDS: u32 = 30;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit for the cut of a restore point, and again for its uploads.
 const POINT_TIMEOUT: Duration = Duration::from_secs(25);
-
-/// The end of a layout that stays valid until rows move.
-const OPEN_ENDED: Time = Time(u64::MAX);
 
 /// Submits a change to the catalog. It may be lost.
 type Submit = Arc<dyn Fn(Change) + Send + Sync>;
@@ -282,6 +280,8 @@ impl Term {
 
     async fn keep_verifying(self: &Arc<Self>) {
         let Self { verifier, cluster, settings, .. } = &**self;
+        let interval = settings.options.interval;
+        let expected = || self.report.lock().layout_shards.clone();
         while settings.location.is_some() {
             // If the archive cannot be opened, this only tries again, because `keep_recording`
             // meets the same error and reports it.
@@ -290,7 +290,7 @@ impl Term {
                 && let Ok(archive) = detached(move || term.reader()).await
             {
                 tokio::join!(
-                    verifier.keep_checking(&archive, *cluster, settings.options.interval),
+                    verifier.keep_checking(&archive, *cluster, interval, expected),
                     verifier.keep_reading(&archive, *cluster, settings.options.verify_interval),
                 );
             }
@@ -351,10 +351,13 @@ impl Term {
         let mut handle: Option<Archive> = None;
         // When the open period was recorded, and the fingerprint of its layout.
         let mut open_period: Option<(Instant, u64)> = None;
+        let mut admitted = BTreeSet::new();
 
         while latest.changed().await.is_ok() {
-            let survey = latest.borrow_and_update().clone();
+            let mut survey = latest.borrow_and_update().clone();
             let ready = self.count_ready_shards(&survey);
+            survey.admit_new_shards(ready, &mut admitted);
+
             let Survey { layout, cut, is_settled, has_archive, .. } = survey;
             let Some(has_archive) = has_archive else { continue };
 
@@ -368,6 +371,7 @@ impl Term {
 
             if !is_current && let Some(location) = self.settings.location.clone() {
                 let until = cut.as_ref().map(|cut| if is_settled { OPEN_ENDED } else { cut.began });
+                let shards = layout.shards.clone();
                 let known = handle.take();
                 let record = move || {
                     let archive = match known {
@@ -390,10 +394,14 @@ impl Term {
 
                 let Ok(archive) = result else { continue };
                 handle = Some(archive);
-                report.layout_until = until.or(report.layout_until);
+                if until.is_some() {
+                    report.layout_until = until;
+                    report.layout_shards = shards;
+                }
             }
 
-            // ORDER: the archive has closed its period before rows may move to new shards.
+            // ORDER: the archive has closed its period before rows may move to new shards, and lists
+            // those of an embedder's program before its clients are shown them.
             *self.recorded_shards.lock() = Some(ready);
         }
     }

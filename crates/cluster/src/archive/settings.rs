@@ -1,5 +1,6 @@
 //! The settings of a cluster's archive, and its status.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::admin::{Diagnostics, Request};
 use crate::catalog::CatalogState;
 use crate::catalog::record::CODEC;
+
+/// The end of a layout that stays valid until rows move.
+pub(super) const OPEN_ENDED: Time = Time(u64::MAX);
 
 /// Where a cluster writes its archive, and which one it follows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -99,6 +103,8 @@ pub struct VerificationReport {
     pub lost_objects: u64,
     /// The first of them.
     pub loss: Option<Failure>,
+    /// A content of the cluster that the archive lacks altogether.
+    pub missing_shard: Option<Failure>,
     /// The last error that kept a verification from finishing.
     pub failure: Option<Failure>,
 }
@@ -113,6 +119,8 @@ pub struct ArchiveReport {
     pub now: Time,
     /// The time up to which the archive knows the distribution of the rows.
     pub layout_until: Option<Time>,
+    /// The shards of that distribution, which the archive must have.
+    pub layout_shards: BTreeSet<i32>,
     /// The coordinator's own last error.
     pub failure: Option<Failure>,
     /// Why a second site cannot go on to the latest layout of its source.
@@ -145,6 +153,13 @@ impl ArchiveReport {
     pub fn uploaded_until(&self) -> Option<Time> {
         let slowest = self.shards.iter().map(|shard| shard.archive.restorable_until).min()?;
         slowest.min(self.layout_until)
+    }
+
+    /// Returns whether the archive knows that all shards are in use and no rows move, so that the
+    /// uploads of the shards alone decide how far it can be restored.
+    #[must_use]
+    pub fn is_layout_settled(&self) -> bool {
+        self.layout_until == Some(OPEN_ENDED) && self.layout_shards.len() == self.shards.len()
     }
 
     /// Returns the moment up to which a second site has all commits of its source.

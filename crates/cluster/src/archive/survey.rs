@@ -1,6 +1,6 @@
 //! One round of a coordinator's questions to all instances: their status, and a cut.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_archive::{Cut, Failure, Layout, RowMap, Time};
@@ -29,6 +29,26 @@ pub(super) struct Survey {
     /// Whether an instance has written to this URL before; `None` if none answered.
     pub(super) has_archive: Option<bool>,
     pub(super) shards: Vec<ShardReport>,
+}
+
+impl Survey {
+    /// Adds the new shards of an embedder's program to the layout, once `ready` counts all shards.
+    ///
+    /// Its clients write to them as soon as the catalog lists them, and no older shard has that
+    /// data, so the archive has to list them first. `admitted` remembers them for later surveys,
+    /// because the catalog may list them at any moment from then on.
+    pub(super) fn admit_new_shards(&mut self, ready: usize, admitted: &mut BTreeSet<i32>) {
+        if self.layout.is_key_value || self.layout.map.is_none() {
+            return;
+        }
+
+        let all: BTreeSet<_> = self.shards.iter().map(|report| report.shard).collect();
+        if ready == all.len() {
+            admitted.extend(&all);
+        }
+        self.layout.shards.extend(&*admitted);
+        self.is_settled = self.layout.shards == all;
+    }
 }
 
 pub(super) struct Surveyor {
@@ -132,7 +152,7 @@ impl Surveyor {
 pub(crate) fn layout(state: &CatalogState) -> Layout {
     let map = state.partition_map.as_deref();
     Layout {
-        shards: map.iter().flat_map(|map| &map.shards).map(|shard| shard.0).collect(),
+        shards: state.shards_in_use().iter().map(|shard| shard.0).collect(),
         map: map.map(|map| RowMap {
             version: map.version,
             moves: map.moves.map(|moves| (moves.moved, moves.planned)),
@@ -156,4 +176,58 @@ fn merge(shard: i32, reports: &[ShardReport]) -> ShardReport {
         .map(|report| &report.follow)
         .max_by_key(|status| (status.complete_until, status.failure.is_some()));
     ShardReport { shard, archive, follow: follow.cloned().unwrap_or_default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_replica::Register;
+    use outrigger_wal::{LogId, ShardId};
+
+    use super::*;
+    use crate::{Host, PartitionMap, ShardEntry};
+
+    /// Returns the layout's size and `is_settled` after surveys of an expansion from one shard to
+    /// three, in which these numbers of shards were ready.
+    fn after(is_key_value: bool, ready: &[usize]) -> (usize, bool) {
+        let map = Some(RowMap { version: 1, moves: None, value: Vec::new() });
+        let expanding = Survey {
+            layout: Layout { shards: [0].into(), map, is_key_value },
+            shards: (0..3).map(|shard| ShardReport { shard, ..ShardReport::default() }).collect(),
+            ..Survey::default()
+        };
+
+        let mut admitted = BTreeSet::new();
+        let mut survey = Survey::default();
+        for ready in ready {
+            survey = expanding.clone();
+            survey.admit_new_shards(*ready, &mut admitted);
+        }
+        (survey.layout.shards.len(), survey.is_settled)
+    }
+
+    #[test]
+    fn the_archive_lists_the_new_shards_of_an_embedder_before_the_catalog_and_for_good() {
+        assert_eq!(after(false, &[2]), (1, false));
+        assert_eq!(after(false, &[2, 3]), (3, true));
+        assert_eq!(after(false, &[3, 2]), (3, true));
+        assert_eq!(after(true, &[3]), (1, false), "rows are about to move");
+    }
+
+    #[test]
+    fn the_shards_that_a_forced_recovery_shows_to_an_embedders_clients_are_archived() {
+        let mut state = CatalogState { has_inherited_expansion: true, ..CatalogState::default() };
+        let map =
+            PartitionMap { version: 1, shards: [ShardId(0)].into(), moves: None, value: "".into() };
+        state.partition_map = Some(map.into());
+        for shard in [0, 1] {
+            let entry =
+                ShardEntry { log: LogId(1), segment_bytes: 0, register: Register::default() };
+            state.shards.insert(ShardId(shard), entry);
+        }
+        assert_eq!(layout(&state).shards, [0].into());
+
+        let host = Host { program: vec!["engine".to_owned()], ..Host::default() };
+        state.hosts.insert("sdw1".to_owned(), host);
+        assert_eq!(layout(&state).shards, [0, 1].into());
+    }
 }

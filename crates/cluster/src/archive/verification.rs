@@ -48,24 +48,31 @@ impl Verifier {
         drop(timeout(RECHECK_TIMEOUT, checked.wait_for(|began| *began >= now)).await);
     }
 
+    /// Checks the archive again and again. It must have the shards that `expected` returns.
     pub(super) async fn keep_checking(
         &self,
         archive: &Archive,
         cluster: ClusterId,
         interval: Duration,
+        expected: impl Fn() -> BTreeSet<i32>,
     ) {
         loop {
+            // ORDER: the archive that is read is no older than what is expected of it.
+            let shards = expected();
             let archive = archive.clone();
             let began = Instant::now();
             let now = Time::now();
             let check = move || archive.check_owner(cluster).and_then(|()| archive.check_health());
             let result = detached(check).await;
 
-            self.report.lock().record(&result, now);
+            self.report.lock().record(&result, &shards, now);
             self.checked.send_replace(Some(began));
 
             let pause = match result {
-                Ok(health) => pause(&health, interval, began.elapsed()),
+                Ok(health) if health.shards.is_superset(&shards) => {
+                    pause(&health, interval, began.elapsed())
+                }
+                Ok(_) => RETRY_PAUSE + began.elapsed(),
                 Err(_) => RETRY_PAUSE,
             };
             // The next check follows after the pause or on request, whichever comes first.
@@ -114,7 +121,12 @@ fn pause(health: &Health, interval: Duration, took: Duration) -> Duration {
 }
 
 impl VerificationReport {
-    fn record(&mut self, result: &Result<Health, ArchiveError>, began: Time) {
+    fn record(
+        &mut self,
+        result: &Result<Health, ArchiveError>,
+        expected: &BTreeSet<i32>,
+        began: Time,
+    ) {
         Failure::record(&mut self.failure, "verifying the archive", result.as_ref().err());
         let Ok(health) = result else { return };
 
@@ -126,7 +138,13 @@ impl VerificationReport {
         self.restorable_from = health.restorable.first().map(|range| *range.start());
         self.sound_until = health.restorable.last().map(|range| *range.end());
 
-        if health.losses.is_empty() && !health.restorable.is_empty() {
+        let missing = expected.difference(&health.shards).next().map(|shard| {
+            ArchiveError::NotRestorable(format!("content {shard} is not in the archive"))
+        });
+        Failure::record(&mut self.missing_shard, "finding every content", missing.as_ref());
+        self.missing_shard.take_if(|missing| missing.is_over);
+
+        if missing.is_none() && health.losses.is_empty() && !health.restorable.is_empty() {
             self.verified_at = Some(began);
         }
     }

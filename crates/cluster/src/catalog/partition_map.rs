@@ -97,6 +97,19 @@ impl CatalogState {
         self.shards.keys().copied().filter(|shard| shard.0 >= 0)
     }
 
+    /// Returns the shards that clients are shown, and that a backup must therefore cover.
+    pub(crate) fn shards_in_use(&self) -> BTreeSet<ShardId> {
+        match &self.partition_map {
+            None => BTreeSet::new(),
+            // A forced recovery may have lost the map that listed new shards. The key-value store
+            // finds its rows again by itself, but an embedder's data must not be hidden.
+            Some(_) if self.has_inherited_expansion && self.has_embedders_program() => {
+                self.data_shards().collect()
+            }
+            Some(map) => map.shards.clone(),
+        }
+    }
+
     /// Returns whether all replicas of a shard are in sync.
     #[must_use]
     pub fn is_fully_in_sync(&self, shard: ShardId) -> bool {

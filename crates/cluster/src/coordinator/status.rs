@@ -69,12 +69,8 @@ impl Coordinator {
 
         let mut routes = Routes { version, ..Routes::default() };
         self.catalog.read(|state| {
-            // New shards appear together, and only when restore points cover them. A forced
-            // recovery may have lost the map that listed them, and must not hide their data.
-            let Some(map) = &state.partition_map else { return };
-            let is_shown = |shard: &_| map.shards.contains(shard) || state.has_inherited_expansion;
-
-            for shard in state.data_shards().filter(is_shown) {
+            // New shards appear together, and only when the archive covers them.
+            for shard in state.shards_in_use() {
                 let Some(config) = self.catalog.config_in(state, shard) else { continue };
                 let address_of = |instance| self.connections.client_address(shard, instance);
                 let mirrors = config.members().filter(|member| *member != config.primary);

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterSpec, ClusterState, Task};
+use outrigger_cluster::admin::{ClusterSpec, ClusterState, Outcome, Task};
 use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
 use outrigger_cluster::{Dbid, DesiredState, Instance};
 
@@ -16,9 +16,10 @@ use super::hosts::{
     check_data_dirs, check_file_is_of_cluster, claim_agents, hosts_from_file, new_hosts,
 };
 use super::layout::{add_instances, existing_layout, new_row, with_dbids};
-use super::operations::Follow;
+use super::operations::{Follow, Report};
 use super::page::Page;
 use super::state::replicas::CATALOG;
+use crate::launcher::archive::wait_settled;
 use crate::{Error, Verdict};
 
 const NO_DATA_MOVES: &str =
@@ -60,7 +61,7 @@ impl Expand {
             let plan = format!("wait for rows that still move; {file} has no new host");
             self.confirm.dry_run.stop(client, [plan]).await?;
 
-            let report = self.follow.run(client, Task::Expand(ClusterSpec::default())).await?;
+            let report = self.submit(ClusterSpec::default()).await?;
             let done = format!("{file} has no new host, and no rows are left to move");
             return report.print(client, &done);
         }
@@ -91,11 +92,22 @@ impl Expand {
 
         let segment_bytes = config.segment_bytes;
         let spec = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
-        let report = self.follow.run(client, Task::Expand(spec)).await?;
+        let report = self.submit(spec).await?;
         if state.has_embedders_program() {
             return report.print(client, NO_DATA_MOVES);
         }
         report.print(client, "the rows are distributed over all contents")
+    }
+
+    /// Runs the expansion, which is complete once a restore would have its result.
+    async fn submit(&self, spec: ClusterSpec) -> Result<Report, Error> {
+        let client = &self.client;
+        let report = self.follow.run(client, Task::Expand(spec)).await?;
+        if report.operation.outcome == Some(Outcome::Done) {
+            let address = &client.address.coordinator;
+            wait_settled(&client.cluster, address, client.timeouts.stall()).await?;
+        }
+        Ok(report)
     }
 }
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_archive::{Archive, Inventory, Location, ShardSummary, Target, detached};
+use outrigger_archive::{Archive, Inventory, Layout, Location, ShardSummary, detached};
 use outrigger_cluster::admin::{Answer, ClusterState, Request};
 use outrigger_cluster::{
-    AgentRequest, AgentResponse, ArchivedContent, CATALOG, ClusterRecovery, ClusterRecoveryError,
+    AgentRequest, AgentResponse, ArchivedContent, ClusterRecovery, ClusterRecoveryError,
     ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
     ForcedRecoveryPlan, Host, Instance, MachineRequest, PROBE_TIMEOUT, ProcessState, ask_agent,
     ask_coordinator, ask_machine,
@@ -88,7 +88,7 @@ async fn read_archive(
 ) -> Result<BTreeMap<ShardId, ArchivedContent>, String> {
     let read =
         detached(move || Inventory::read(&Archive::open_with_timeout(&location, SURVEY_TIMEOUT)?));
-    let mut inventory = match timeout(max_wait, read).await {
+    let inventory = match timeout(max_wait, read).await {
         Ok(read) => read.map_err(|error| error.to_string())?,
         Err(_) => return Err(format!("no answer within {max_wait:?}")),
     };
@@ -96,17 +96,10 @@ async fn read_archive(
     let describe = |ShardSummary { shard, generation, end, .. }| {
         let end = DurableMark { epoch: end.epoch, lsn: Lsn(end.lsn) };
         let point = inventory.latest_time_of(shard)?;
-        Some((ShardId(shard), ArchivedContent { generation, end, point, layout: None }))
+        let layout = inventory.layout_at(point).map(Layout::fingerprint);
+        Some((ShardId(shard), ArchivedContent { generation, end, point, layout }))
     };
-    let mut contents: BTreeMap<_, _> = inventory.shards().filter_map(describe).collect();
-
-    // No layout has the catalog's shard, so these plans only find their layout, and read no log.
-    inventory.retain_shard(CATALOG.0);
-    for content in contents.values_mut() {
-        let plan = inventory.plan(&Target::Time(content.point));
-        content.layout = plan.ok().map(|plan| plan.layout.fingerprint());
-    }
-    Ok(contents)
+    Ok(inventory.shards().filter_map(describe).collect())
 }
 
 /// Refuses the agents of a copied machine, whose backup lists the hosts of its original.

@@ -83,3 +83,28 @@ pub(crate) async fn wait_restorable(
         sleep(POLL_INTERVAL).await;
     }
 }
+
+/// Waits until the archive, if there is one, knows that an expansion is over. Until then a restore
+/// ends before the last rows have moved, and lacks the commits since.
+pub(crate) async fn wait_settled(
+    cluster: &RpcClient,
+    address: &str,
+    max_wait: Duration,
+) -> Result<(), Error> {
+    let deadline = Instant::now() + max_wait;
+    loop {
+        let report = report(cluster, address, max_wait).await?.unwrap_or_default();
+
+        // The new shards of a second site come into use only when its source is expanded.
+        let settings = &report.settings;
+        if settings.location.is_none() || settings.follow.is_some() || report.is_layout_settled() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let text = "the cluster is expanded, but its archive has not recorded that yet, so \
+                        later commits cannot be restored; see `outrigger state -e`";
+            return Err(Error::Partial(text.to_owned()));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

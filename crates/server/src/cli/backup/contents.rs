@@ -1,19 +1,23 @@
 //! `outrigger backup list`, `verify` and `snapshot`.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
 use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
 use outrigger_cluster::admin::ArchiveChange;
+use outrigger_node::build_runtime;
 use outrigger_wal::Lsn;
 
-use super::Source;
+use super::{Source, settings};
 use crate::cli::page::{Cell, Label, Page, Row};
 use crate::output::print_error;
 use crate::scratch::scratch_dir;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of lost objects for which a request to the coordinator has room.
+const MAX_SUSPECTS: usize = 1000;
 const MOMENTS: &[Label] = &[("From", "from"), ("To", "to")];
 const POINTS: &[Label] =
     &[("Name", "name"), ("Time", "time"), ("Restorable", "restorable"), ("LSNs", "lsns")];
@@ -101,6 +105,12 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         return Err(super::not_key_value());
     }
 
+    // ORDER: the archive that is read is no older than what is expected of it.
+    let expected = match source.from {
+        Some(_) => BTreeSet::new(),
+        None => build_runtime()?.block_on(settings::report(&source.client))?.layout_shards,
+    };
+
     let bar = ProgressBar::new_spinner();
     let mut objects = 0_u64;
     let mut bytes = 0_u64;
@@ -117,6 +127,15 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
         0
     };
     bar.finish_and_clear();
+
+    let lost: Vec<_> = found.lost().take(MAX_SUSPECTS).collect();
+    let archived: BTreeSet<_> = found.sound.shards().map(|summary| summary.shard).collect();
+    let missing = &expected - &archived;
+    let is_repairable = missing.is_empty() && found.sound.missing_shards().next().is_none();
+    found.findings.extend(missing.iter().map(|shard| ArchiveError::Corrupt {
+        object: format!("content {shard}"),
+        cause: "is in the cluster, and not in the archive".to_owned(),
+    }));
 
     let row = |finding: &ArchiveError| match finding {
         ArchiveError::Corrupt { object, cause } => {
@@ -144,7 +163,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     }
 
     describe(&mut page, &found.sound);
-    if !found.findings.is_empty() && found.sound.missing_shards().next().is_none() {
+    if !found.findings.is_empty() && is_repairable {
         page.line(
             "If the cluster runs, `outrigger backup snapshot` makes later moments restorable \
              again.",
@@ -154,9 +173,9 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     }
 
     page.print(source.client.json)?;
-    if source.from.is_none() && found.lost().next().is_some() {
-        // `state` must not stay green. The request has room for the first thousand objects.
-        source.change(ArchiveChange::Suspect(found.lost().take(1000).collect()))?;
+    if source.from.is_none() && !(lost.is_empty() && missing.is_empty()) {
+        // `state` must not stay green, so the coordinator checks the archive at once.
+        source.change(ArchiveChange::Suspect(lost))?;
     }
     Ok(Verdict::good_if(found.findings.is_empty() && !found.sound.restorable().is_empty()))
 }

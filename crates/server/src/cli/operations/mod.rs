@@ -6,7 +6,7 @@ mod streamed_bytes;
 use clap::{Args, Subcommand};
 use outrigger_cluster::admin::{Answer, OperationId, OperationState, Outcome, Request};
 
-pub(super) use self::follow::{Follow, submit};
+pub(super) use self::follow::{Follow, Report, submit};
 use super::admin_client::{AdminClient, Confirm, answer_error};
 use super::page::{Label, Page, Row, UNTITLED};
 use super::time::utc;

@@ -96,7 +96,23 @@ pub(in crate::cli) fn add(page: &mut Page, report: &ArchiveReport) {
 pub(in crate::cli) fn problems(report: &ArchiveReport) -> Vec<Problem> {
     // A store that fails stops the uploads too, and those report it sooner than the verification.
     let of_store = upload_problem(report).or_else(|| verification_problem(report));
-    [loss_problem(report), of_store, follow_problem(report)].into_iter().flatten().collect()
+    [missing_problem(report), loss_problem(report), of_store, follow_problem(report)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+fn missing_problem(report: &ArchiveReport) -> Option<Problem> {
+    let location = report.settings.location.as_ref()?;
+    let missing = report.verification.missing_shard.as_ref()?;
+    Some(Problem {
+        what: "the archive lacks a content",
+        url: location.url.clone(),
+        since: missing.since,
+        reason: missing.cause.clone(),
+        next: "restore the objects that it has lost, or start another archive with \
+               `outrigger backup configure --archive NEW_URL`",
+    })
 }
 
 fn loss_problem(report: &ArchiveReport) -> Option<Problem> {
