@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use outrigger::{Engine, PrimaryGuard, ReadLevel, StateHandle};
+use outrigger::{Engine, PrimaryGuard, ReadLevel, StateHandle, TcpOptions};
 use rusqlite::ffi::{SQLITE_CONSTRAINT_COMMITHOOK, SQLITE_FULL, SQLITE_INTERRUPT, SQLITE_READONLY};
 use rusqlite::types::ValueRef::{Blob, Integer, Null, Real, Text};
 use rusqlite::{Connection, Row, params_from_iter, types::Value};
@@ -17,6 +17,9 @@ use super::session::Session;
 
 /// A transaction whose client is silent for this long is rolled back, because all others wait.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
+/// A client whose host answers no probe for this long has gone, and may be waiting on another network
+/// for its own transaction to end.
+const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 
 /// Serves each client on a thread. `primary_address` returns where to send a client that cannot be
 /// served here.
@@ -25,7 +28,10 @@ pub(crate) fn serve(
     state: &StateHandle<Engine<Database>>,
     primary_address: impl Fn() -> Option<String> + Sync,
 ) {
+    let tcp =
+        TcpOptions::default().with_keepalive(SILENCE_LIMIT / 4).with_user_timeout(SILENCE_LIMIT);
     let serve_client = |stream: TcpStream| {
+        tcp.apply_to(&stream);
         stream.set_write_timeout(Some(IDLE_LIMIT))?;
         let mut client = Client(BufReader::new(stream));
         let Err(error) = answer_requests(state, &mut client);

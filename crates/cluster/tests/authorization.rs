@@ -46,7 +46,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Activate, "o"),
         (Request::Restore { body: body.clone() }, "o"),
         (Request::HeartbeatKey { key: 1 }, "i"),
-        (Request::Announce { address: String::new() }, "i"),
+        (Request::Announce { addresses: Vec::new() }, "i"),
     ];
     for (request, letters) in &coordinator {
         assert_eq!(allowed(request.service()), *letters, "{request:?}");

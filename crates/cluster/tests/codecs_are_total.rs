@@ -260,7 +260,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
                 slot_left_ms,
                 free_bytes: slot_left_ms,
                 usage: None,
-                client_address: None,
+                client_addresses: Vec::new(),
             }
         },
     );

@@ -4,9 +4,10 @@
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use outrigger_cluster::{Locator, Primary, ShardId};
+use outrigger_node::ErrorKind;
 use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
@@ -23,7 +24,7 @@ fn an_engine_keeps_its_commits_through_failovers_recoveries_and_restarts() {
     client.add(0, 5);
     let first = client.primary(0);
     for view in ["state", "state -s", "state -p", "state --json"] {
-        assert!(cluster.ask(view).out.contains(&first.address), "{view}");
+        assert!(cluster.ask(view).out.contains(&first.addresses[0]), "{view}");
     }
 
     cluster.kill(2);
@@ -66,18 +67,18 @@ fn an_engine_may_be_slow_give_up_its_epoch_and_report_corruption() {
     let (cluster, client) = cluster(2, 2, &keys, "");
     client.add(0, 1);
     let first = client.primary(0);
-    assert_eq!(ask(&first.address, "1 slowly"), Ok(2));
+    assert_eq!(ask(&first.addresses, "1 slowly"), Ok(2));
     assert_eq!(client.add(0, 1), 3);
     assert_eq!(client.primary(0), first);
 
-    ask(&first.address, "abandon").unwrap();
+    ask(&first.addresses, "abandon").unwrap();
     client.0.blocking().next_primary(&first).unwrap();
     assert_eq!(client.add(0, 1), 4, "the change that was never logged is gone");
     client.wait_for_mirror(0, 4);
 
     let corrupt = client.primary(0);
-    ask(&corrupt.address, "corrupt").unwrap();
-    assert_ne!(client.0.blocking().next_primary(&corrupt).unwrap().address, corrupt.address);
+    ask(&corrupt.addresses, "corrupt").unwrap();
+    assert_ne!(client.0.blocking().next_primary(&corrupt).unwrap().addresses, corrupt.addresses);
     assert_eq!(client.add(0, 1), 5);
     cluster.wait_for_state("-e", "corrupt");
 
@@ -107,7 +108,7 @@ fn an_engine_gets_mirrors_and_empty_contents_and_is_restored_with_them() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
     let (cluster, client) = cluster(4, 2, &keys, "no-fingerprint");
     client.add(0, 5);
-    ask(&client.primary(0).address, "abandon").unwrap();
+    ask(&client.primary(0).addresses, "abandon").unwrap();
     assert_eq!(client.add(0, 0), 5);
 
     cluster.ask("mirrors add -a").ok();
@@ -186,6 +187,51 @@ fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_sile
     ann("standby activate --standby sdw2:7000 -a").ok();
     eventually("the roles are switched", || ann("switchover --content 1 -a"));
     assert_eq!(client.add(1, 1), 7);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_locator_reports_that_its_certificate_is_refused_and_goes_on_with_a_renewed_one() {
+    let mut cluster = Hosts::new(2, 2, &with_program(PATIENT));
+    cluster.ask("cert tls --cluster cluster.toml --operator ann --reader bi").ok();
+    cluster.shell("cp -a tls/reader-bi application").ok();
+    for host in 1..=2 {
+        let tls = cluster.path(&format!("tls/host-sdw{host}"));
+        add_agent_key(&cluster, host, &format!("tls = {tls:?}"));
+        start_agent(&mut cluster, host, "state-machine");
+    }
+
+    let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
+    ann("init cluster.toml -a").ok();
+    let client = Client::new(&cluster, Some(&cluster.path("application")));
+    client.add(0, 5);
+
+    cluster.ask("cert tls --revoke reader-bi --reader bi").ok();
+    ann("restart -a").ok();
+    client.wait_until_refused();
+
+    cluster.shell("cp -a tls/reader-bi/. application").ok();
+    assert_eq!(client.add(0, 1), 6);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_routes_of_a_locator_age_in_an_outage_and_are_withheld_once_another_cluster_answers() {
+    let (cluster, client) = cluster(2, 2, PATIENT, "");
+    client.add(0, 5);
+    let age = || client.0.routes_age().unwrap();
+    let routes = client.0.blocking().routes().unwrap();
+    let seen_at = Instant::now();
+    eventually("unchanged routes are confirmed", || age() < seen_at.elapsed() / 2);
+
+    cluster.ask("stop -a").ok();
+    eventually("the routes are old", || age() > Duration::from_secs(3));
+    assert!(client.0.blocking().routes().unwrap().shards().eq(routes.shards()));
+
+    cluster.ask("wipe cluster.toml -a").ok();
+    cluster.ask("init cluster.toml -a").ok();
+    client.wait_until_refused();
+    assert_eq!(Client::new(&cluster, None).add(0, 1), 1);
 }
 
 #[test]
@@ -287,17 +333,26 @@ impl Client {
     }
 
     #[track_caller]
-    fn mirror(&self, shard: i32) -> String {
+    fn mirror(&self, shard: i32) -> Vec<String> {
         eventually("a mirror is in sync", || {
             self.0.blocking().routes().unwrap().mirrors(ShardId(shard)).first().cloned()
         })
     }
 
+    #[track_caller]
+    fn wait_until_refused(&self) {
+        let impatient = self.0.with_timeout(Duration::ZERO);
+        eventually("the locator withholds its routes", || {
+            let primary = impatient.blocking().primary(ShardId(0));
+            primary.is_err_and(|error| error.kind() == ErrorKind::Refused)
+        });
+    }
+
     /// Adds to a counter once, and returns the total.
     #[track_caller]
     fn add(&self, shard: i32, number: u64) -> u64 {
-        eventually("a primary commits", || ask(&self.primary(shard).address, "0").is_ok());
-        ask(&self.primary(shard).address, &number.to_string()).unwrap()
+        eventually("a primary commits", || ask(&self.primary(shard).addresses, "0").is_ok());
+        ask(&self.primary(shard).addresses, &number.to_string()).unwrap()
     }
 
     #[track_caller]
@@ -306,9 +361,9 @@ impl Client {
     }
 }
 
-fn ask(address: &str, request: &str) -> Result<u64, String> {
+fn ask(addresses: &[String], request: &str) -> Result<u64, String> {
     let exchange = || {
-        let mut connection = TcpStream::connect(address)?;
+        let mut connection = TcpStream::connect(&addresses[0])?;
         connection.set_read_timeout(Some(TIMEOUT))?;
         writeln!(connection, "{request}")?;
         io::read_to_string(connection)

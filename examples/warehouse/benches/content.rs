@@ -92,20 +92,22 @@ async fn compare_with_group(cluster: &Cluster, locator: &Locator) -> Result<f64,
         nodes.push(Process::spawn(&mut command)?);
     }
 
-    let group = format!("{}:{CLIENT_PORT}", hosts[0]);
-    retry(TIMEOUT, async || Connection::open(&group).await?.run(&json!([CREATE])).await).await?;
+    let group = [format!("{}:{CLIENT_PORT}", hosts[0])];
+    let create =
+        async || Connection::new(locator.connect(&group).await?).run(&json!([CREATE])).await;
+    retry(TIMEOUT, create).await?;
 
     let mut ratios = Vec::new();
     for _ in 0..ROUNDS {
         cluster.recover(TIMEOUT).await?;
-        let in_content = commit_rate(&locator.primary(CONTENT).await?.address).await?;
+        let in_content = commit_rate(locator, &locator.primary(CONTENT).await?.addresses).await?;
 
         // A primary that has dropped its mirror would have an unfair advantage.
         let state = cluster.state().await?;
         let mut replicas = state.shards.iter().flat_map(|shard| &shard.replicas);
         ensure(replicas.all(|replica| replica.in_sync), "a mirror has fallen out of sync")?;
 
-        let in_group = commit_rate(&group).await?;
+        let in_group = commit_rate(locator, &group).await?;
         println!("commits/s: {in_content:.0} in one content, {in_group:.0} in a group of two");
         ratios.push(in_content / in_group);
     }
@@ -114,10 +116,10 @@ async fn compare_with_group(cluster: &Cluster, locator: &Locator) -> Result<f64,
     Ok(ratios[ROUNDS / 2])
 }
 
-async fn commit_rate(address: &str) -> Result<f64, Error> {
+async fn commit_rate(locator: &Locator, addresses: &[String]) -> Result<f64, Error> {
     let began = Instant::now();
     let client = async || {
-        let mut connection = Connection::open(address).await?;
+        let mut connection = Connection::new(locator.connect(addresses).await?);
         let mut commits = 0;
         while began.elapsed() < ROUND_TIME {
             connection.run(&json!([INSERT])).await?;

@@ -117,7 +117,10 @@ impl Warehouse {
         let mut first_failure = None;
         loop {
             let primary = self.locator.primary(content).await?;
-            let attempt = async { work(&mut Connection::open(&primary.address).await?).await };
+            let attempt = async {
+                let stream = self.locator.connect(&primary.addresses).await?;
+                work(&mut Connection::new(stream)).await
+            };
 
             // A query may take any time, so only the coordinator can tell that a primary is lost.
             let error = tokio::select! {
@@ -130,7 +133,8 @@ impl Warehouse {
 
             let failing_for = first_failure.get_or_insert_with(Instant::now).elapsed();
             if !error.is::<io::Error>() || failing_for > PATIENCE {
-                return Err(format!("content {content} at {}: {error}", primary.address).into());
+                let addresses = primary.addresses.join(",");
+                return Err(format!("content {content} at {addresses}: {error}").into());
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }

@@ -14,11 +14,9 @@ use crate::Error;
 pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    /// Connects to a client address.
-    pub async fn open(address: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        Ok(Self(BufReader::new(stream)))
+    /// Uses a stream that is connected to a client address.
+    pub fn new(stream: TcpStream) -> Self {
+        Self(BufReader::new(stream))
     }
 
     /// Runs a request, which is an array of a statement and its parameters.

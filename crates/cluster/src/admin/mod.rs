@@ -113,8 +113,8 @@ pub enum Request {
     Introduce { administrator: String },
     /// Plan an operation without beginning it. It is denied if the cluster's state rules it out.
     Check(Task),
-    /// Register the client address of the instance on this connection, until it closes.
-    Announce { address: String },
+    /// Register the client addresses of the instance on this connection, until it closes.
+    Announce { addresses: Vec<String> },
 }
 
 /// Whether a promotion may lose data.

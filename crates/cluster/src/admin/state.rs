@@ -147,9 +147,9 @@ pub struct ReplicaState {
     pub instance: InstanceId,
     /// The addresses where it listens.
     pub addresses: Vec<String>,
-    /// The address that it has announced for its clients, while it is connected.
+    /// The addresses that it has announced for its clients, while it is connected.
     #[serde(default)]
-    pub client_address: Option<String>,
+    pub client_addresses: Vec<String>,
     pub role: Role,
     /// Whether commits wait for it.
     pub in_sync: bool,

@@ -1,46 +1,56 @@
 //! The client that finds the primaries of an embedder's program.
 //!
 //! It keeps one request waiting at the coordinator and one at the standby. So it needs no failure
-//! detection of its own: whichever of them has newer routes sends them at once.
+//! detection of its own: whichever of them has newer routes sends them at once. The acting
+//! coordinator also confirms unchanged routes, which gives them an age.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use outrigger_net::Role;
 use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
+use outrigger_net::{RefusalReason, Role, TcpOptions, connect_to_any};
 use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind, build_runtime, spawn_thread};
 use outrigger_wal::{InstanceId, ShardId};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use super::routes::{Primary, Routes, RoutesVersion, WatchRoutes};
+use super::routes::{CONFIRM_INTERVAL, Primary, Routes, RoutesNews, RoutesVersion, WatchRoutes};
 use crate::placement::CATALOG;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// How long a connection's network may be silent if the server has another address.
+const SILENCE_LIMIT: Duration = Duration::from_secs(4);
 
-/// Finds the primary of each shard, at the address that it has
+/// Finds the primary of each shard, at the addresses that it has
 /// [announced](crate::ClusterInstance::announce).
 ///
 /// The coordinator sends every change, so a lookup is answered from memory: make one for each
 /// attempt. The locator follows the activation of the standby and a new generation, and keeps its
 /// last routes while no coordinator serves. A route may be out of date, which is harmless, because a
-/// deposed primary can neither commit nor confirm a read.
+/// deposed primary can neither commit nor confirm a read. [`Self::routes_age`] tells how old the routes
+/// are.
+///
+/// A locator belongs to the first cluster that answers. If it is refused, or finds another cluster at
+/// one of its addresses, and no coordinator confirms its routes, lookups fail with
+/// [`ErrorKind::Refused`] until one does. A cluster that was created anew or restored from an archive
+/// is another cluster, and needs a new locator.
 ///
 /// Clones share one thread and its connections, which close with the last clone. The async methods
 /// need a tokio runtime, and are cancel safe.
 ///
 /// ```no_run
-/// use std::net::TcpStream;
 /// use outrigger_cluster::Locator;
 ///
 /// let locator = Locator::new(["cdw:7000", "scdw:7000"], None)?;
 /// for shard in locator.blocking().routes()?.shards() {
 ///     let primary = locator.blocking().primary(shard)?;
-///     let connection = TcpStream::connect(&primary.address)?;
+///     let connection = locator.blocking().connect(&primary.addresses)?;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -58,14 +68,89 @@ struct Known {
     routes: Routes,
     /// Why each address has no connection.
     failures: BTreeMap<String, RpcError>,
+    confirmed: Option<Confirmation>,
+    /// Why the routes are withheld. Only a confirmation clears it, because an address that stops
+    /// answering does not make them any better.
+    rejection: Option<String>,
+}
+
+/// The last time that a coordinator has sent or confirmed the known routes.
+#[derive(Debug)]
+struct Confirmation {
+    at: Instant,
+    address: String,
+}
+
+impl Known {
+    fn on_news(&mut self, now: Instant, address: &str, request: WatchRoutes, news: RoutesNews) {
+        let version = match news {
+            RoutesNews::Unchanged => request.known,
+            RoutesNews::Changed(routes) => {
+                let version = routes.version;
+                self.routes.update(routes);
+                version
+            }
+        };
+
+        if version == self.routes.version {
+            self.confirmed = Some(Confirmation { at: now, address: address.to_owned() });
+            self.rejection = None;
+        }
+    }
+
+    fn on_failure(&mut self, now: Instant, address: &str, failure: RpcError) {
+        self.failures.insert(address.to_owned(), failure.clone());
+
+        // An address may have been reused, which does not matter while our own coordinator answers.
+        let is_following = self.confirmed.as_ref().is_some_and(|last| {
+            !self.failures.contains_key(&last.address)
+                && now.duration_since(last.at) < 3 * CONFIRM_INTERVAL
+        });
+        if !is_following && let Some(rejection) = describe_rejection(&failure) {
+            self.rejection = Some(format!("{address} {rejection}"));
+        }
+    }
+
+    /// Returns the routes, or why there are none to give out.
+    fn routes(&self) -> Result<&Routes, (ErrorKind, String)> {
+        if let Some(rejection) = &self.rejection {
+            return Err((ErrorKind::Refused, rejection.clone()));
+        }
+        if self.routes.version == RoutesVersion::default() {
+            return Err((ErrorKind::Unreachable, "no acting coordinator answers".to_owned()));
+        }
+        Ok(&self.routes)
+    }
+}
+
+/// Returns `None` for a failure that an outage explains, after which routes will arrive again.
+fn describe_rejection(failure: &RpcError) -> Option<&'static str> {
+    let is_refused = match failure {
+        RpcError::WrongCluster { .. }
+        | RpcError::Refused { reason: RefusalReason::WrongCluster, .. } => {
+            return Some("has answered as another cluster");
+        }
+        RpcError::Refused { reason, .. } => matches!(
+            reason,
+            RefusalReason::Denied | RefusalReason::NoCommonVersion | RefusalReason::UnknownFeature
+        ),
+        RpcError::Transport(error) => match &**error {
+            // In TLS 1.3, a client learns from its first read that its certificate was rejected.
+            outrigger_net::Error::Io { cause, .. } => cause.kind() == io::ErrorKind::InvalidData,
+            error => error.is_protocol_violation(),
+        },
+        RpcError::Identity(_) | RpcError::Codec(_) => true,
+        _ => false,
+    };
+    is_refused.then_some("has refused this locator")
 }
 
 impl Locator {
     /// Starts to connect to the coordinator and its standby, each given as `host:port`, and returns
-    /// at once.
+    /// at once. If their hosts have several networks, give their address on each.
     ///
-    /// In a cluster with TLS, `tls` is the directory of a certificate, which is read once. That of a
-    /// client or a reader suffices.
+    /// In a cluster with TLS, `tls` is the directory of a certificate, which is read again when its
+    /// files change. That of a client or a reader suffices.
     ///
     /// # Errors
     /// No address is given, the certificate cannot be used, or the thread cannot be started.
@@ -79,7 +164,8 @@ impl Locator {
             return Err(Error::new(ErrorKind::Config, "a locator needs a coordinator's address"));
         }
 
-        let client = Certificates::load(tls, ProcessKind::Command)?.client();
+        let certificates = Certificates::load(tls, ProcessKind::Gateway)?;
+        let client = certificates.client();
         let runtime = build_runtime()?;
         let (sender, known) = watch::channel(Known::default());
         for address in addresses {
@@ -90,6 +176,9 @@ impl Locator {
         let (running, dropped) = oneshot::channel();
         spawn_thread("locator", move || {
             let Err(_) = runtime.block_on(dropped);
+
+            // The certificate is renewed for as long as this value exists.
+            drop(certificates);
         })?;
         Ok(Self { known, timeout: DEFAULT_TIMEOUT, runtime: handle, _running: Arc::new(running) })
     }
@@ -100,18 +189,28 @@ impl Locator {
         Self { timeout, ..self.clone() }
     }
 
-    /// Returns the latest routes. Waits only until a coordinator has answered for the first time.
+    /// Returns the latest routes. Waits only until a coordinator has answered for the first time, or
+    /// while the locator is refused.
     ///
     /// # Errors
-    /// [`ErrorKind::Unreachable`] if none has within the time limit.
+    /// [`ErrorKind::Unreachable`] if none has answered within the time limit.
+    /// [`ErrorKind::Refused`] if the locator is still refused then, or finds another cluster.
     pub async fn routes(&self) -> Result<Routes, Error> {
         self.wait(|routes| Ok(routes.clone())).await
+    }
+
+    /// Returns the time since a coordinator last sent or confirmed the latest routes, or `None` if
+    /// none ever has. The acting coordinator does so every second, so an age of more than a few
+    /// seconds means that the locator may be missing failovers.
+    #[must_use]
+    pub fn routes_age(&self) -> Option<Duration> {
+        self.known.borrow().confirmed.as_ref().map(|last| last.at.elapsed())
     }
 
     /// Waits for routes that differ from `seen`.
     ///
     /// # Errors
-    /// [`ErrorKind::Timeout`] if nothing has changed within the time limit.
+    /// As [`Self::routes`], or [`ErrorKind::Timeout`] if nothing has changed within the time limit.
     pub async fn changed(&self, seen: &Routes) -> Result<Routes, Error> {
         self.wait(|routes| {
             if routes.shards == seen.shards {
@@ -122,7 +221,7 @@ impl Locator {
         .await
     }
 
-    /// Returns the primary of a shard, and waits if its address is not known. A new primary is
+    /// Returns the primary of a shard, and waits if its addresses are not known. A new primary is
     /// returned a moment before it serves.
     ///
     /// # Errors
@@ -137,16 +236,39 @@ impl Locator {
     /// give it a short time limit, because a connection can also fail without a failover.
     ///
     /// # Errors
-    /// [`ErrorKind::Timeout`] if there is no other one within the time limit.
+    /// As [`Self::routes`], or [`ErrorKind::Timeout`] if there is no other one within the time limit.
     pub async fn next_primary(&self, seen: &Primary) -> Result<Primary, Error> {
         self.wait(|routes| {
             let primary = find_primary(routes, seen.shard)?;
             if primary == *seen {
-                return Err(format!("shard {} still has its primary {}", seen.shard, seen.address));
+                let addresses = seen.addresses.join(",");
+                return Err(format!("shard {} still has its primary {addresses}", seen.shard));
             }
             Ok(primary)
         })
         .await
+    }
+
+    /// Connects to the first that answers of an instance's `host:port` addresses, which are
+    /// [`Primary::addresses`] or an entry of [`Routes::mirrors`]. A silent address delays the next
+    /// one by 50 ms. The stream has `TCP_NODELAY` set.
+    ///
+    /// If there are several addresses, the stream fails once its network has been silent for 4
+    /// seconds, so that you can connect again over another one. A slow request does not cause that,
+    /// because the server's kernel answers the probes, but a server that leaves its receive buffer
+    /// full for as long does.
+    ///
+    /// # Errors
+    /// That of the last address to fail, or [`io::ErrorKind::TimedOut`] after the time limit.
+    pub async fn connect(&self, addresses: &[String]) -> io::Result<TcpStream> {
+        let (stream, _) = connect_to_any(addresses, self.timeout).await?;
+
+        let mut options = TcpOptions::default();
+        if addresses.len() > 1 {
+            options = options.with_keepalive(SILENCE_LIMIT / 4).with_user_timeout(SILENCE_LIMIT);
+        }
+        options.apply_to(&stream);
+        Ok(stream)
     }
 
     /// Returns the same methods for threads outside of an async runtime.
@@ -157,12 +279,8 @@ impl Locator {
 
     /// Waits until `find` succeeds. Its error says what is missing.
     async fn wait<T>(&self, find: impl Fn(&Routes) -> Result<T, String>) -> Result<T, Error> {
-        let look = |known: &Known| {
-            if known.routes.version == RoutesVersion::default() {
-                return Err((ErrorKind::Unreachable, "no acting coordinator answers".to_owned()));
-            }
-            find(&known.routes).map_err(|missing| (ErrorKind::Timeout, missing))
-        };
+        let look =
+            |known: &Known| find(known.routes()?).map_err(|missing| (ErrorKind::Timeout, missing));
 
         let mut receiver = self.known.clone();
         let found = receiver.wait_for(|known| look(known).is_ok());
@@ -205,6 +323,13 @@ impl BlockingLocator<'_> {
     pub fn next_primary(self, seen: &Primary) -> Result<Primary, Error> {
         self.0.runtime.block_on(self.0.next_primary(seen))
     }
+
+    /// As [`Locator::connect`].
+    pub fn connect(self, addresses: &[String]) -> io::Result<std::net::TcpStream> {
+        let stream = self.0.runtime.block_on(self.0.connect(addresses))?.into_std()?;
+        stream.set_nonblocking(false)?;
+        Ok(stream)
+    }
 }
 
 fn find_primary(routes: &Routes, shard: ShardId) -> Result<Primary, String> {
@@ -220,7 +345,7 @@ fn find_primary(routes: &Routes, shard: ShardId) -> Result<Primary, String> {
 async fn keep_watching(client: RpcClient, address: String, known: watch::Sender<Known>) {
     loop {
         let Err(failure) = watch_routes(&client, &address, &known).await;
-        known.send_modify(|known| drop(known.failures.insert(address.clone(), failure)));
+        known.send_modify(|known| known.on_failure(Instant::now(), &address, failure));
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
@@ -244,7 +369,59 @@ async fn watch_routes(
 
     loop {
         let request = WatchRoutes { known: known.borrow().routes.version };
-        let routes = connection.call(&request).await?;
-        known.send_modify(|known| known.routes.update(routes));
+        let news = connection.call(&request).await?;
+        known.send_modify(|known| known.on_news(Instant::now(), address, request, news));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OTHER_CLUSTER: RpcError =
+        RpcError::Refused { reason: RefusalReason::WrongCluster, text: String::new() };
+
+    fn following(now: Instant) -> Known {
+        let version = RoutesVersion { coordinator_epoch: 2, ..RoutesVersion::default() };
+        let news = RoutesNews::Changed(Routes { version, ..Routes::default() });
+
+        let mut known = Known::default();
+        known.on_news(now, "cdw", WatchRoutes { known: RoutesVersion::default() }, news);
+        known
+    }
+
+    fn error_kind(known: &Known) -> Option<ErrorKind> {
+        known.routes().err().map(|(kind, _)| kind)
+    }
+
+    #[test]
+    fn routes_outlast_an_outage_but_are_withheld_from_a_refusal_until_they_are_confirmed() {
+        let now = Instant::now();
+        let mut known = following(now);
+        known.on_failure(now, "cdw", RpcError::Closed);
+        assert_eq!(error_kind(&known), None);
+
+        known.on_failure(now, "cdw", OTHER_CLUSTER);
+        known.on_failure(now, "cdw", RpcError::Closed);
+        assert_eq!(error_kind(&known), Some(ErrorKind::Refused));
+
+        let current = known.routes.version;
+        let deposed = RoutesVersion { coordinator_epoch: 1, ..current };
+        known.on_news(now, "scdw", WatchRoutes { known: deposed }, RoutesNews::Unchanged);
+        assert_eq!(error_kind(&known), Some(ErrorKind::Refused));
+
+        known.on_news(now, "scdw", WatchRoutes { known: current }, RoutesNews::Unchanged);
+        assert_eq!(error_kind(&known), None);
+    }
+
+    #[test]
+    fn a_reused_address_is_ignored_only_while_the_coordinator_confirms_the_routes() {
+        let now = Instant::now();
+        let mut known = following(now);
+        known.on_failure(now + CONFIRM_INTERVAL, "scdw", OTHER_CLUSTER);
+        assert_eq!(error_kind(&known), None);
+
+        known.on_failure(now + 5 * CONFIRM_INTERVAL, "scdw", OTHER_CLUSTER);
+        assert_eq!(error_kind(&known), Some(ErrorKind::Refused));
     }
 }

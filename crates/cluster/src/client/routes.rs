@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger_net::rpc::{Call, Service, Services};
 use outrigger_net::{RefusalReason, derive_encoding};
 use outrigger_wal::{ClusterId, ShardId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
+
+/// How often the acting coordinator tells a client that its routes are still the latest.
+pub(crate) const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The client addresses of all shards at one moment.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -23,17 +27,20 @@ impl Routes {
         self.shards.keys().copied()
     }
 
-    /// Returns the primary of a shard, if its address is known.
+    /// Returns the primary of a shard, if its addresses are known.
     #[must_use]
     pub fn primary(&self, shard: ShardId) -> Option<Primary> {
         let route = self.shards.get(&shard)?;
-        Some(Primary { shard, address: route.primary.clone()?, epoch: route.epoch })
+        if route.primary.is_empty() {
+            return None;
+        }
+        Some(Primary { shard, addresses: route.primary.clone(), epoch: route.epoch })
     }
 
-    /// Returns the client addresses of a shard's mirrors that are in sync and connected to the
+    /// Returns the client addresses of each mirror of a shard that is in sync and connected to the
     /// coordinator.
     #[must_use]
-    pub fn mirrors(&self, shard: ShardId) -> &[String] {
+    pub fn mirrors(&self, shard: ShardId) -> &[Vec<String>] {
         self.shards.get(&shard).map_or(&[], |route| &route.mirrors)
     }
 
@@ -48,7 +55,7 @@ impl Routes {
             for (shard, route) in &mut received.shards {
                 if let Some(known) = self.shards.remove(shard)
                     && known.epoch == route.epoch
-                    && route.primary.is_none()
+                    && route.primary.is_empty()
                 {
                     route.primary = known.primary;
                 }
@@ -63,8 +70,9 @@ impl Routes {
 #[non_exhaustive]
 pub struct Primary {
     pub shard: ShardId,
-    /// What the instance has [announced](crate::ClusterInstance::announce).
-    pub address: String,
+    /// What the instance has [announced](crate::ClusterInstance::announce), usually one address on
+    /// each network. The list is never empty. [`Locator::connect`](crate::Locator::connect) tries all.
+    pub addresses: Vec<String>,
     /// The number of its epoch, which grows with every failover and switchover.
     pub epoch: u64,
 }
@@ -72,8 +80,9 @@ pub struct Primary {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardRoute {
     pub(crate) epoch: u64,
-    pub(crate) primary: Option<String>,
-    pub(crate) mirrors: Vec<String>,
+    /// Empty if the addresses are not known.
+    pub(crate) primary: Vec<String>,
+    pub(crate) mirrors: Vec<Vec<String>>,
 }
 
 /// Orders the routes of all coordinators, so that a deposed one cannot mislead a client that has
@@ -87,18 +96,25 @@ pub(crate) struct RoutesVersion {
     pub(crate) revision: u64,
 }
 
-/// Asks for routes that are newer than `known`. The response waits until there are some, so that of
-/// a standby comes with its activation.
+/// Asks for routes that are newer than `known`. The response waits until there are some, or
+/// until the acting coordinator confirms `known`. So that of a standby comes with its activation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WatchRoutes {
     pub(crate) known: RoutesVersion,
 }
 
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum RoutesNews {
+    Changed(Routes),
+    /// The version in the request is the one that the acting coordinator publishes.
+    Unchanged,
+}
+
 derive_encoding!(WatchRoutes);
-derive_encoding!(compressed Routes);
+derive_encoding!(compressed RoutesNews);
 
 impl Call for WatchRoutes {
-    type Response = Routes;
+    type Response = RoutesNews;
 
     const SERVICES: &'static [Service] = &[Service::Routes];
 
@@ -139,21 +155,39 @@ impl RoutesPublisher {
             // use up the connections that it keeps for instances.
             let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
                 let text = format!("{max_clients} clients wait for routes already");
-                return reply.caller().refuse(RefusalReason::NotReady, text);
+                return reply.caller().refuse(RefusalReason::Denied, text);
             };
 
-            let mut published = published.clone();
+            let published = published.clone();
             tokio::spawn(async move {
                 let caller = reply.caller().clone();
                 tokio::select! {
-                    Ok(routes) = published.wait_for(|routes| routes.version > known) => {
-drop(place);
-                        reply.send(&routes);
+                    Some(news) = wait_for_news(published, known) => {
+                        drop(place);
+                        reply.send(&news);
                     }
                     () = caller.closed() => {}
                 }
             });
         })
+    }
+}
+
+/// Returns `None` when the coordinator exits.
+async fn wait_for_news(
+    mut published: watch::Receiver<Routes>,
+    known: RoutesVersion,
+) -> Option<RoutesNews> {
+    loop {
+        let newer = published.wait_for(|routes| routes.version > known);
+        if let Ok(routes) = tokio::time::timeout(CONFIRM_INTERVAL, newer).await {
+            return Some(RoutesNews::Changed(routes.ok()?.clone()));
+        }
+
+        // A standby has no routes, and those of a deposed coordinator are older than the client's.
+        if known != RoutesVersion::default() && published.borrow().version == known {
+            return Some(RoutesNews::Unchanged);
+        }
     }
 }
 
@@ -166,7 +200,8 @@ mod tests {
     fn routes(version: [u64; 3], epoch: u64, primary: Option<&str>) -> Routes {
         let [generation, coordinator_epoch, revision] = version;
         let generation = ClusterId(7).next_generation(generation, 1);
-        let route = ShardRoute { epoch, primary: primary.map(str::to_owned), mirrors: Vec::new() };
+        let primary = primary.into_iter().map(str::to_owned).collect();
+        let route = ShardRoute { epoch, primary, mirrors: Vec::new() };
         Routes {
             version: RoutesVersion { generation, coordinator_epoch, revision },
             shards: [(SHARD, route)].into(),
@@ -178,14 +213,29 @@ mod tests {
         let mut known = routes([2, 2, 1], 5, Some("new"));
         known.update(routes([2, 1, 9], 4, Some("deposed")));
         known.update(routes([1, 7, 9], 8, Some("of an earlier generation")));
-        assert_eq!(known.primary(SHARD).unwrap().address, "new");
+        assert_eq!(known.primary(SHARD).unwrap().addresses, ["new"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_coordinator_that_publishes_the_same_routes_confirms_them() {
+        let ask = async |published: Routes, known: &Routes| {
+            let (_sender, published) = watch::channel(published);
+            let news = wait_for_news(published, known.version);
+            tokio::time::timeout(10 * CONFIRM_INTERVAL, news).await.ok().flatten()
+        };
+
+        let known = routes([1, 2, 1], 5, Some("new"));
+        assert_eq!(ask(known.clone(), &known).await, Some(RoutesNews::Unchanged));
+        assert_eq!(ask(routes([1, 1, 9], 4, Some("deposed")), &known).await, None);
+        assert_eq!(ask(Routes::default(), &known).await, None);
+        assert_eq!(ask(Routes::default(), &Routes::default()).await, None);
     }
 
     #[test]
     fn the_address_of_a_primary_is_kept_until_its_epoch_ends() {
         let mut known = routes([1, 1, 1], 4, Some("first"));
         known.update(routes([1, 2, 1], 4, None));
-        assert_eq!(known.primary(SHARD).unwrap().address, "first");
+        assert_eq!(known.primary(SHARD).unwrap().addresses, ["first"]);
 
         known.update(routes([1, 2, 2], 5, None));
         assert_eq!(known.primary(SHARD), None);

@@ -19,7 +19,7 @@ use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request, Task};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::catalog::{CatalogError, Change};
-use crate::service::announcer::check_client_address;
+use crate::service::announcer::check_client_addresses;
 
 impl Coordinator {
     pub(super) fn handle_request(
@@ -75,9 +75,9 @@ impl Coordinator {
                 Some(location) => self.respond(requester, &Answer::Location(location), out),
                 None => self.deny(requester, no_shard(shard), out),
             },
-            Request::Announce { address } => match check_client_address(&address) {
+            Request::Announce { addresses } => match check_client_addresses(&addresses) {
                 Ok(()) => {
-                    self.connections.set_client_address(requester.link, address);
+                    self.connections.set_client_addresses(requester.link, addresses);
                     self.respond_done(requester, String::new(), out);
                 }
                 Err(error) => self.deny(requester, error.to_string(), out),

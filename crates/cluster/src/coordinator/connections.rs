@@ -35,7 +35,7 @@ pub(super) struct Requester {
 struct Connection {
     peer: Peer,
     administrator: Option<String>,
-    client_address: Option<String>,
+    client_addresses: Vec<String>,
     last_received: Micros,
     /// The last configuration version that was sent.
     notified_version: Option<ConfigVersion>,
@@ -69,7 +69,7 @@ impl Connections {
         let connection = Connection {
             peer,
             administrator: None,
-            client_address: None,
+            client_addresses: Vec::new(),
             last_received: now,
             notified_version: None,
         };
@@ -101,15 +101,16 @@ impl Connections {
         self.open.get(&requester.link)?.administrator.clone()
     }
 
-    pub(super) fn set_client_address(&mut self, link: LinkId, address: String) {
+    pub(super) fn set_client_addresses(&mut self, link: LinkId, addresses: Vec<String>) {
         if let Some(connection) = self.open.get_mut(&link) {
-            connection.client_address = Some(address);
+            connection.client_addresses = addresses;
         }
     }
 
-    /// Returns the address that a connected instance has announced.
-    pub(super) fn client_address(&self, shard: ShardId, instance: InstanceId) -> Option<String> {
-        self.open.get(&self.to(shard, instance)?)?.client_address.clone()
+    /// Returns the addresses that a connected instance has announced.
+    pub(super) fn client_addresses(&self, shard: ShardId, instance: InstanceId) -> Vec<String> {
+        let connection = self.to(shard, instance).and_then(|link| self.open.get(&link));
+        connection.map(|connection| connection.client_addresses.clone()).unwrap_or_default()
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {

@@ -72,12 +72,12 @@ impl Coordinator {
             // New shards appear together, and only when the archive covers them.
             for shard in state.shards_in_use() {
                 let Some(config) = self.catalog.config_in(state, shard) else { continue };
-                let address_of = |instance| self.connections.client_address(shard, instance);
+                let addresses_of = |instance| self.connections.client_addresses(shard, instance);
                 let mirrors = config.members().filter(|member| *member != config.primary);
                 let route = ShardRoute {
                     epoch: config.epoch.number,
-                    primary: address_of(config.primary),
-                    mirrors: mirrors.filter_map(address_of).collect(),
+                    primary: addresses_of(config.primary),
+                    mirrors: mirrors.map(addresses_of).filter(|list| !list.is_empty()).collect(),
                 };
                 routes.shards.insert(shard, route);
             }
@@ -275,7 +275,7 @@ impl Coordinator {
             ReplicaState {
                 instance,
                 addresses: replica.addresses.clone(),
-                client_address: self.connections.client_address(shard, instance),
+                client_addresses: self.connections.client_addresses(shard, instance),
                 role: if instance == config.primary { Role::Primary } else { Role::Mirror },
                 in_sync: replica.is_member,
                 excluded: replica.excluded,

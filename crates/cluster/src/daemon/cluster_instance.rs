@@ -142,12 +142,25 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// and holds until the next call or until the process exits.
     ///
     /// The address is any text that your clients understand, such as `host:port` or a URL. The
-    /// wildcards `0.0.0.0` and `[::]` are replaced with the host's first address in the cluster.
+    /// wildcards `0.0.0.0` and `[::]` stand for each of the host's addresses in the cluster, so that
+    /// clients reach the instance on any of its networks.
     ///
     /// # Errors
     /// The address is empty, longer than 255 bytes, or not printable ASCII without spaces.
     pub fn announce(&self, client_address: impl ToString) -> io::Result<()> {
-        self.announcer.announce(client_address)
+        self.announce_all([client_address])
+    }
+
+    /// Like [`Self::announce`], for an instance that has a listener or a URL on each network. Clients
+    /// try the addresses in this order.
+    ///
+    /// # Errors
+    /// As [`Self::announce`], or there is no address, or there are more than 32.
+    pub fn announce_all(
+        &self,
+        client_addresses: impl IntoIterator<Item = impl ToString>,
+    ) -> io::Result<()> {
+        self.announcer.announce(client_addresses)
     }
 
     /// Returns the shard that this instance holds, which administrators call its content.
@@ -157,7 +170,7 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     }
 
     /// Returns the address of the instance. Its port is for the cluster, so clients need another
-    /// one.
+    /// one. On a host with several networks, its IP address is a wildcard.
     #[must_use]
     pub fn address(&self) -> std::net::SocketAddr {
         self.replica.local_addr()

@@ -58,7 +58,7 @@ struct State {
     /// The coordinator epoch that was accepted durably. Reports carry this one.
     durable_coordinator_epoch: u64,
     truncation: Option<(Epoch, Message)>,
-    client_address: Option<String>,
+    client_addresses: Vec<String>,
 }
 
 impl State {
@@ -128,16 +128,17 @@ impl CoordinatorClient {
         self.state.lock().open_connection().is_some()
     }
 
-    /// Reports the address of this instance's clients, now and on every later connection.
-    pub(crate) fn announce(&self, address: String) {
+    /// Reports the client addresses of this instance, now and on every later connection.
+    pub(crate) fn announce(&self, addresses: Vec<String>) {
         let state = &mut *self.state.lock();
-        state.client_address = Some(address);
-        self.send_client_address(state);
+        state.client_addresses = addresses;
+        self.send_client_addresses(state);
     }
 
-    fn send_client_address(&self, state: &mut State) {
-        if let Some(address) = state.client_address.clone()
-            && let Ok(body) = (Request::Announce { address }).encode()
+    fn send_client_addresses(&self, state: &mut State) {
+        let addresses = state.client_addresses.clone();
+        if !addresses.is_empty()
+            && let Ok(body) = (Request::Announce { addresses }).encode()
         {
             let service = Service::ClientAddress;
             self.send(state, Epoch::NONE, |op| Message::Request { op, service, body });
@@ -275,7 +276,7 @@ impl CoordinatorClient {
         }
 
         tracing::info!("connected to the coordinator");
-        self.send_client_address(state);
+        self.send_client_addresses(state);
 
         let truncation = state.truncation.clone();
         self.send(state, Epoch::NONE, |op| Message::ReadConfig { op });

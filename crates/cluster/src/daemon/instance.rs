@@ -301,7 +301,7 @@ fn open(
 
     let replica = host.replica();
     let connection = Arc::clone(&coordinator);
-    let send = Arc::new(move |address| connection.announce(address));
+    let send = Arc::new(move |addresses| connection.announce(addresses));
     let announcer = Announcer { send, advertise: config.advertise.clone() };
     requests.set_replica(replica, announcer);
     heartbeat.set_replica(replica);

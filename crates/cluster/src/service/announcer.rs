@@ -1,53 +1,62 @@
-//! The announcement of the address at which an instance serves its clients.
+//! The announcement of the addresses at which an instance serves its clients.
 //!
-//! The address belongs to a process, which may get another port at each start. So it is not recorded
-//! in the catalog: the instance repeats it on each connection to a coordinator.
+//! The addresses belong to a process, which may get another port at each start. So they are not
+//! recorded in the catalog: the instance repeats them on each connection to a coordinator.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-const MAX_CLIENT_ADDRESS_BYTES: usize = 255;
+use outrigger_net::{join_address, split_address};
 
-/// Reports the client address of this instance to the coordinator.
+const MAX_CLIENT_ADDRESS_BYTES: usize = 255;
+const MAX_CLIENT_ADDRESSES: usize = 32;
+
+/// Reports the client addresses of this instance to the coordinator.
 #[derive(Clone)]
 pub struct Announcer {
-    pub(crate) send: Arc<dyn Fn(String) + Send + Sync>,
+    pub(crate) send: Arc<dyn Fn(Vec<String>) + Send + Sync>,
     /// The addresses at which the cluster reaches the instance.
     pub(crate) advertise: Vec<String>,
 }
 
 impl Announcer {
-    /// As [`ClusterInstance::announce`](crate::ClusterInstance::announce).
-    pub fn announce(&self, address: impl ToString) -> io::Result<()> {
-        let address = replace_wildcard(address.to_string(), &self.advertise);
-        check_client_address(&address)?;
-        (self.send)(address);
+    /// As [`ClusterInstance::announce_all`](crate::ClusterInstance::announce_all).
+    pub fn announce(&self, addresses: impl IntoIterator<Item = impl ToString>) -> io::Result<()> {
+        let addresses: Vec<_> = addresses
+            .into_iter()
+            .flat_map(|address| expand_wildcard(address.to_string(), &self.advertise))
+            .collect();
+        check_client_addresses(&addresses)?;
+
+        (self.send)(addresses);
         Ok(())
     }
 }
 
-fn replace_wildcard(address: String, advertise: &[String]) -> String {
-    if let Ok(socket) = address.parse::<SocketAddr>()
-        && socket.ip().is_unspecified()
-        && let Some((host, _)) = advertise.first().and_then(|own| own.rsplit_once(':'))
-    {
-        return format!("{host}:{}", socket.port());
+fn expand_wildcard(address: String, advertise: &[String]) -> Vec<String> {
+    match address.parse::<SocketAddr>() {
+        Ok(socket) if socket.ip().is_unspecified() => advertise
+            .iter()
+            .filter_map(|own| Some(join_address(split_address(own)?.0, socket.port())))
+            .collect(),
+        _ => vec![address],
     }
-    address
 }
 
-/// Checks that an address is fit for an administrator's terminal.
-pub(crate) fn check_client_address(address: &str) -> io::Result<()> {
-    if (1..=MAX_CLIENT_ADDRESS_BYTES).contains(&address.len())
-        && address.bytes().all(|byte| byte.is_ascii_graphic())
-    {
+/// Checks that the addresses are fit for an administrator's terminal.
+pub(crate) fn check_client_addresses(addresses: &[String]) -> io::Result<()> {
+    let is_printable = |address: &String| {
+        (1..=MAX_CLIENT_ADDRESS_BYTES).contains(&address.len())
+            && address.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    if (1..=MAX_CLIENT_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_printable) {
         return Ok(());
     }
 
     let message = format!(
-        "a client address must have 1 to {MAX_CLIENT_ADDRESS_BYTES} printable ASCII characters, \
-         without spaces"
+        "an instance must announce 1 to {MAX_CLIENT_ADDRESSES} client addresses, each of 1 to \
+         {MAX_CLIENT_ADDRESS_BYTES} printable ASCII characters without spaces"
     );
     Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }
@@ -57,11 +66,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_is_announced_as_the_host_of_the_instance() {
-        let announced = |address: &str| replace_wildcard(address.into(), &["sdw1:6000".into()]);
-        assert_eq!(announced("0.0.0.0:80"), "sdw1:80");
-        assert_eq!(announced("[::]:80"), "sdw1:80");
-        assert_eq!(announced("10.0.0.1:80"), "10.0.0.1:80");
-        assert_eq!(announced("https://db1"), "https://db1");
+    fn a_wildcard_is_announced_on_each_network_of_the_instance() {
+        let advertise = ["sdw1:6000", "[fd00::1]:6000"].map(String::from);
+        let announced = |address: &str| expand_wildcard(address.into(), &advertise);
+        assert_eq!(announced("0.0.0.0:80"), ["sdw1:80", "[fd00::1]:80"]);
+        assert_eq!(announced("[::]:80"), ["sdw1:80", "[fd00::1]:80"]);
+        assert_eq!(announced("10.0.0.1:80"), ["10.0.0.1:80"]);
+        assert_eq!(announced("https://db1"), ["https://db1"]);
     }
 }

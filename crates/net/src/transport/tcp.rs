@@ -88,8 +88,8 @@ pub(super) fn prepare(stream: &TcpStream, options: &TcpOptions, shared: &Shared)
 }
 
 impl TcpOptions {
-    /// Sets all options on a socket.
-    pub fn apply_to(&self, stream: &TcpStream) {
+    /// Sets all options on a TCP socket, of either tokio or the standard library.
+    pub fn apply_to(&self, stream: &impl AsFd) {
         let socket = SockRef::from(stream);
         let note = |what: &str, done: io::Result<()>| {
             if let Err(error) = done {

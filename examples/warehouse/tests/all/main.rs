@@ -5,9 +5,11 @@ mod faults;
 
 use std::path::Path;
 
-use outrigger_cluster::Locator;
-use outrigger_testkit::{Cluster, ClusterSpec, TIMEOUT, eventually_async};
-use outrigger_warehouse::{Demo, Warehouse, local_cluster};
+use outrigger_cluster::{Locator, ShardId};
+use outrigger_testkit::{Cluster, ClusterSpec, Namespaces, TIMEOUT, eventually_async};
+use outrigger_warehouse::{Connection, Demo, Warehouse, local_cluster};
+use serde_json::json;
+use tokio::time::timeout;
 
 const AIRPORTS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/server/data/airports.csv");
@@ -84,6 +86,37 @@ async fn a_warehouse_with_group_mirrors_answers_like_one_sqlite_and_is_restored(
 #[ignore = "slow"]
 async fn a_warehouse_with_spread_mirrors_answers_like_one_sqlite_and_is_restored() {
     fail_over_and_restore("spread").await;
+}
+
+#[tokio::test]
+#[ignore = "needs network namespaces and nftables"]
+async fn a_query_that_is_running_when_its_network_fails_ends_and_the_other_network_serves() {
+    let namespaces = Namespaces::new(2).unwrap();
+    let small = ClusterSpec { hosts: 2, segments_per_host: 1, ..spec(Demo::SETTINGS) };
+    let mut cluster = Cluster::plan(ClusterSpec { namespaces: Some(namespaces), ..small }).unwrap();
+    cluster.create(&["init"]).await.unwrap();
+    let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
+    let warehouse = Warehouse::connect(&locator).await.unwrap();
+
+    for network in 0..2 {
+        let mut addresses = locator.primary(ShardId(0)).await.unwrap().addresses;
+        assert_eq!(addresses.len(), 2);
+        addresses.sort_by_key(|address| !Namespaces::is_on(network, address));
+        let stream = eventually_async("a connection uses the network", async || {
+            let stream = locator.connect(&addresses).await.unwrap();
+            (stream.peer_addr().unwrap().to_string() == addresses[0]).then_some(stream)
+        })
+        .await;
+        let mut connection = Connection::new(stream);
+        connection.run(&json!(["BEGIN"])).await.unwrap();
+
+        namespaces.drop_network(network).unwrap();
+        timeout(TIMEOUT, connection.run(&json!(["SELECT 1"]))).await.unwrap().unwrap_err();
+
+        let answer = timeout(TIMEOUT, warehouse.query("SELECT 1")).await.unwrap();
+        assert_eq!(answer.unwrap().rows.len(), 2);
+        namespaces.restore().unwrap();
+    }
 }
 
 #[tokio::test]

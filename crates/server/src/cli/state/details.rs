@@ -7,7 +7,7 @@ use outrigger_cluster::{ClusterRunState, ProcessState};
 
 use super::problems::recovery_type;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
-use super::tables::{client_address, port, role, shown_columns};
+use super::tables::{client_addresses, port, role, shown_columns};
 use crate::cli::page::{Cell, Fact, Label, Page, Row, UNTITLED};
 
 /// Of a larger cluster, the counts are followed only by the contents that need a look.
@@ -21,7 +21,7 @@ const SHARDS: &[Label] = &[
     ("In-sync set", "in_sync_set"),
     ("Bytes behind", "lag_bytes"),
     ("Condition", "note"),
-    ("Client address", "client_address"),
+    ("Client address", "client_addresses"),
 ];
 
 fn head(state: &ClusterState) -> Vec<Fact> {
@@ -151,7 +151,7 @@ fn shards(pairs: &[Pair<'_>], columns: &[Label]) -> Vec<Row> {
             pair.in_sync_set().into(),
             behind.map_or(nothing(), Cell::from),
             pair.note().into(),
-            primary.map_or(nothing(), client_address),
+            primary.map_or(nothing(), client_addresses),
         ];
         Row::new(cells.into_iter().take(columns.len())).bad_if(!pair.is_usable())
     };
@@ -187,8 +187,8 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
         (("Mirror status", "mirror_status"), mirror_status(pair, replica).into()),
     ];
 
-    if let Some(address) = replica.client_address() {
-        facts.push((("Client address", "client_address"), address.into()));
+    if !replica.client_addresses().is_empty() {
+        facts.push((("Client address", "client_addresses"), client_addresses(replica)));
     }
 
     if let Some(ProcessState::Rebuilding { done_bytes, total_bytes }) = replica.process() {

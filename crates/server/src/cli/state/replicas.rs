@@ -195,8 +195,8 @@ impl ReplicaEntry<'_> {
         outrigger_net::split_address(self.first_address()).map_or("", |(address, _)| address)
     }
 
-    pub(super) fn client_address(&self) -> Option<&str> {
-        self.status?.client_address.as_deref()
+    pub(super) fn client_addresses(&self) -> &[String] {
+        self.status.map_or(&[], |status| &status.client_addresses)
     }
 
     pub(in crate::cli) fn port(&self) -> u16 {

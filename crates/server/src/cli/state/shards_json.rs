@@ -42,7 +42,7 @@ fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
         "host": replica.host(),
         "datadir": replica.data_dir(),
         "addresses": replica.addresses(),
-        "client_address": replica.client_address(),
+        "client_addresses": replica.client_addresses(),
         "in_sync": replica.in_sync(),
         "held": replica.is_excluded(),
         "in_touch": status.is_some_and(|status| status.is_reachable),

@@ -33,7 +33,7 @@ const PORTS: &[Label] = &[
     ("Port", "port"),
     ("Content", "content"),
     ("Role", "role"),
-    ("Client address", "client_address"),
+    ("Client address", "client_addresses"),
 ];
 
 /// A page, and whether what it shows calls for exit code 1.
@@ -199,7 +199,7 @@ pub(super) fn ports(state: &ClusterState) -> Page {
             port(&replica),
             Cell::Signed(i64::from(replica.shard.0)),
             role(&replica).into(),
-            client_address(&replica),
+            client_addresses(&replica),
         ];
         Row::new(cells.into_iter().take(columns.len()))
     });
@@ -221,14 +221,17 @@ pub(super) fn port(replica: &ReplicaEntry<'_>) -> Cell {
     u64::from(replica.port()).into()
 }
 
-pub(super) fn client_address(replica: &ReplicaEntry<'_>) -> Cell {
-    replica.client_address().map_or(Cell::Missing("-"), Cell::from)
+pub(super) fn client_addresses(replica: &ReplicaEntry<'_>) -> Cell {
+    match replica.client_addresses() {
+        [] => Cell::Missing("-"),
+        addresses => Cell::Lines(addresses.to_vec()),
+    }
 }
 
-/// Leaves out the last column, which has the client address, unless an instance has announced one.
+/// Leaves out the last column, which has the client addresses, unless an instance has announced one.
 pub(super) fn shown_columns(columns: &'static [Label], pairs: &[Pair<'_>]) -> &'static [Label] {
     let mut replicas = pairs.iter().flat_map(|pair| &pair.replicas);
-    if replicas.any(|replica| replica.client_address().is_some()) {
+    if replicas.any(|replica| !replica.client_addresses().is_empty()) {
         return columns;
     }
     &columns[..columns.len() - 1]

@@ -71,7 +71,7 @@ fn replica(instance: &InstanceState) -> ReplicaState {
         slot_left_ms: None,
         free_bytes: None,
         usage: None,
-        client_address: None,
+        client_addresses: Vec::new(),
     }
 }
 
