@@ -83,6 +83,51 @@ fn the_gateway_serves_rows_and_hostile_requests_change_nothing() {
 
 #[test]
 #[ignore = "slow"]
+fn a_client_that_half_closes_gets_its_answer() {
+    let cluster = Hosts::empty_cluster(2, 2, TOLERANT);
+    let gateway = Gateway::start(&cluster, "--timeout 60");
+    let ask = |request| {
+        let stream = gateway.send(request);
+        stream.shutdown(Shutdown::Write).unwrap();
+        answer(stream)
+    };
+
+    for _ in 0..10 {
+        assert_eq!(ask("PUT /row?key=a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1").0, 204);
+        assert_eq!(ask("GET /row?key=a HTTP/1.1\r\n\r\n"), (200, "1".to_owned()));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_idle_gateway_logs_when_it_loses_and_regains_its_cluster() {
+    let cluster = Hosts::empty_cluster(2, 2, TOLERANT);
+    let gateway = Gateway::start(&cluster, "--timeout 3 2>gateway.log");
+    assert_eq!(gateway.put("a", "1").0, 204);
+
+    let logs = |text: &str| {
+        eventually(&format!("the gateway's last line has {text:?}"), || {
+            cluster.shell("tail -n 1 gateway.log").ok().contains(text)
+        });
+    };
+
+    // A stopped coordinator refuses connections, and a frozen one keeps them open.
+    cluster.ask("stop -a").ok();
+    logs("requests fail until the cluster is back: no primary answered");
+    cluster.ask("start --cluster cluster.toml").ok();
+    logs("has regained its cluster");
+
+    cluster.signal(1, Signal::STOP);
+    logs("requests fail until the cluster is back");
+    cluster.signal(1, Signal::CONT);
+    logs("has regained its cluster");
+
+    let log = cluster.shell("cat gateway.log").ok();
+    assert_eq!(log.matches("has lost its cluster").count(), log.matches("regained").count());
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_gateway_stays_on_its_host_and_silent_clients_lock_nobody_out() {
     let hosts = Hosts::new(2, 2, "");
     hosts.expect_refusal("kv serve --listen 0.0.0.0:0", "not a loopback address");

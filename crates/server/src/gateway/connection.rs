@@ -90,7 +90,9 @@ async fn serve(stream: Box<dyn Stream>, gateway: Arc<Gateway>, phase: watch::Sen
     let mut stream = tokio::io::join(WatchedReader { reader, phase: phase.clone() }, writer);
 
     let service = service_fn(|request| respond(request, &gateway, &phase));
+    // A client may close its side after the request, as `nc -N` does, and still wait for the answer.
     let http = http1::Builder::new()
+        .half_close(true)
         .max_buf_size(MAX_HEAD_BYTES)
         .serve_connection(TokioIo::new(&mut stream), service);
     let is_overdue = tokio::select! {

@@ -5,6 +5,7 @@
 //! coordinator's host could do neither.
 
 mod connection;
+mod contact;
 mod listener;
 mod operation;
 mod pool;
@@ -16,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outrigger_cluster::Signals;
-use outrigger_kv::{Client, ClientError};
+use outrigger_kv::Client;
 use tokio::time::sleep;
 
 use self::connection::{Connection, Gateway};
@@ -58,8 +59,7 @@ pub(crate) async fn serve(
     tokio::select! {
         () = accept(listener, &gateway, &mut open) => {}
         _ = signals.next() => {}
-        // The gateway may start before its cluster, so only a refusal ends it.
-        Err(ClientError::Refused(text)) = client.bucket_owners() => return Err(Error::refused(text)),
+        refusal = contact::watch(client) => return Err(Error::refused(refusal)),
     }
 
     // Writes that are under way get their answers, because they would be in doubt otherwise.
