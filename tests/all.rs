@@ -3,6 +3,7 @@
 
 mod accounts;
 mod errors;
+mod example_services;
 mod format_allocations;
 mod format_fixtures;
 mod fuzz_corpora;

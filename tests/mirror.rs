@@ -58,6 +58,24 @@ fn a_late_mirror_gets_every_commit_and_either_side_may_be_killed() {
     pair.wait_for(B, "mirror in sync; 5040 records");
 }
 
+#[test]
+fn the_servers_shut_down_on_sigterm() {
+    let pair = Pair::new();
+    let authority = pair.start(AUTHORITY);
+    let primary = pair.start(A);
+    pair.wait_for(A, "primary; 0 records");
+    pair.append(A, 10).ok();
+
+    for server in [primary, authority] {
+        server.signal(Signal::TERM);
+        server.finish().ok();
+    }
+
+    let _authority = pair.start(AUTHORITY);
+    let _primary = pair.start(A);
+    pair.wait_for(A, "primary; 10 records");
+}
+
 #[cfg(debug_assertions)]
 #[test]
 fn a_log_is_replicated_without_the_calls_that_only_linux_has() {

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 
 use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_node::random;
+use outrigger_node::{build_runtime, random};
 use outrigger_replica::{
     Conflict, DurableReport, Identity, Initiator, Register, Rules, first_config,
 };
@@ -20,7 +20,7 @@ use outrigger_wal::{ClusterId, DurableMark, InstanceId, LogId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, wire};
+use crate::{Error, stop_signal, wire};
 
 /// All that the authority stores, and its answer to every request.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -61,9 +61,11 @@ pub(crate) fn run(dir: &Path, address: &str) -> Result<(), Error> {
 
     let shard = Mutex::new(shard);
     let listener = wire::listen(address)?;
+    let runtime = build_runtime()?;
+    let stop = stop_signal(&runtime)?;
     println!("listening on {address}");
 
-    wire::serve(&listener, &|request| {
+    let answer = move |request| {
         let mut shard = shard.lock();
         let before = shard.clone();
         shard.change(request)?;
@@ -77,8 +79,13 @@ pub(crate) fn run(dir: &Path, address: &str) -> Result<(), Error> {
             std::process::exit(1);
         }
         Ok(shard.clone())
-    });
-    Ok(())
+    };
+    std::thread::spawn(move || wire::serve(&listener, &answer));
+
+    runtime.block_on(stop);
+
+    // A change may be under way, so the directory has to stay locked until the process has exited.
+    std::process::exit(0)
 }
 
 impl Shard {

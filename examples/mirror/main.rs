@@ -11,6 +11,9 @@ mod wire;
 
 use std::process::ExitCode;
 
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+
 type Error = Box<dyn std::error::Error>;
 
 const USAGE: &str = "expected one of these commands, in which each address is HOST:PORT
@@ -49,4 +52,18 @@ fn run() -> Result<(), Error> {
 
     println!("{answer}");
     Ok(())
+}
+
+/// Catches SIGTERM and SIGINT from now on, and returns a future that waits for either.
+fn stop_signal(runtime: &Runtime) -> Result<impl Future<Output = ()> + use<>, Error> {
+    let _within = runtime.enter();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
 }

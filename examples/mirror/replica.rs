@@ -2,6 +2,7 @@
 //! decides which is which.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 
 use outrigger_net::rpc::Services;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::authority::{self, ReplicaRequest};
 use crate::config_store::RemoteConfig;
 use crate::counter::Counter;
-use crate::{Error, wire};
+use crate::{Error, stop_signal, wire};
 
 /// Far below the defaults, so that a few thousand records make the primary recycle its log.
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -38,6 +39,7 @@ pub(crate) fn run(dir: &Path, address: &str, clients: &str, authority: &str) -> 
     let identity = join(dir, address, authority)?;
     let config_store = Arc::new(RemoteConfig::start(authority.to_owned(), identity));
     let runtime = build_runtime()?;
+    let mut stop = pin!(stop_signal(&runtime)?);
 
     loop {
         let server = Arc::new(Server::open(dir, address, Arc::clone(&config_store))?);
@@ -47,10 +49,12 @@ pub(crate) fn run(dir: &Path, address: &str, clients: &str, authority: &str) -> 
 
         // Streaming, replay, promotion and the truncation of a former primary's log all happen
         // during this wait. It returns an error if the replica fails.
-        let status = runtime.block_on(replica.until(|status| backup_source(status).is_some()))?;
+        let needs_backup = replica.until(|status| backup_source(status).is_some());
+        let status = runtime.block_on(unless(&mut stop, needs_backup)).transpose()?;
         server.host.close()?;
         drop(server);
 
+        let Some(status) = status else { return Ok(()) };
         let Some((need, primary)) = backup_source(&status) else { continue };
         if need.risk == RebuildRisk::LosesCommits {
             return Err(
@@ -63,11 +67,25 @@ pub(crate) fn run(dir: &Path, address: &str, clients: &str, authority: &str) -> 
         options.keep_old = need.risk == RebuildRisk::Unproven;
 
         let _lock = claim_directory(dir, identity.instance)?;
-        if let Err(error) = runtime.block_on(rebuild(dir, None, &options)) {
+        let rebuilt = runtime.block_on(unless(&mut stop, rebuild(dir, None, &options)));
+        let Some(rebuilt) = rebuilt else {
+            // The next start settles the rebuild. Its threads may still write, so the directory has
+            // to stay locked until the process has exited.
+            std::process::exit(0)
+        };
+        if let Err(error) = rebuilt {
             // The primary may have changed, so the old files are opened again to find out.
             eprintln!("the base backup has failed, and will be resumed: {error}");
             settle_interrupted_rebuild(dir, store_opener())?;
         }
+    }
+}
+
+/// Returns the result of `work`, or `None` if `stop` completes first.
+async fn unless<T>(stop: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        () = stop => None,
+        result = work => Some(result),
     }
 }
 

@@ -10,6 +10,8 @@ use serde::de::DeserializeOwned;
 use crate::Error;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// A lack of file descriptors makes every `accept` fail at once, until some client has left.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
 pub(crate) fn call<A: DeserializeOwned>(
@@ -37,7 +39,16 @@ pub(crate) fn serve<R: DeserializeOwned, A: Serialize>(
     answer: &(impl Fn(R) -> Result<A, Error> + Sync),
 ) {
     std::thread::scope(|scope| {
-        for stream in listener.incoming().flatten() {
+        for stream in listener.incoming() {
+            let stream = match stream {
+                Ok(stream) => stream,
+                Err(error) => {
+                    eprintln!("cannot accept a client: {error}");
+                    std::thread::sleep(ACCEPT_PAUSE);
+                    continue;
+                }
+            };
+
             scope.spawn(move || {
                 let answer = receive(&stream).and_then(answer).map_err(|error| error.to_string());
                 // A caller that has left needs no answer.

@@ -8,7 +8,8 @@ use outrigger::{ApplyContext, Node, NodeConfig, ReadLevel, StateMachine, wal::Ls
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -111,6 +112,17 @@ async fn serve(node: Node<Queue>, client: TcpStream) -> Result<(), Error> {
     Ok(())
 }
 
+/// Waits for a client. An error, such as a lack of file descriptors, must not stop the node.
+async fn accept(port: &TcpListener) -> TcpStream {
+    loop {
+        match port.accept().await {
+            Ok((client, _)) => return client,
+            Err(error) => tracing::warn!(%error, "cannot accept a client"),
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
 #[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
 fn main() -> ExitCode {
     let Err(error) = run() else { return ExitCode::SUCCESS };
@@ -126,16 +138,20 @@ async fn run() -> Result<(), Error> {
     let node = Node::<Queue>::open(config).await?;
     tokio::spawn(expire_leases(node.clone()));
 
-    // A new listener for each turn of the loop would miss a signal that arrives with a client.
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    // A service manager sends SIGTERM, and Ctrl-C sends SIGINT.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         tokio::select! {
-            accepted = port.accept() => {
-                let (client, _) = accepted?;
+            client = accept(&port) => {
                 tokio::spawn(serve(node.clone(), client));
             }
             reason = node.failed() => return Err(reason.into()),
-            _ = &mut interrupt => return Ok(node.shutdown().await?),
+            _ = terminate.recv() => break,
+            _ = interrupt.recv() => break,
         }
     }
+
+    // A primary switches over first, so writes through other nodes do not fail.
+    Ok(node.shutdown().await?)
 }
