@@ -78,6 +78,7 @@ pub use coordinator::{
     Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Counters,
     Event, Input, first_voters,
 };
+pub use daemon::agent::reload::check_reload;
 pub use daemon::agent::run_agent;
 pub use daemon::cluster_instance::ClusterInstance;
 pub use daemon::coordinator::run_coordinator;

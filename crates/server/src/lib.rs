@@ -19,6 +19,7 @@ mod output;
 mod output_file;
 mod repeat_limit;
 mod scratch;
+mod systemd;
 mod wait_progress;
 mod wrap;
 
@@ -69,7 +70,8 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
                 let label = colour::Colours::of_stderr().paint(colour::BAD, "error:");
                 let width = wrap::terminal_width(&std::io::stderr());
                 let text = wrap::wrap(&format!("error: {text}"), 0, width);
-                print_error(format_args!("{}", text.replacen("error:", &label, 1)));
+                let priority = systemd::LogReader::of_stderr().prefix(tracing::Level::ERROR);
+                print_error(format_args!("{priority}{}", text.replacen("error:", &label, 1)));
             }
             error.exit_code()
         }

@@ -19,6 +19,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use crate::Error;
 use crate::colour::Colours;
 use crate::repeat_limit::RepeatLimit;
+use crate::systemd::LogReader;
 
 /// Log lines that may wait for their thread. Further ones are dropped.
 const MAX_WAITING_LOG_LINES: usize = 4096;
@@ -140,6 +141,7 @@ fn subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
 ) -> impl tracing::Subscriber + Send + Sync + 'static {
     let logs = tracing_subscriber::fmt::layer().with_writer(writer);
+    let logs = logs.event_format(LogReader::of_stderr());
     // A log line that cannot be written is dropped. Reporting the failure would go to the same
     // place, and end the thread.
     let logs = logs.log_internal_errors(false).with_ansi(Colours::of_stderr() == Colours::On);

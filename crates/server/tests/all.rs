@@ -38,6 +38,7 @@ mod secrets;
 mod short_outages;
 mod store_dump;
 mod support;
+mod systemd;
 mod tls_access;
 mod wal_dump_and_verify;
 mod wal_salvage;

@@ -1,9 +1,10 @@
-//! The process that holds a port, as far as `/proc` tells. It is for messages only.
+//! The process that holds a port, as far as `/proc` tells.
 
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Protocol {
@@ -23,17 +24,37 @@ pub(crate) fn explain(error: io::Error, protocol: Protocol, address: SocketAddr)
     }
 }
 
+/// Returns whether this process has a TCP socket that keeps others from listening on the address.
+pub(crate) fn is_held_by(pid: u32, address: SocketAddr) -> bool {
+    blockers(Protocol::Tcp, address).iter().any(|socket| socket.belongs_to(pid))
+}
+
+/// Returns whether this process has the file or directory open.
+pub(crate) fn has_open(pid: u32, path: &Path) -> bool {
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let Some(wanted) = identity(path) else { return false };
+    descriptors(pid).any(|descriptor| identity(&descriptor) == Some(wanted))
+}
+
+fn descriptors(pid: u32) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|file| file.path())
+}
+
 fn holder(protocol: Protocol, address: SocketAddr) -> Option<String> {
+    let socket = blockers(protocol, address).into_iter().next()?;
+
+    // Only root sees the sockets of other users' processes.
+    Some(socket.process().unwrap_or_else(|| format!("a process of user {}", socket.user)))
+}
+
+fn blockers(protocol: Protocol, address: SocketAddr) -> Vec<Socket> {
     let tables = match protocol {
         Protocol::Tcp => ["/proc/net/tcp", "/proc/net/tcp6"],
         Protocol::Udp => ["/proc/net/udp", "/proc/net/udp6"],
     };
     // A host without IPv6 lacks the second table.
     let text = tables.map(|table| fs::read_to_string(table).unwrap_or_default()).concat();
-    let socket = text.lines().filter_map(Socket::parse).find(|socket| socket.blocks(address))?;
-
-    // Only root sees the sockets of other users' processes.
-    Some(socket.process().unwrap_or_else(|| format!("a process of user {}", socket.user)))
+    text.lines().filter_map(Socket::parse).filter(|socket| socket.blocks(address)).collect()
 }
 
 /// A line of the kernel's table of sockets.
@@ -76,14 +97,15 @@ impl Socket {
             && (covers(own, other) || covers(other, own))
     }
 
+    fn belongs_to(&self, pid: u32) -> bool {
+        let target = PathBuf::from(format!("socket:[{}]", self.inode));
+        descriptors(pid).any(|file| fs::read_link(file).is_ok_and(|link| link == target))
+    }
+
     fn process(&self) -> Option<String> {
-        let target = format!("socket:[{}]", self.inode);
         fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
             let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-            let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-            if !files
-                .any(|file| fs::read_link(file.path()).is_ok_and(|link| link == Path::new(&target)))
-            {
+            if !self.belongs_to(pid) {
                 return None;
             }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use outrigger_net::Resolver;
+use outrigger_net::{Resolver, join_address, split_address};
 use outrigger_node::{Error, ErrorKind};
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with};
@@ -40,6 +40,26 @@ impl ReservedPorts {
             }
         }
         Ok(Self { bound, _sockets: sockets })
+    }
+
+    /// Checks that the addresses can be reserved once the process `holder` has exited.
+    ///
+    /// # Errors
+    /// An address is in use by another process, or cannot be bound.
+    pub(crate) fn check_free_after(holder: u32, listen: &[String]) -> Result<(), Error> {
+        for address in listen {
+            let failed = |cause| listen_error(address, &cause);
+            let resolved = Resolver::system().resolve_blocking(address).map_err(failed)?;
+
+            // While the holder has the port, any other port shows that the address is this host's.
+            let is_held = resolved.iter().any(|at| port_holder::is_held_by(holder, *at));
+            let tried = match split_address(address) {
+                Some((host, _)) if is_held => join_address(host, 0),
+                _ => address.clone(),
+            };
+            reserve_address(&tried).map_err(failed)?;
+        }
+        Ok(())
     }
 
     /// Returns the IP addresses to listen on, with their ports.

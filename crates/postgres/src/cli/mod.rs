@@ -2,6 +2,7 @@
 
 mod demo;
 mod group;
+mod journal;
 mod standby;
 mod state;
 mod take_over;
@@ -19,6 +20,7 @@ use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::group::{Group, View, patiently};
+use self::journal::LogReader;
 use crate::config::Config;
 use crate::log::{Fence, Mode, Order, Refusal};
 use crate::service::{self, Kind, Report, Request};
@@ -85,7 +87,8 @@ pub fn main() -> ExitCode {
     };
 
     // If standard error is closed, the exit code still tells the failure.
-    writeln!(stderr(), "outrigger-pg: {error:#}").ok();
+    let priority = LogReader::of(stderr()).prefix(tracing::Level::ERROR);
+    writeln!(stderr(), "{priority}outrigger-pg: {error:#}").ok();
     if error.is::<Interrupted>() {
         ExitCode::from(130)
     } else if error.is::<Refusal>() {
@@ -130,7 +133,7 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
         Verb::Protect => say(set_mode(&group()?, Mode::Protect).await?),
         Verb::Reset { accept_data_loss } => say(reset(&group()?, accept_data_loss).await?),
         Verb::Serve => {
-            tracing_subscriber::fmt().with_ansi(false).with_target(false).init();
+            tracing_subscriber::fmt().with_ansi(false).event_format(LogReader::of(stdout())).init();
             service::serve(Config::read(&config)?, interrupt()?).await?;
         }
     }

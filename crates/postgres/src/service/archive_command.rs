@@ -52,6 +52,8 @@ pub(super) async fn run(
 
     let child = Command::new("/bin/sh")
         .args(["-c", &expand(command, dir, name)])
+        // Only the node reports to systemd.
+        .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output.try_clone()?)

@@ -23,6 +23,7 @@ use anyhow::{Context, Result, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, OnDisk, PrimaryGuard, ReadLevel};
 use parking_lot::Mutex;
+use sd_notify::NotifyState;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -68,8 +69,10 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
     let clients = listen(&format!("{host}:{port}")).await?;
 
     // ORDER: the node registers its metrics when it opens.
-    let recorder = match config.metrics {
-        Some(_) => Some(PrometheusBuilder::new().install_recorder()?),
+    let pages = match &config.metrics {
+        Some(address) => {
+            Some((listen(address).await?, PrometheusBuilder::new().install_recorder()?))
+        }
         None => None,
     };
     let node = Node::open(config.node.clone()).await?;
@@ -87,11 +90,18 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
     let shared = Arc::clone(&service);
     let receiver = spawn_blocking(move || runtime.block_on(shared.as_primary(receiver::run)));
 
+    // The node is ready without a majority and without PostgreSQL, because those may be waiting
+    // for this node's start.
+    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        tracing::warn!("cannot tell systemd that this node is ready: {error}");
+    }
+
     tokio::select! {
         biased;
         () = stop => return Ok(node.shutdown().await?),
         reason = node.failed() => bail!(reason),
-        failure = monitoring::serve(&service, recorder) => failure?,
+        () = monitoring::serve(&service, pages) => {}
+        () = log_failovers(&node) => {}
         _ = receiver => {}
         () = service.as_primary(archiver::run) => {}
         () = watch::run(&service) => {}
@@ -173,6 +183,20 @@ impl Service {
             Err(_) => 0,
         }
     }
+}
+
+/// Warns whenever this node takes the group over. The library logs that only as information.
+async fn log_failovers(node: &Node<OnDisk<Store>>) {
+    while let Ok(primary) = node.primary().await {
+        let epoch = primary.epoch();
+        if epoch > 1 {
+            tracing::warn!(epoch, "this node has taken over as the group's primary");
+        }
+        primary.ended().await;
+    }
+
+    // The node has failed, and `serve` reports why.
+    std::future::pending().await
 }
 
 async fn listen(address: &str) -> Result<TcpListener> {

@@ -13,8 +13,9 @@ use hyper_util::rt::TokioIo;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusHandle;
 use outrigger::Readiness;
+use tokio::net::TcpListener;
 
-use super::{Report, Service, accept, listen};
+use super::{Report, Service, accept};
 use crate::log::State;
 use crate::protocol::Socket;
 
@@ -22,18 +23,14 @@ use crate::protocol::Socket;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 
-/// Serves the pages if they are configured. It returns only if their port cannot be opened.
-pub(super) async fn serve(
-    service: &Arc<Service>,
-    recorder: Option<PrometheusHandle>,
-) -> Result<()> {
-    let Some((address, recorder)) = service.config.metrics.as_ref().zip(recorder) else {
+/// Serves the pages if they are configured. It never returns.
+pub(super) async fn serve(service: &Arc<Service>, pages: Option<(TcpListener, PrometheusHandle)>) {
+    let Some((listener, recorder)) = pages else {
         return std::future::pending().await;
     };
 
     let (publisher, health) = tokio::sync::watch::channel(false);
     let metrics = recorder.clone();
-    let listener = listen(address).await?;
     let shared = Arc::clone(service);
     tokio::spawn(accept(listener, move |socket| {
         let service = Arc::clone(&shared);

@@ -5,6 +5,7 @@
 
 mod activation;
 mod admin_client;
+mod agent_reload;
 mod backup;
 mod catalog;
 mod cert;

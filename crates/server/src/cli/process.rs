@@ -10,7 +10,7 @@ use outrigger_cluster::{
 
 use super::monitoring::pages::{self, PageOptions};
 use crate::output::{self, announce};
-use crate::{Error, Verdict};
+use crate::{Error, Verdict, systemd};
 
 const SHUT_DOWN: &str = "the process was shut down cleanly";
 
@@ -38,6 +38,9 @@ pub(super) struct Agent {
     /// Kill this agent and its instances when its parent, which has this process id, ends
     #[arg(long, value_name = "PID", hide = true)]
     die_with: Option<u32>,
+    /// Check the file, and replace the agent that has this process id, as `systemctl reload` does
+    #[arg(long, value_name = "PID", hide = true)]
+    replace: Option<u32>,
 }
 
 impl Agent {
@@ -49,9 +52,15 @@ impl Agent {
         }
 
         output::log_to_stderr(&config.log)?;
+        if let Some(running) = self.replace {
+            return super::agent_reload::replace(running, &self.config, &config);
+        }
         pages::serve(&page_options(&config));
 
-        let stop = run_agent(&config, self.die_with.is_some(), announce)?;
+        let stop = run_agent(&config, self.die_with.is_some(), |address| {
+            systemd::notify_ready();
+            announce(address);
+        })?;
         verdict(stop, SHUT_DOWN)
     }
 }

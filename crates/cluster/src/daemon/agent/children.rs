@@ -296,6 +296,7 @@ impl ChildProcesses {
         }
 
         exit_report::request(&mut command);
+        command.env_remove(super::NOTIFY_SOCKET);
         crate::daemon::known_addresses::pass_on(&self.dir, &mut command);
         if self.die_with_agent {
             command.args(["--die-with", &std::process::id().to_string()]);

@@ -14,6 +14,7 @@ mod listener;
 mod log_files;
 pub(crate) mod machine;
 mod obstacles;
+pub(crate) mod reload;
 mod restores;
 mod voter;
 mod wipe;
@@ -52,6 +53,9 @@ use crate::service::application::OnListening;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before an agent that awaits a witness asks the other hosts again.
 const WITNESS_PAUSE: Duration = Duration::from_millis(200);
+/// The variable that names systemd's socket. No child gets it, because an embedder's program might
+/// report its own readiness or exit there as if it were the service.
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 
 pub(crate) enum AgentEvent {
     Agent(AgentInput),
@@ -134,9 +138,10 @@ pub fn run_agent(
         agent_loop.machine.judge(evidence.as_ref());
         let listener =
             AgentListener::open(config, agent_loop.agent.state(), &certificates, events).await?;
-        on_listening(listener.local_addr());
+        let address = listener.local_addr();
         agent_loop.listener = Some(listener);
         agent_loop.start()?;
+        on_listening(address);
 
         let stop = agent_loop.run(queue, &mut signals, &mut addresses).await?;
         let Some(stop) = stop else {

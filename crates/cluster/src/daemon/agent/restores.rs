@@ -102,6 +102,7 @@ impl Restores {
         command
             .args([RESTORE_COMMAND, "--config"])
             .arg(&path)
+            .env_remove(super::NOTIFY_SOCKET)
             .args(["--die-with", &std::process::id().to_string()]);
         exit_report::request(command.stdin(Stdio::null()).stdout(Stdio::piped()));
 
