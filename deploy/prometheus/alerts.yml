@@ -17,7 +17,7 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: Content {{ $labels.content }} has no living primary
+          summary: Content {{ $labels.content }} has no primary that serves
           description: Run `outrigger state -e`.
 
       - alert: OutriggerReplicaOut

@@ -98,6 +98,7 @@ pub use failover::heartbeat::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
     HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary,
 };
+pub use failover::readiness::{Readiness, WaitReason};
 pub use failover::{
     Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView, SwitchoverAnswer,
     decide_failover,

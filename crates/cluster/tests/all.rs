@@ -12,6 +12,7 @@ mod coordinator_fails_over;
 mod coordinator_moves_votes;
 mod coordinator_operations;
 mod coordinator_partial_failures;
+mod coordinator_readiness;
 mod coordinator_recovers;
 mod coordinator_serves_instances;
 mod coordinator_short_outages;

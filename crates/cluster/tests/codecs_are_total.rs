@@ -357,6 +357,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         condition: InstanceCondition::Suspect,
         is_silent: false,
         store_fault: None,
+        readiness: Some(outrigger_cluster::Readiness::SERVING),
         health_text: seen,
         unreachable_addresses: silent_at,
     });

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use outrigger_cluster::{
     Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat, Mirrors,
-    PrimaryChange, ReplicaView, ShardView, StoreFaultSummary, SwitchoverAnswer, decide_failover,
+    PrimaryChange, Readiness, ReplicaView, ShardView, StoreFaultSummary, SwitchoverAnswer,
+    WaitReason, decide_failover,
 };
 use outrigger_net::ShardConfig;
-use outrigger_replica::StoreCall;
+use outrigger_replica::{Holdup, StoreCall};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 
@@ -49,7 +50,18 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
         isolated_for: Duration::ZERO,
         store_fault: None,
         unapplied_bytes: 0,
+        applied: Lsn(8192),
+        readiness: Readiness::default(),
+        waited_for: Duration::ZERO,
     }
+}
+
+/// Lets a replica report a wait, with a store that lags.
+fn make_wait(replica: &mut ReplicaView, reason: WaitReason, seconds: u64) {
+    let is_serving = replica.instance == A && !matches!(reason, WaitReason::Holdup(_));
+    replica.readiness = Readiness { is_serving, waits_for: Some(reason) };
+    replica.waited_for = Duration::from_secs(seconds);
+    replica.applied = Lsn(4096);
 }
 
 struct Case {
@@ -97,6 +109,7 @@ impl Case {
 }
 
 const PROMOTE_B: Decision = Decision::Promote { to: B };
+const HELD: WaitReason = WaitReason::Holdup(Holdup::StoreInUse);
 
 #[test]
 fn nothing_happens_while_all_replicas_are_healthy() {
@@ -120,6 +133,7 @@ fn a_primary_with_a_corrupt_store_switches_over_only_to_a_sound_mirror() {
         Case::of(UP, suspect()),
         Case::of(UP, UP).mirror(|mirror| mirror.store_fault = fault(false)),
         Case::of(UP, UP).mirror(|mirror| mirror.unapplied_bytes = 1 << 30),
+        Case::of(UP, UP).mirror(|mirror| make_wait(mirror, HELD, 0)),
     ] {
         assert_eq!(decide(case, fault(true)), Decision::Nothing);
     }
@@ -171,6 +185,57 @@ fn the_mirror_of_a_primary_that_answers_and_never_serves_is_promoted() {
 
     let below = case(Duration::from_secs(10)).mirror(|mirror| mirror.below_floor = true);
     assert!(matches!(below.decide(), Decision::DoubleFault { .. }));
+}
+
+#[test]
+fn a_primary_that_is_held_up_yields_only_to_a_mirror_that_could_serve() {
+    let decide = |mut case: Case, seconds| {
+        make_wait(&mut case.replicas[0], HELD, seconds);
+        case.decide()
+    };
+    assert_eq!(decide(Case::of(UP, UP), 9), Decision::Nothing);
+    assert_eq!(decide(Case::of(UP, UP), 10), PROMOTE_B);
+
+    let waiting = |reason, seconds| {
+        Case::of(UP, UP).mirror(|mirror| {
+            make_wait(mirror, reason, seconds);
+            mirror.applied = Lsn(8192);
+        })
+    };
+    assert_eq!(decide(waiting(WaitReason::Apply, 0), 10), PROMOTE_B);
+
+    for case in [
+        waiting(HELD, 0),
+        waiting(WaitReason::Apply, 1),
+        Case::out_of_sync(UP, UP),
+        Case::of(UP, suspect()),
+        Case::of(UP, UP).mirror(|mirror| mirror.below_floor = true),
+        Case::of(UP, UP).mirror(|mirror| mirror.applied = Lsn(4096)),
+    ] {
+        assert_eq!(decide(case, 3_600), Decision::Nothing);
+    }
+}
+
+#[test]
+fn a_serving_primary_is_never_replaced_for_a_wait() {
+    for reason in [WaitReason::Apply, WaitReason::Mirror, WaitReason::Shortage, WaitReason::Disk] {
+        let mut case = Case::of(UP, UP);
+        make_wait(&mut case.replicas[0], reason, 3_600);
+        assert_eq!(case.decide(), Decision::Nothing);
+    }
+}
+
+#[test]
+fn a_mirror_that_is_held_up_does_not_replace_a_primary_that_it_still_hears() {
+    let decide = |heard_millis_ago| {
+        let case = Case::of(silent(5_000), UP).mirror(|mirror| {
+            make_wait(mirror, HELD, 0);
+            mirror.primary_last_heard = Some(ago(heard_millis_ago));
+        });
+        case.decide()
+    };
+    assert_eq!(decide(10), Decision::WaitFor { replica: B });
+    assert_eq!(decide(500), PROMOTE_B);
 }
 
 #[test]
@@ -623,6 +688,9 @@ prop_compose! {
         ReplicaView {
             store_fault: None,
             unapplied_bytes: 0,
+            applied: Lsn::ZERO,
+            readiness: Readiness::default(),
+            waited_for: Duration::ZERO,
             instance,
             health,
             health_since: ago(stood),

@@ -5,7 +5,8 @@ mod body;
 
 use outrigger_cluster::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
-    HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary, Usage,
+    HeartbeatRequest, InstancePhase, Readiness, ReplicaProgress, StoreFaultSummary, Usage,
+    WaitReason,
 };
 use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
@@ -44,6 +45,7 @@ const HEARTBEAT: Heartbeat = Heartbeat {
     liveness_counter: 0,
     free_mib: None,
     store_fault: None,
+    readiness: Readiness { is_serving: false, waits_for: None },
     usage: Usage::NONE,
 };
 
@@ -154,6 +156,16 @@ fn ages() -> impl Strategy<Value = Option<u64>> {
     prop::option::of(0..u64::MAX)
 }
 
+fn readiness() -> impl Strategy<Value = Readiness> {
+    use outrigger_replica::Holdup::{Log, Replay, StoreInUse, StoreOpening};
+
+    let mut reasons =
+        vec![WaitReason::Shortage, WaitReason::Disk, WaitReason::Mirror, WaitReason::Apply];
+    reasons.extend([StoreInUse, StoreOpening, Replay, Log].map(WaitReason::Holdup));
+    (any::<bool>(), prop::option::of(prop::sample::select(reasons)))
+        .prop_map(|(is_serving, waits_for)| Readiness { is_serving, waits_for })
+}
+
 fn store_fault() -> impl Strategy<Value = StoreFaultSummary> {
     use outrigger_replica::StoreCall::{Apply, Checkpoint, Fingerprint, Snapshot, Verify};
 
@@ -189,7 +201,7 @@ prop_compose! {
         flapping in prop::option::of((any::<u128>(), 1_u32..)),
         liveness_counter in any::<u64>(),
         free_mib in prop::option::of(0..u32::MAX),
-        store_fault in prop::option::of(store_fault()),
+        (store_fault, readiness) in (prop::option::of(store_fault()), readiness()),
     ) -> Heartbeat {
         Heartbeat {
             cluster: ClusterId(cluster),
@@ -208,6 +220,7 @@ replication_age_millis: stream_age_micros.map(|age| (age % 100_000) as u32),
             liveness_counter,
             free_mib,
             store_fault,
+            readiness,
             usage: Usage { commits: 1, commit_micros: 2, disk_bytes: 3 },
         }
     }

@@ -93,6 +93,42 @@ fn an_engine_may_be_slow_give_up_its_epoch_and_report_corruption() {
 
 #[test]
 #[ignore = "slow"]
+fn an_instance_that_its_old_store_holds_is_reported_passed_over_and_restarted() {
+    let keys = "fts_probe_timeout = '2s'\nserve_within = '3s'";
+    for request in ["hold a read", "hold the lock"] {
+        let (cluster, client) = cluster(2, 2, keys, "");
+        client.add(0, 5);
+        ask(&client.primary(0).addresses, request).unwrap();
+
+        cluster.ask("switchover --content 0 -a").ok();
+        cluster.wait_for_state("-e", "the mirror of content 0 could not take over");
+        cluster.expect_refusal("switchover --content 0 -a", "still uses it");
+        assert_eq!(client.add(0, 1), 6);
+
+        // Only the held replica is left to be promoted.
+        cluster.kill(4);
+        cluster.wait_for_state("-e", "content 0 does not serve");
+        let state = cluster.ask("state -e").out;
+        assert!(state.contains("is failing") && !state.contains("taken over content 0"), "{state}");
+
+        // Without `recover`, the held process keeps running, and has to yield to its mirror.
+        let held = cluster.pid(2);
+        cluster.ask("config --set auto_rejoin=immediate").ok();
+        assert_eq!(client.add(0, 1), 7);
+        eventually("the held replica is in sync again", || cluster.in_sync(0) == 2);
+        cluster.wait_for_state("-e", "the mirror of content 0 could not take over");
+        assert_eq!(cluster.pid(2), held);
+
+        let plan = cluster.ask("recover -a").ok();
+        assert!(plan.contains("dbid 2 runs, but is held by its old store"), "{plan}");
+        cluster.ask("recover -r -a").ok();
+        assert_eq!(client.add(0, 1), 8);
+        cluster.ask("state -e").ok();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_directory_of_a_stopped_instance_stays_locked_while_its_program_has_the_store() {
     let (cluster, client) = cluster(2, 2, PATIENT, "try-lock");
     client.add(0, 1);

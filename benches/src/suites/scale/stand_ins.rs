@@ -11,7 +11,7 @@ use bytes::Bytes;
 use outrigger_cluster::placement::{CATALOG, Role};
 use outrigger_cluster::{
     AgentRequest, AgentResponse, DATAGRAM_BYTES, Dbid, DesiredState, Heartbeat, HeartbeatRequest,
-    Host, Instance, InstancePhase, InstanceStatus, ProcessState, ReplicaProgress, Usage,
+    Host, Instance, InstancePhase, InstanceStatus, ProcessState, Readiness, ReplicaProgress, Usage,
 };
 use outrigger_net::rpc::{Reply, Services};
 use outrigger_net::{
@@ -240,6 +240,7 @@ impl StandIn {
 
         Heartbeat {
             store_fault: None,
+            readiness: Readiness { is_serving: is_primary, waits_for: None },
             cluster: CLUSTER,
             shard: self.row.shard,
             instance: self.row.instance,

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::agent::ProcessState;
 use crate::catalog::tables::{Dbid, DesiredState};
+use crate::failover::readiness::Readiness;
 use crate::placement::CATALOG;
 use crate::placement::Role;
 
@@ -292,7 +293,10 @@ fn cause(instance: &InstanceState, host: Option<&Incident>) -> Option<Cause> {
         }
         _ if is_dead && instance.is_silent => Some((Source::Silence, instance.health_text.clone())),
         _ if is_dead => Some((Source::Symptom, instance.health_text.clone())),
-        _ => None,
+        _ => {
+            let readiness = instance.readiness.filter(Readiness::is_held_up)?;
+            Some((Source::Symptom, readiness.waits_for?.to_string()))
+        }
     }
 }
 
@@ -313,6 +317,7 @@ fn subjects(state: &ClusterState, index: &Index<'_>) -> Vec<Subject> {
         let replica = index.replica(instance.row.instance);
         let is_healthy = replica.is_some_and(|replica| replica.in_sync && replica.is_reachable)
             && instance.condition == InstanceCondition::Other
+            && instance.readiness.is_none_or(|readiness| readiness.waits_for.is_none())
             && !matches!(instance.process, Some(ProcessState::Exited { .. }));
         if !is_healthy {
             found.push(Subject::Instance(instance.dbid));

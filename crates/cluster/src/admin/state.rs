@@ -1,5 +1,7 @@
 //! The state of a cluster, as its coordinator sees it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
@@ -9,9 +11,10 @@ use super::operation::OperationState;
 use super::votes::VoteState;
 use crate::agent::ProcessState;
 use crate::catalog::state::SegmentStatus;
-use crate::catalog::tables::{ClusterRunState, Dbid, Host, Instance};
+use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 use crate::failover::heartbeat::StoreFaultSummary;
-use crate::placement::Role;
+use crate::failover::readiness::Readiness;
+use crate::placement::{CATALOG, Role};
 use crate::service::usage::Usage;
 
 /// The state of a cluster.
@@ -47,6 +50,29 @@ impl ClusterState {
     #[must_use]
     pub fn has_embedders_program(&self) -> bool {
         self.hosts.iter().any(|member| !member.host.program.is_empty())
+    }
+
+    /// Returns the shards with data that are not known to take a write and store it on all their
+    /// replicas. A cluster is never called healthy while there is one.
+    #[must_use]
+    pub fn unhealthy_shards(&self) -> BTreeSet<ShardId> {
+        let steady = self.shards.iter().filter(|shard| shard.condition == ShardCondition::Steady);
+        let replicas: BTreeMap<_, _> = steady
+            .flat_map(|shard| &shard.replicas)
+            .map(|replica| (replica.instance, replica))
+            .collect();
+
+        let mut unhealthy = BTreeSet::new();
+        for instance in &self.instances {
+            let row = &instance.row;
+            if row.shard == CATALOG || row.desired_state == DesiredState::Removed {
+                continue;
+            }
+            if !replicas.get(&row.instance).is_some_and(|replica| instance.is_ready_as(replica)) {
+                unhealthy.insert(row.shard);
+            }
+        }
+        unhealthy
     }
 }
 
@@ -85,6 +111,10 @@ pub struct InstanceState {
     /// The call of its store that fails, while the instance is up.
     #[serde(default)]
     pub store_fault: Option<StoreFaultSummary>,
+    /// Whether it serves in the recorded epoch, and what it has waited for since at least
+    /// `fts_probe_timeout`. `None` if it is dead or was never heard, and for the replicas of the
+    /// catalog.
+    pub readiness: Option<Readiness>,
 }
 
 impl InstanceState {
@@ -92,6 +122,15 @@ impl InstanceState {
     #[must_use]
     pub fn label(&self) -> String {
         self.row.label(self.dbid)
+    }
+
+    /// Returns whether it reports that it does its part in every commit.
+    fn is_ready_as(&self, replica: &ReplicaState) -> bool {
+        let expected = Readiness { is_serving: replica.role == Role::Primary, waits_for: None };
+        replica.in_sync
+            && replica.is_reachable
+            && self.condition == InstanceCondition::Other
+            && self.readiness == Some(expected)
     }
 }
 

@@ -65,8 +65,8 @@ outrigger_node::settings! {
         port_base: u16 = 6_000;
         /// How long the recovery of an instance may make no progress.
         recovery_stall: Duration = ms(2_000), in ms(100)..=DAY;
-        /// How long a primary may answer without serving and without progress before its mirror
-        /// is promoted.
+        /// How long a primary may answer without serving and without progress, or wait for its
+        /// store beside a mirror that could serve, before that mirror is promoted.
         serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
         /// How long a replica may be unreachable and still rejoin by itself, if its process has not
         /// exited and its disk works. A cluster without mirrors waits as long for a silent instance

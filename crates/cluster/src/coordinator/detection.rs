@@ -15,7 +15,8 @@ use super::event::{Action, AlarmKind, Event};
 use super::served_catalog::ServedCatalog;
 use crate::failover::ReplicaView;
 use crate::failover::detect::{self, DetectOptions, Detector, Observation};
-use crate::failover::heartbeat::{FlappingReplica, HeartbeatRequest, StoreFaultSummary};
+use crate::failover::heartbeat::{FlappingReplica, Heartbeat, HeartbeatRequest, StoreFaultSummary};
+use crate::failover::readiness::{Readiness, WaitReason};
 
 /// After this many answers in a row over the connection alone, the state of the cluster reports
 /// that the network drops datagrams.
@@ -167,6 +168,33 @@ impl Detection {
 
     pub(super) fn store_fault(&self, instance: InstanceId) -> Option<StoreFaultSummary> {
         self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat?.store_fault
+    }
+
+    /// Returns what an instance has reported last; `None` if it is dead or was never heard.
+    ///
+    /// It serves only if it does so in the recorded epoch. A wait is left out until it has lasted
+    /// as long as a silence that counts, because every busy replica waits now and then.
+    pub(super) fn readiness(&self, instance: InstanceId, epoch: Epoch) -> Option<Readiness> {
+        let observation = self.observation(instance).filter(|it| !it.health.is_dead())?;
+        let Heartbeat { readiness, progress, .. } = observation.last_heartbeat?;
+
+        let is_current = progress.is_some_and(|progress| progress.epoch == epoch);
+        let has_lasted = observation.waited_for >= self.options().timeout();
+        Some(Readiness {
+            is_serving: readiness.is_serving && is_current,
+            waits_for: readiness.waits_for.filter(|_| has_lasted),
+        })
+    }
+
+    /// Returns why a mirror could not serve if it became primary now. A holdup counts at once,
+    /// because a switchover would pause writes until its end.
+    pub(super) fn why_unready(&self, mirror: InstanceId, epoch: Epoch) -> Option<WaitReason> {
+        let latest = self.observation(mirror)?.last_heartbeat?.readiness;
+        if latest.is_held_up() {
+            latest.waits_for
+        } else {
+            self.readiness(mirror, epoch)?.waits_for
+        }
     }
 
     /// Returns whether an instance reports a store that is corrupt or supplies no snapshot.

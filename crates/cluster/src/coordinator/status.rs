@@ -135,6 +135,7 @@ impl Coordinator {
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
             store_fault: self.detection.store_fault(row.instance),
+            readiness: named.and_then(|it| self.detection.readiness(row.instance, it.epoch)),
             process,
         }
     }
@@ -221,6 +222,21 @@ impl Coordinator {
         if self.detection.lacks_min_in_sync(config) {
             condition = ShardCondition::BelowMinInSync;
             notes.push("writes wait for `min_in_sync`".to_owned());
+        }
+
+        for instance in config.members() {
+            let Some(readiness) = self.detection.readiness(instance, config.epoch) else {
+                continue;
+            };
+            if condition == ShardCondition::BelowMinInSync && !readiness.is_held_up() {
+                continue;
+            }
+
+            if let Some(reason) = readiness.waits_for {
+                notes.push(format!("{} is not ready: {reason}", name(instance)));
+            } else if instance == config.primary && !readiness.is_serving {
+                notes.push(format!("{} does not serve yet", name(instance)));
+            }
         }
 
         let waiting = config.replicas.iter().filter(|replica| !replica.is_member);

@@ -26,6 +26,7 @@ use crate::daemon::port_holder::{self, Protocol};
 use crate::failover::heartbeat::{
     FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, ReplicaProgress,
 };
+use crate::failover::readiness::Readiness;
 use crate::service::usage::Usage;
 
 /// How often a thread checks whether it has to stop, in case the datagram that wakes it is lost.
@@ -266,6 +267,7 @@ impl ResponderState {
                 .map(|free| u32::try_from(free >> 20).unwrap_or(u32::MAX).min(u32::MAX - 1)),
             usage: Usage::of_process(status),
             store_fault: status.and_then(|status| status.store_fault.as_ref()).map(Into::into),
+            readiness: status.map(Readiness::of).unwrap_or_default(),
         }
     }
 }

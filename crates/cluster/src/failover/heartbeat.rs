@@ -10,14 +10,15 @@
 
 use bytes::{BufMut, BytesMut};
 use outrigger_net::{CodecError, ConfigVersion, FieldReader};
-use outrigger_replica::{StoreCall, StoreFault};
+use outrigger_replica::{Holdup, StoreCall, StoreFault};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
+use super::readiness::{Readiness, WaitReason};
 use crate::service::usage::Usage;
 
 /// Length of every heartbeat datagram in bytes.
-pub const DATAGRAM_BYTES: usize = 216;
+pub const DATAGRAM_BYTES: usize = 224;
 /// First bytes of a heartbeat; the first one is not ASCII.
 pub(crate) const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
 /// Version of the layout of both datagrams. Raise [`outrigger_net::rpc::VERSION`] with it, because
@@ -63,6 +64,7 @@ pub enum InstancePhase {
     Mirror,
     /// It is being promoted to primary.
     Promoting,
+    /// It acts as primary. Its [`Readiness`] tells whether it serves.
     Primary,
     /// It has failed, or is closing.
     Down,
@@ -127,6 +129,7 @@ pub struct Heartbeat {
     pub free_mib: Option<u32>,
     pub usage: Usage,
     pub store_fault: Option<StoreFaultSummary>,
+    pub readiness: Readiness,
 }
 
 /// What fits into a heartbeat of a [`StoreFault`]. The instance's health endpoint has the error.
@@ -271,6 +274,7 @@ impl Heartbeat {
             out.put_u64_le(self.usage.commit_micros);
             out.put_u64_le(self.usage.disk_bytes);
             put_store_fault(out, self.store_fault);
+            put_readiness(out, self.readiness);
         })
     }
 
@@ -333,6 +337,7 @@ impl Heartbeat {
                 disk_bytes: reader.u64()?,
             },
             store_fault: take_store_fault(&mut reader)?,
+            readiness: take_readiness(&mut reader)?,
         };
         expect_zero_padding(reader)?;
         Ok(heartbeat)
@@ -375,6 +380,43 @@ fn take_store_fault(
         _ => return Err(HeartbeatError::Malformed { what: "its store's fault is unknown here" }),
     };
     Ok(Some(StoreFaultSummary { call, calls_for_switchover: switchover == 1 }))
+}
+
+fn put_readiness(out: &mut BytesMut, readiness: Readiness) {
+    out.put_u8(readiness.is_serving.into());
+    out.put_u8(match readiness.waits_for {
+        None => 0,
+        Some(WaitReason::Holdup(Holdup::StoreInUse)) => 1,
+        Some(WaitReason::Holdup(Holdup::StoreOpening)) => 2,
+        Some(WaitReason::Holdup(Holdup::Replay)) => 3,
+        Some(WaitReason::Holdup(Holdup::Log)) => 4,
+        Some(WaitReason::Shortage) => 5,
+        Some(WaitReason::Mirror) => 6,
+        Some(WaitReason::Apply) => 7,
+        Some(WaitReason::Disk) => 8,
+    });
+}
+
+fn take_readiness(reader: &mut FieldReader<'_>) -> Result<Readiness, HeartbeatError> {
+    let unknown = HeartbeatError::Malformed { what: "its readiness is unknown here" };
+    let is_serving = match reader.u8()? {
+        0 => false,
+        1 => true,
+        _ => return Err(unknown),
+    };
+    let waits_for = match reader.u8()? {
+        0 => None,
+        1 => Some(WaitReason::Holdup(Holdup::StoreInUse)),
+        2 => Some(WaitReason::Holdup(Holdup::StoreOpening)),
+        3 => Some(WaitReason::Holdup(Holdup::Replay)),
+        4 => Some(WaitReason::Holdup(Holdup::Log)),
+        5 => Some(WaitReason::Shortage),
+        6 => Some(WaitReason::Mirror),
+        7 => Some(WaitReason::Apply),
+        8 => Some(WaitReason::Disk),
+        _ => return Err(unknown),
+    };
+    Ok(Readiness { is_serving, waits_for })
 }
 
 /// Builds a datagram around `fields`, which must be shorter than it.

@@ -4,7 +4,8 @@
 //! - Only a member of the recorded in-sync set is promoted (S3), and never one whose log ends below
 //!   its durable floor (S6) or that may be rebuilt at any moment.
 //! - Nothing is promoted while the primary answers, unless it has stepped down (S9), does not
-//!   start to serve, or has lost all connections.
+//!   start to serve, or has lost all connections. A primary that has begun to serve is never
+//!   replaced for being slow, however long a transaction holds its store.
 //! - A decision is only a proposal: the register checks it again, and epochs fence it.
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!
@@ -14,6 +15,7 @@
 mod decision;
 pub(crate) mod detect;
 pub(crate) mod heartbeat;
+pub(crate) mod readiness;
 mod view;
 
 use std::cmp::Reverse;
@@ -49,7 +51,11 @@ pub fn decide_failover(view: &ShardView<'_>, options: &DetectOptions) -> Decisio
             let since = earlier_by(view.now, primary.isolated_for);
             replace_primary(view, FailureReason::NotServing, since, options)
         }
-        Health::Up => match sound_successor(view, primary) {
+        Health::Up if should_yield(view, primary, options) => {
+            let since = earlier_by(view.now, primary.waited_for);
+            replace_primary(view, FailureReason::NotServing, since, options)
+        }
+        Health::Up => match sound_successor(view, primary, options) {
             Some(mirror) => Decision::SwitchoverThrough { mirror },
             None => check_mirrors(view, options),
         },
@@ -65,18 +71,33 @@ fn is_idle(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions)
     primary.idle_for >= options.serve_within() && view.mirrors == Mirrors::Configured
 }
 
+/// Returns whether the primary has been held up for long, and a mirror could serve at once. Without
+/// such a mirror the primary stays, because it may become ready at any moment.
+fn should_yield(view: &ShardView<'_>, primary: &ReplicaView, options: &DetectOptions) -> bool {
+    if !primary.readiness.is_held_up() || primary.waited_for < options.serve_within() {
+        return false;
+    }
+
+    // The mirror's store must be further on, so that two slow stores do not take turns for ever.
+    let best = view.candidates().first().copied();
+    best.is_some_and(|best| best.could_serve_at_once(options) && best.applied > primary.applied)
+}
+
 /// Returns the mirror that should take over from a primary whose store is corrupt, or cannot supply
 /// a snapshot.
-fn sound_successor(view: &ShardView<'_>, primary: &ReplicaView) -> Option<InstanceId> {
+fn sound_successor(
+    view: &ShardView<'_>,
+    primary: &ReplicaView,
+    options: &DetectOptions,
+) -> Option<InstanceId> {
     if !primary.store_fault?.calls_for_switchover || view.pending_change.is_some() {
         return None;
     }
 
     let successor = view.candidates().into_iter().find(|mirror| {
-        mirror.health.is_up()
+        mirror.could_serve_at_once(options)
             && mirror.primary_last_heard.is_some()
             && mirror.store_fault.is_none_or(|fault| fault.call.is_optional())
-            && mirror.unapplied_bytes <= MAX_UNAPPLIED_BYTES
     })?;
     Some(successor.instance)
 }
@@ -121,6 +142,14 @@ fn replace_primary(
     // shows that the primary is the one that is gone.
     let is_steady = best.health.is_up() && view.now.since(best.health_since) > margin;
     if reason == FailureReason::Silent && !is_steady {
+        return Decision::WaitFor { replica: best.instance };
+    }
+
+    // The primary may well serve its clients, which a mirror that is held up could not.
+    let hears_primary = best
+        .primary_last_heard
+        .is_some_and(|heard_at| view.now.since(heard_at) < options.mirror_grace());
+    if reason == FailureReason::Silent && best.readiness.is_held_up() && hears_primary {
         return Decision::WaitFor { replica: best.instance };
     }
 
@@ -203,6 +232,15 @@ const fn earlier_by(moment: Micros, span: Duration) -> Micros {
     Micros(moment.0.saturating_sub(Micros::from_elapsed(span).0))
 }
 
+impl ReplicaView {
+    fn could_serve_at_once(&self, options: &DetectOptions) -> bool {
+        self.health.is_up()
+            && !self.readiness.is_held_up()
+            && self.waited_for < options.timeout()
+            && self.unapplied_bytes <= MAX_UNAPPLIED_BYTES
+    }
+}
+
 impl ShardView<'_> {
     fn replica(&self, instance: InstanceId) -> Option<&ReplicaView> {
         self.replicas.iter().find(|replica| replica.instance == instance)
@@ -217,7 +255,7 @@ impl ShardView<'_> {
     }
 
     /// Returns the replicas that can be promoted without data loss, best first: answering before
-    /// overdue, then by durable LSN, then by id.
+    /// overdue, then ready before held up, then by durable LSN, then by id.
     fn candidates(&self) -> Vec<&ReplicaView> {
         let is_eligible = |replica: &&ReplicaView| {
             let answers = match replica.health {
@@ -231,7 +269,8 @@ impl ShardView<'_> {
 
         let mut candidates: Vec<&ReplicaView> = self.others().filter(is_eligible).collect();
         candidates.sort_by_key(|replica| {
-            (!replica.health.is_up(), Reverse(replica.durable), replica.instance)
+            let is_held_up = replica.readiness.is_held_up();
+            (!replica.health.is_up(), is_held_up, Reverse(replica.durable), replica.instance)
         });
         candidates
     }

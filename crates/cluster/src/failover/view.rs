@@ -7,6 +7,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::detect::{Detector, Health, Observation};
 use super::heartbeat::StoreFaultSummary;
+use super::readiness::Readiness;
 
 /// A shard as the coordinator sees it. All times are of one clock.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +61,12 @@ pub struct ReplicaView {
     pub store_fault: Option<StoreFaultSummary>,
     /// The committed log that its store has yet to apply.
     pub unapplied_bytes: u64,
+    /// The LSN up to which its store has applied the log.
+    pub applied: Lsn,
+    /// What its last heartbeat has reported.
+    pub readiness: Readiness,
+    /// How long the wait in [`Self::readiness`] has lasted without progress.
+    pub waited_for: Duration,
 }
 
 /// A change of primary that was started for a shard.
@@ -123,6 +130,9 @@ impl ReplicaView {
             isolated_for: Duration::ZERO,
             store_fault: observation.last_heartbeat.and_then(|heartbeat| heartbeat.store_fault),
             unapplied_bytes: progress.map_or(0, |it| it.commit.since(it.applied)),
+            applied: progress.map_or(Lsn::ZERO, |progress| progress.applied),
+            readiness: observation.last_heartbeat.map(|it| it.readiness).unwrap_or_default(),
+            waited_for: observation.waited_for,
         }
     }
 }

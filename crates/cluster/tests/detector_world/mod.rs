@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outrigger_cluster::{
     DetectOptions, Detector, DetectorAction, DetectorInput, Health, Heartbeat, InstancePhase,
-    Observation, ReplicaProgress,
+    Observation, Readiness, ReplicaProgress,
 };
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros, ShardId};
 
@@ -61,6 +61,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         liveness_counter: 0,
         free_mib: None,
         store_fault: None,
+        readiness: Readiness::default(),
         usage: outrigger_cluster::Usage::NONE,
     }
 }

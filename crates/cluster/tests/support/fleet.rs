@@ -9,7 +9,7 @@ use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, ClusterRunState, Dbid, DesiredState,
     ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
-    Mirrors, ProcessState, ReplicaProgress, placement,
+    Mirrors, ProcessState, Readiness, ReplicaProgress, WaitReason, placement,
 };
 use outrigger_net::{ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig};
 use outrigger_replica::{Denial, Initiator, LinkId, StateStore, first_config};
@@ -45,6 +45,8 @@ pub(crate) struct FakeInstance {
     /// Whether a rebuild lasts until the test ends it.
     pub(crate) rebuilds_slowly: bool,
     pub(crate) store_fault: Option<outrigger_cluster::StoreFaultSummary>,
+    /// What it waits for without progress. A restart ends the wait.
+    pub(crate) waits_for: Option<WaitReason>,
     /// Time since it last heard its primary.
     pub(crate) stream_age: Option<u64>,
     /// When its process last was a member that could be reached.
@@ -60,6 +62,7 @@ pub(crate) struct FakeInstance {
 impl FakeInstance {
     pub(crate) fn start(&mut self) {
         self.replicated_at = None;
+        self.waits_for = None;
         self.starts += 1;
         self.incarnation += 1;
         self.process = match self.fails_once.take().as_ref().or(self.fails.as_ref()) {
@@ -541,6 +544,8 @@ impl Fleet {
         }
 
         let config = self.config(fake.shard.0);
+        let is_held_up = matches!(fake.waits_for, Some(WaitReason::Holdup(_)));
+        let is_serving = config.primary == fake.instance && !is_held_up;
         Some(Heartbeat {
             cluster: CLUSTER,
             shard: fake.shard,
@@ -558,7 +563,7 @@ impl Fleet {
                 version: config.version,
                 durable: Lsn(fake.durable),
                 commit: Lsn(fake.durable),
-                applied: Lsn(fake.durable),
+                applied: if is_held_up { Lsn::ZERO } else { Lsn(fake.durable) },
             }),
             oldest_write_micros: Some(0),
             stream_age_micros: fake.stream_age,
@@ -571,6 +576,7 @@ impl Fleet {
             liveness_counter: 0,
             free_mib: fake.free_mib,
             store_fault: fake.store_fault,
+            readiness: Readiness { is_serving, waits_for: fake.waits_for },
             usage: outrigger_cluster::Usage::NONE,
         })
     }
@@ -625,6 +631,7 @@ impl Fleet {
             disk_hangs: false,
             free_mib: None,
             store_fault: None,
+            waits_for: None,
             flapping: None,
             stream_age: Some(0),
             replicated_at: None,

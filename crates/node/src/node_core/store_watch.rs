@@ -76,20 +76,7 @@ impl NodeCore {
         }
 
         let holdup = self.replica()?.holdup?;
-        let reason = match holdup {
-            Holdup::StoreInUse => {
-                "this node has to reopen its store, but a read, a transaction or a checkpoint \
-                 from its time as the primary still uses it"
-            }
-            Holdup::StoreOpening => {
-                "this node is reopening its store after its time as the primary"
-            }
-            Holdup::Replay => "this node serves as the primary once its store has replayed the log",
-            Holdup::Log => {
-                "this node becomes the primary once it has fetched the log that it lacks"
-            }
-        };
         let on = if holdup == Holdup::Log { WaitingFor::Log } else { WaitingFor::Store };
-        Some(Waiting { on, reason: reason.to_owned() })
+        Some(Waiting { on, reason: format!("this node cannot serve as the primary yet: {holdup}") })
     }
 }

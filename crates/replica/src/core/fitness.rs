@@ -17,9 +17,11 @@
 //! other replicas treat as a crash. A higher epoch then fences it (S0), and it can serve again only
 //! in a new epoch.
 
+use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
 use outrigger_wal::{Epoch, Lsn, Micros};
+use serde::{Deserialize, Serialize};
 
 use super::ReplicaCore;
 use super::event::{Action, Event};
@@ -46,8 +48,9 @@ pub enum Fitness {
     SteppedDown(Epoch),
 }
 
-/// What a replica has to wait for before it could serve as primary.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// What a replica has to wait for before it could serve as primary. It is displayed as a clause
+/// about that replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Holdup {
     /// Its store has run ahead in an epoch that has ended, and is still in use.
     StoreInUse,
@@ -57,6 +60,20 @@ pub enum Holdup {
     Replay,
     /// It is a candidate, and fetches the log of a member that is further on.
     Log,
+}
+
+impl Display for Holdup {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::StoreInUse => {
+                "it has to reopen its store, but a read, a transaction or a checkpoint from its \
+                 time as the primary still uses it"
+            }
+            Self::StoreOpening => "it is reopening its store after its time as the primary",
+            Self::Replay => "its store has yet to replay the log",
+            Self::Log => "it has yet to fetch the log that it lacks",
+        })
+    }
 }
 
 /// A fault of a replica that only its host can see.

@@ -79,7 +79,7 @@ pub(crate) async fn create_cluster(
     creation.start(Vec::new(), None).await
 }
 
-/// Waits until every replica is in sync.
+/// Waits until every replica is in sync, and every primary serves.
 ///
 /// # Errors
 /// The replicas that are missing after the time limit.
@@ -106,11 +106,16 @@ async fn wait_in_sync(
                 .flat_map(|shard| shard.replicas.iter().filter(waiting).map(|_| &shard.note))
                 .cloned()
                 .collect();
-            if late.is_empty() && !state.shards.is_empty() {
+            let unhealthy = state.unhealthy_shards();
+            if late.is_empty() && unhealthy.is_empty() && !state.shards.is_empty() {
                 return Ok(state);
             }
 
             missing = late.join("; ");
+            if late.is_empty() {
+                let shards = state.shards.iter().filter(|shard| unhealthy.contains(&shard.shard));
+                missing = shards.map(|shard| shard.note.as_str()).collect::<Vec<_>>().join("; ");
+            }
             let total = state.instances.len();
             progress.set(total.saturating_sub(late.len()), total, "instances are in sync");
 

@@ -96,6 +96,15 @@ fn execute(handle: &StateHandle<Engine<Store>>, request: &str) -> Answer {
     match request {
         "read" => return read(ReadLevel::Local),
         "linearizable" => return read(ReadLevel::Linearizable),
+        // Neither is ever released, as by a query that does not end.
+        "hold a read" | "hold the lock" => {
+            let store = handle.try_primary().ok_or("not the primary")?.store()?;
+            if request == "hold the lock" {
+                std::mem::forget(store.state.lock());
+            }
+            std::mem::forget(store);
+            return Ok(0);
+        }
         "corrupt" => {
             handle.report_corruption("page 7 is torn");
             return Ok(0);

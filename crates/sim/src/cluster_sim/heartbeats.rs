@@ -2,10 +2,10 @@
 //! instances. The production detector evaluates them.
 
 use outrigger_cluster::{
-    FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, ReplicaProgress,
+    FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, Readiness, ReplicaProgress,
 };
 use outrigger_net::ConfigVersion;
-use outrigger_replica::Role;
+use outrigger_replica::{Role, Status};
 use outrigger_wal::{Lsn, Micros};
 
 use super::ClusterSim;
@@ -96,6 +96,7 @@ impl ClusterSim {
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
             store_fault: None,
+            readiness: core.map(|core| Readiness::of(&Status::from(core))).unwrap_or_default(),
             usage: outrigger_cluster::Usage::NONE,
         }
     }

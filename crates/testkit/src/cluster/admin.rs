@@ -274,8 +274,11 @@ pub fn switched_shards(state: &ClusterState) -> Vec<ShardId> {
 /// Describes what keeps the cluster from being healthy.
 fn unready(state: &ClusterState) -> Vec<String> {
     let mut unready = Vec::new();
+    let unhealthy = state.unhealthy_shards();
     for shard in &state.shards {
-        if shard.replicas.iter().any(|replica| !replica.in_sync || !replica.is_reachable) {
+        if unhealthy.contains(&shard.shard)
+            || shard.replicas.iter().any(|replica| !replica.in_sync || !replica.is_reachable)
+        {
             unready.push(format!("shard {}: {}", shard.shard, shard.note));
         }
     }

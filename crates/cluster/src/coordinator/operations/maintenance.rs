@@ -17,6 +17,7 @@ use crate::coordinator::event::Action;
 use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
+use crate::failover::readiness::WaitReason;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than an agent waits by default before it kills a process.
@@ -46,19 +47,22 @@ impl Coordinator {
             || self.records.has_failover(shard);
         let is_eligible = config.is_member(to) && row.desired_state.should_run();
         let reason = if !is_eligible {
-            "the replicas are not in sync; run `outrigger recover` first"
+            "the replicas are not in sync; run `outrigger recover` first".to_owned()
         } else if shard == CATALOG {
-            "the standby has not been activated, which needs a majority of the agents"
+            "the standby has not been activated, which needs a majority of the agents".to_owned()
         } else if !self.detection.is_up(to) || !self.detection.is_up(config.primary) {
-            "not both replicas are up"
+            "not both replicas are up".to_owned()
+        } else if let Some(reason) = self.detection.why_unready(to, config.epoch) {
+            self.cannot_serve_text(row, reason)
         } else {
             if turn.may_ask && !is_switching && !is_late {
                 self.request_switchover(shard, to, config.primary, turn.out);
             }
-            "the primary has not stepped down"
+            "the primary has not stepped down".to_owned()
         };
 
-        if is_switching || (is_eligible && !is_late) {
+        let may_succeed = is_eligible && !self.is_held_by_old_store(row);
+        if is_switching || (may_succeed && !is_late) {
             turn.wait(format!("content {shard}: {reason}"));
             return Ok(());
         }
@@ -69,6 +73,21 @@ impl Coordinator {
         }
         turn.fail(failure);
         Ok(())
+    }
+
+    /// Refuses a switchover to a mirror that has been unable to serve for a while.
+    pub(super) fn check_successor(&self, row: &Instance) -> Result<(), String> {
+        match self.readiness(row).waits_for {
+            Some(reason) => Err(self.cannot_serve_text(row, reason)),
+            None => Ok(()),
+        }
+    }
+
+    fn cannot_serve_text(&self, row: &Instance, reason: WaitReason) -> String {
+        let name = self.catalog.name_of(row.instance);
+        let advice =
+            if self.is_held_by_old_store(row) { "; `outrigger recover` restarts it" } else { "" };
+        format!("{name} could not serve as primary: {reason}{advice}")
     }
 
     /// Waits until a shard is redundant again after a switchover, so that no other shard is

@@ -38,8 +38,11 @@ impl Coordinator {
         let plan = |kind, title: &str, steps| Ok(Plan { kind, title: title.to_owned(), steps });
         match task {
             Task::Recover(mode) => {
-                let unhealthy =
-                    rows.filter(|row| !self.is_member(state, row) || !self.is_alive(row));
+                let unhealthy = rows.filter(|row| {
+                    !self.is_member(state, row)
+                        || !self.is_alive(row)
+                        || self.is_held_by_old_store(row)
+                });
                 let recovered = unhealthy.map(|row| (row.instance, mode)).collect();
                 self.plan(state, ReplicaPlan { recovered, ..ReplicaPlan::default() }.into())
             }
@@ -144,7 +147,9 @@ impl Coordinator {
             let row = row_of(state, instance)?;
             let is_hung = hung.contains(&instance) && !self.is_alive(row);
             let stage = match self.pid_of(row) {
-                Some(pid) if is_hung => RecoveryStage::Hung { pid },
+                Some(pid) if is_hung || self.is_held_by_old_store(row) => {
+                    RecoveryStage::Hung { pid }
+                }
                 _ if mode == RecoverMode::Full && self.is_unsound_mirror(row) => {
                     RecoveryStage::Unsound
                 }
@@ -206,9 +211,10 @@ impl Coordinator {
             let is_primary = self.is_primary(row);
             if row.shard != CATALOG {
                 // This also refuses to restart a mirror whose shard is not redundant.
-                let switchover = self.switchover_away(state, row.shard)?;
+                let mirror = self.running_mirror(state, row.shard)?.instance;
                 if is_primary {
-                    steps.push(switchover);
+                    // A mirror that cannot serve now may do so after its own restart.
+                    steps.push(Step::Switchover { to: mirror, is_optional: false });
                 }
             }
 
@@ -231,18 +237,23 @@ impl Coordinator {
     }
 
     fn switchover_away(&self, state: &CatalogState, shard: ShardId) -> Result<Step, String> {
+        let mirror = self.running_mirror(state, shard)?;
+        self.check_successor(mirror)?;
+        Ok(Step::Switchover { to: mirror.instance, is_optional: false })
+    }
+
+    /// Returns a mirror that is in sync and should run.
+    fn running_mirror<'a>(
+        &self,
+        state: &'a CatalogState,
+        shard: ShardId,
+    ) -> Result<&'a Instance, String> {
         let config = self.catalog.config_in(state, shard).ok_or_else(|| no_shard(shard))?;
-        let should_run = |instance| {
-            state.row_of(instance).is_some_and(|(_, row)| row.desired_state.should_run())
-        };
-        let mirror =
-            config.members().find(|instance| *instance != config.primary && should_run(*instance));
-        let Some(to) = mirror else {
-            return Err(format!(
-                "content {shard} has no running mirror in sync; see `outrigger state -e`"
-            ));
-        };
-        Ok(Step::Switchover { to, is_optional: false })
+        let mirrors = config.members().filter(|instance| *instance != config.primary);
+        let mut rows = mirrors.filter_map(|instance| Some(state.row_of(instance)?.1));
+        rows.find(|row| row.desired_state.should_run()).ok_or_else(|| {
+            format!("content {shard} has no running mirror in sync; see `outrigger state -e`")
+        })
     }
 
     /// Returns the switchovers to those of these replicas that should be primaries, and are not.

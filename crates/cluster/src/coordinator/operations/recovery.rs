@@ -13,6 +13,7 @@ use crate::catalog::{CatalogState, Change};
 use crate::coordinator::replica_changes::set_replicas;
 use crate::coordinator::replica_recovery::Readmission;
 use crate::coordinator::{CATALOG, Coordinator};
+use crate::failover::readiness::Readiness;
 
 impl Coordinator {
     pub(super) fn recover(&mut self, recoveries: &mut Vec<Recovery>, turn: &mut Turn<'_>) {
@@ -65,7 +66,10 @@ impl Coordinator {
         match recovery.stage {
             // A second swap of the same version would fail the whole batch, every time.
             _ if has_pending_swap => {}
-            RecoveryStage::Hung { pid } if self.pid_of(row) == Some(pid) => {
+            // A primary that has begun to serve since the plan was made is left running.
+            RecoveryStage::Hung { pid }
+                if self.pid_of(row) == Some(pid) && !self.readiness(row).is_serving =>
+            {
                 self.ask_to_restart(row, pid, turn);
                 let text = format!("{}: its old process has not exited yet", row.label(dbid));
                 return Ok(Some(Wait { text, ..Wait::default() }));
@@ -375,7 +379,26 @@ impl Coordinator {
             && is_built
             && !self.detection.is_lost(row.instance)
             && self.is_alive(row)
-            && (row.shard == CATALOG || is_heard)
+            && (row.shard == CATALOG || (is_heard && !self.is_yet_to_serve(row)))
+    }
+
+    /// Returns whether a primary does not serve, although it has the mirrors that it needs.
+    fn is_yet_to_serve(&self, row: &Instance) -> bool {
+        self.catalog.config(row.shard).is_some_and(|config| {
+            config.primary == row.instance
+                && !self.readiness(row).is_serving
+                && !self.detection.lacks_min_in_sync(&config)
+        })
+    }
+
+    pub(super) fn readiness(&self, row: &Instance) -> Readiness {
+        let config = self.catalog.config(row.shard);
+        let reported = config.and_then(|it| self.detection.readiness(row.instance, it.epoch));
+        reported.unwrap_or_default()
+    }
+
+    pub(super) fn is_held_by_old_store(&self, row: &Instance) -> bool {
+        self.readiness(row).is_held_by_old_store()
     }
 
     /// Returns why a replica cannot be trusted, even if it counts as in sync.
@@ -404,6 +427,12 @@ impl Coordinator {
             (_, Some(objection)) => {
                 wait.is_blocked = true;
                 objection.text
+            }
+            _ if self.is_alive(row) && self.is_primary(row) => {
+                match self.readiness(row).waits_for {
+                    Some(reason) => format!("it runs, but does not serve yet: {reason}"),
+                    None => "it runs, but does not serve yet".to_owned(),
+                }
             }
             _ if self.is_alive(row) => {
                 let config = self.catalog.config_in(state, row.shard);

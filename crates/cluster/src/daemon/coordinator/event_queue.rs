@@ -61,6 +61,7 @@ mod tests {
     use super::*;
     use crate::failover::detect::{DetectOptions, Detector, DetectorAction, DetectorInput, Health};
     use crate::failover::heartbeat::{Heartbeat, InstancePhase, ReplicaProgress};
+    use crate::failover::readiness::Readiness;
 
     fn answer(instance: InstanceId, counter: u64) -> DetectorInput {
         let heartbeat = Heartbeat {
@@ -80,6 +81,7 @@ mod tests {
             liveness_counter: counter,
             free_mib: None,
             store_fault: None,
+            readiness: Readiness::default(),
             usage: crate::service::usage::Usage::NONE,
         };
         DetectorInput::Heartbeat { from: instance, heartbeat }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::admin::{ClusterState, Diagnostics};
 use crate::catalog::tables::{Dbid, HistoryEntry};
+use crate::failover::readiness::WaitReason;
 
 pub(crate) use self::agent::report_agent;
 pub(crate) use self::replica::ReplicaReporter;
@@ -38,6 +39,9 @@ pub enum Unhealthy {
     /// Its replica is unhealthy.
     #[error(transparent)]
     Replica(outrigger_node::Unhealthy),
+    /// Its replica has waited without progress from one report to the next.
+    #[error("the replica is not ready: {0}")]
+    NotReady(WaitReason),
     /// A child of this agent should run, and has exited.
     #[error("the process of dbid {0} has exited")]
     ChildExited(Dbid),

@@ -1,6 +1,8 @@
 //! Input and actions of the failure detector. The simulator and the server's drivers carry them
 //! out.
 
+use std::time::Duration;
+
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::health::Health;
@@ -89,6 +91,8 @@ pub struct Observation {
     /// When a mirror with a replication stream last heard its primary.
     pub primary_last_heard: Option<Micros>,
     pub last_heartbeat: Option<Heartbeat>,
+    /// How long the wait in its last heartbeat has lasted without progress.
+    pub waited_for: Duration,
     /// The highest LSN that its recovery has reached since it was last open.
     pub recovered_to: Option<Lsn>,
 }

@@ -130,6 +130,7 @@ impl Detector {
                 .zip(stream_age)
                 .map(|(heard, age)| earlier_by(heard, Duration::from_micros(age))),
             last_heartbeat: monitor.last_heartbeat,
+            waited_for: monitor.waited_for(),
             recovered_to: monitor.recovered_to(),
         })
     }

@@ -43,6 +43,15 @@ struct IdleSpan {
     since: Micros,
 }
 
+/// A period in which an instance has reported a wait, without advancing.
+#[derive(Clone, Copy, Debug)]
+struct WaitSpan {
+    /// The process, and the LSN at which it waits.
+    reported: (u64, Lsn),
+    /// When the first request with this answer was sent.
+    since: Micros,
+}
+
 /// A period in which the worker threads made no progress. It is measured between answers, so
 /// silence does not count.
 #[derive(Clone, Copy, Debug)]
@@ -87,6 +96,7 @@ pub(super) struct InstanceMonitor {
     exited: Option<Suspicion>,
     recovery: Option<RecoveryProgress>,
     idle: Option<IdleSpan>,
+    wait: Option<WaitSpan>,
     stuck: Option<StuckSpan>,
     /// Only an answer to a request from this time on can show that the disk has failed.
     disk_judged_from: Micros,
@@ -115,6 +125,7 @@ impl InstanceMonitor {
             exited: None,
             recovery: None,
             idle: None,
+            wait: None,
             stuck: None,
             disk_judged_from: now,
             mismatch_reported: false,
@@ -192,6 +203,7 @@ impl InstanceMonitor {
 
         self.track_recovery(heartbeat, now);
         self.track_idleness(heartbeat, asked_at);
+        self.track_wait(heartbeat, asked_at);
         self.track_thread_progress(heartbeat, asked_at, options);
         if restarted { HeartbeatOutcome::Restarted } else { HeartbeatOutcome::Accepted }
     }
@@ -244,6 +256,25 @@ impl InstanceMonitor {
         if self.idle.is_none_or(|idle| idle.reported != reported) {
             self.idle = Some(IdleSpan { reported, since: asked_at });
         }
+    }
+
+    fn track_wait(&mut self, heartbeat: &Heartbeat, asked_at: Micros) {
+        let progress = heartbeat.progress.unwrap_or_default();
+        let Some(position) = heartbeat.readiness.waits_at(progress.commit, progress.applied) else {
+            self.wait = None;
+            return;
+        };
+
+        let reported = (heartbeat.incarnation, position);
+        if self.wait.is_none_or(|wait| wait.reported != reported) {
+            self.wait = Some(WaitSpan { reported, since: asked_at });
+        }
+    }
+
+    /// Returns how long the wait in the last heartbeat had lasted by then.
+    pub(super) fn waited_for(&self) -> Duration {
+        let span = self.wait.zip(self.last_heard);
+        span.map_or(Duration::ZERO, |(wait, heard)| heard.since(wait.since))
     }
 
     /// A process that was suspended and resumed answers at once. If two answers are far apart, the

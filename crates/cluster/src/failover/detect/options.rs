@@ -35,7 +35,8 @@ pub struct DetectOptions {
     /// 2 s.
     pub first_heartbeat: Duration,
     /// How long the recorded primary may answer without serving and without progress. After that
-    /// its mirror is promoted. Default 10 s.
+    /// its mirror is promoted. A primary whose store is not ready yields after the same time to a
+    /// mirror that could serve at once. Default 10 s.
     pub serve_within: Duration,
     /// How long the worker threads may make no progress while heartbeats are answered. Default
     /// 3 s.

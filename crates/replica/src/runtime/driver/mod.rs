@@ -206,7 +206,7 @@ impl Shared {
         tick_interval: Duration,
         metrics: ReplicaMetrics,
     ) -> Self {
-        let status = status_of(&state.core);
+        let status = Status::from(&state.core);
         Self {
             identity,
             metrics,
@@ -395,7 +395,7 @@ impl Shared {
         let update = std::mem::take(&mut state.status_update);
         let has_new_role = {
             let mut status = self.status.lock();
-            let mut fresh = status_of(&state.core);
+            let mut fresh = Status::from(&state.core);
             fresh.serving_epoch.take_if(|_| self.is_drained());
 
             // The oldest wait for the disk lasts until the end of the log at its start is durable.
@@ -683,42 +683,45 @@ impl Drop for Shared {
     }
 }
 
-fn status_of(core: &ReplicaCore) -> Status {
-    Status {
-        role: core.role(),
-        epoch: core.epoch(),
-        history_epoch: core.history_epoch(),
-        is_lost: core.control().is_lost,
-        serving_epoch: core.serving_epoch(),
-        fitness: core.fitness(),
-        has_switched_over: core.has_switched_over(),
-        holdup: core.holdup(),
-        unapplied_bytes: core.unapplied_bytes(),
-        commit: core.commit(),
-        applied: core.applied(),
-        durable: core.log().durable(),
-        end: core.log().end(),
-        writes: core.log().writes(),
-        taken_at: Micros(0),
-        ticks: 0,
-        unsynced_since: None,
-        primary_heard_at: core.primary_heard_at(),
-        replicated_at: core.replicated_at(),
-        mirrors_in_sync: core.mirrors_in_sync(),
-        has_caught_up: core.has_caught_up(),
-        flapping: core.flapping(),
-        free_bytes: core.free_bytes(),
-        store_free_bytes: None,
-        paused: core.paused().cloned(),
-        switchover_target: core.switchover_target(),
-        config: core.config().cloned(),
-        counters: core.counters(),
-        last_join: None,
-        last_truncation: None,
-        needs_base_backup: core.base_backup_need().cloned(),
-        store_fault: None,
-        failed: None,
-        failure_cause: None,
+/// Leaves out what only the runtime knows, such as times and the faults of the store.
+impl From<&ReplicaCore> for Status {
+    fn from(core: &ReplicaCore) -> Self {
+        Self {
+            role: core.role(),
+            epoch: core.epoch(),
+            history_epoch: core.history_epoch(),
+            is_lost: core.control().is_lost,
+            serving_epoch: core.serving_epoch(),
+            fitness: core.fitness(),
+            has_switched_over: core.has_switched_over(),
+            holdup: core.holdup(),
+            unapplied_bytes: core.unapplied_bytes(),
+            commit: core.commit(),
+            applied: core.applied(),
+            durable: core.log().durable(),
+            end: core.log().end(),
+            writes: core.log().writes(),
+            taken_at: Micros(0),
+            ticks: 0,
+            unsynced_since: None,
+            primary_heard_at: core.primary_heard_at(),
+            replicated_at: core.replicated_at(),
+            mirrors_in_sync: core.mirrors_in_sync(),
+            has_caught_up: core.has_caught_up(),
+            flapping: core.flapping(),
+            free_bytes: core.free_bytes(),
+            store_free_bytes: None,
+            paused: core.paused().cloned(),
+            switchover_target: core.switchover_target(),
+            config: core.config().cloned(),
+            counters: core.counters(),
+            last_join: None,
+            last_truncation: None,
+            needs_base_backup: core.base_backup_need().cloned(),
+            store_fault: None,
+            failed: None,
+            failure_cause: None,
+        }
     }
 }
 

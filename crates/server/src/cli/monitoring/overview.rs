@@ -63,7 +63,7 @@ pub(super) struct Replica {
     label: String,
     pub(super) is_primary: bool,
     prefers_primary: bool,
-    /// `None` while it is in sync and answers.
+    /// `None` while it is in sync, answers and is ready.
     pub(super) trouble: Option<String>,
     is_recovering: bool,
 }
@@ -123,6 +123,8 @@ fn content(pair: &Pair<'_>, rates: &Rates) -> Content {
         (Level::Warning, "single copy")
     } else if pair.is_changing() || !pair.is_complete() {
         (Level::Warning, "changing")
+    } else if !pair.is_ready() {
+        (Level::Warning, "mirror waits")
     } else if pair.is_served_by_mirror() {
         (Level::Warning, "switched")
     } else {
@@ -140,7 +142,7 @@ fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
     let here = || replicas.iter().filter(|replica| replica.host() == host.host.name);
     let level = if !host.agent_connected {
         Level::Critical
-    } else if here().all(|replica| replica.is_sound()) {
+    } else if here().all(|replica| replica.is_sound() && !replica.is_waiting()) {
         Level::Ok
     } else {
         Level::Warning
@@ -158,6 +160,7 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
         Some(&ProcessState::Rebuilding { done_bytes, total_bytes }) => {
             Some(format!("{}% copied", problems::percent(done_bytes, total_bytes).unwrap_or(0)))
         }
+        _ if replica.is_sound() && replica.is_waiting() => Some("not ready".to_owned()),
         _ if replica.is_sound() => None,
         _ if replica.is_recovering() => Some("recovering".to_owned()),
         _ if replica.is_alive() => Some("left out".to_owned()),

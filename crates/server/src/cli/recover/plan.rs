@@ -36,8 +36,8 @@ struct Item {
     target: Option<Target>,
     /// The recovery has already begun.
     in_progress: bool,
-    /// Its process runs, but counts as dead.
-    is_hung: bool,
+    /// Why its process is restarted, although it runs.
+    restart_reason: Option<&'static str>,
 }
 
 #[derive(Clone, Debug)]
@@ -93,7 +93,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Recovers in place every replica that is not in sync, does not run, or has an unsound store.
+    /// Recovers in place every replica that is not in sync, does not run, is held by its old store,
+    /// or has an unsound one.
     fn from_failed(recover: &Recover, pairs: &[Pair<'_>]) -> Self {
         let mode = if recover.full { RecoverMode::Full } else { RecoverMode::Auto };
 
@@ -106,16 +107,18 @@ impl Plan {
             let moves = !recover.onto.is_empty() || recover.output.is_some();
             if let Some(primary) = pair.primary()
                 && !moves
-                && !primary.is_alive()
+                && (!primary.is_alive() || needs_restart(primary))
             {
                 items.extend(item(pair, primary, RecoverMode::Auto));
             }
 
-            for mirror in pair
-                .mirrors()
-                .filter(|mirror| needs_recovery(mirror) || is_unsound_mirror(pair, mirror))
-            {
-                items.extend(item(pair, mirror, mode));
+            for mirror in pair.mirrors() {
+                if needs_recovery(mirror) || is_unsound_mirror(pair, mirror) {
+                    items.extend(item(pair, mirror, mode));
+                } else if needs_restart(mirror) && recover.onto.is_empty() {
+                    // Nothing is wrong with its files or its host.
+                    items.extend(item(pair, mirror, RecoverMode::Auto));
+                }
             }
         }
         Self { items, ..Self::default() }
@@ -160,7 +163,10 @@ impl Plan {
                 };
                 item.in_progress = false;
                 item.target = Some(Target { place, instance: None });
-            } else if !needs_recovery(replica) && !is_unsound_mirror(pair, replica) {
+            } else if !needs_recovery(replica)
+                && !needs_restart(replica)
+                && !is_unsound_mirror(pair, replica)
+            {
                 // The coordinator never replaces the files of a healthy replica, even for `F`.
                 plan.warnings.push(format!("line {}: it is in sync; nothing to do", entry.line));
                 continue;
@@ -317,7 +323,8 @@ impl Plan {
 
     /// Returns the replicas whose processes must exit before they can be recovered in place.
     fn hung(&self) -> impl Iterator<Item = &Item> {
-        self.items.iter().chain(&self.standby).filter(|item| item.is_hung && item.target.is_none())
+        let items = self.items.iter().chain(&self.standby);
+        items.filter(|item| item.restart_reason.is_some() && item.target.is_none())
     }
 
     /// Returns the plan in the form of WarehousePG's gprecoverseg.
@@ -334,8 +341,9 @@ impl Plan {
             page.line(format!("the standby on {} is started again", place.host));
         }
 
-        for Item { dbid, .. } in self.hung() {
-            page.line(format!("dbid {dbid} runs, but counts as dead; its process is restarted"));
+        for Item { dbid, restart_reason, .. } in self.hung() {
+            let reason = restart_reason.unwrap_or_default();
+            page.line(format!("dbid {dbid} runs, but {reason}; its process is restarted"));
         }
 
         let count = self.items.len();
@@ -383,6 +391,10 @@ fn needs_recovery(replica: &ReplicaEntry<'_>) -> bool {
     !replica.is_being_removed() && is_known && (!replica.is_member() || !replica.is_alive())
 }
 
+fn needs_restart(replica: &ReplicaEntry<'_>) -> bool {
+    !replica.is_being_removed() && replica.readiness().is_held_by_old_store()
+}
+
 /// Returns whether a mirror's store is corrupt or supplies no snapshot, unlike its primary's.
 fn is_unsound_mirror(pair: &Pair<'_>, mirror: &ReplicaEntry<'_>) -> bool {
     let is_unsound = |replica: &ReplicaEntry<'_>| {
@@ -423,6 +435,14 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
     let counts_as_dead = replica.condition() == InstanceCondition::Dead
         || (pair.shard == CATALOG && !replica.is_alive());
     let is_running = matches!(replica.process(), Some(ProcessState::Running { .. }));
+    let restart_reason = if counts_as_dead && is_running {
+        Some("counts as dead")
+    } else if needs_restart(replica) {
+        Some("is held by its old store")
+    } else {
+        None
+    };
+    let is_catching_up = replica.is_recovering() && restart_reason.is_none();
 
     Some(Item {
         shard: pair.shard,
@@ -433,8 +453,8 @@ fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Optio
         place: place_of(replica),
         source: if replica.is_primary() { None } else { pair.primary().map(place_of) },
         target: newer.map(|other| Target { place: place_of(other), instance: Some(other.id()) }),
-        in_progress: newer.is_some() || (replica.is_recovering() && mode == RecoverMode::Auto),
-        is_hung: counts_as_dead && is_running,
+        in_progress: newer.is_some() || (is_catching_up && mode == RecoverMode::Auto),
+        restart_reason,
     })
 }
 

@@ -11,7 +11,7 @@ use outrigger_cluster::admin::{
     Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, InstanceState,
     Subject, VoteState, VoteStatus,
 };
-use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState};
+use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState, WaitReason};
 use outrigger_node::{EXPIRY_WARNING, Expiry};
 use outrigger_replica::StoreCall;
 use serde::Serialize;
@@ -106,7 +106,11 @@ impl Assessment {
         let waits_for_removal = |pair: &Pair<'_>| is_stuck && has_dead_member(pair);
         let unserved =
             contents(data().filter(|pair| !pair.takes_writes() || waits_for_removal(pair)));
-        let worst = single_copies(data()).or_else(|| Some(findings.first()?.what.clone()));
+        let unhealthy = state.unhealthy_shards();
+        let unready = contents(data().filter(|pair| unhealthy.contains(&pair.shard)));
+        let worst = single_copies(data())
+            .or_else(|| Some(findings.first()?.what.clone()))
+            .or_else(|| Some(format!("not every replica of {} is ready", unready?)));
         let (level, verdict) = if state.run_state == ClusterRunState::Stopped {
             (Level::Warning, "is stopped".into())
         } else if let Some(contents) = unserved {
@@ -196,6 +200,7 @@ impl Evidence<'_> {
 
         let data = || self.pairs.iter().filter(|pair| pair.shard != CATALOG);
         found.extend(data().filter_map(|pair| self.shard(pair)));
+        found.extend(data().flat_map(|pair| self.unready_replicas(pair)));
         found.extend(self.instances());
         found.extend(state.instances.iter().filter_map(Self::store));
         found.extend(state.hosts.iter().filter_map(|host| self.network(&host.host.name)));
@@ -248,7 +253,8 @@ impl Evidence<'_> {
             effects.push(format!("content {}: {}", pair.shard, pair.note()));
         }
 
-        if let Some(contents) = contents(hit().filter(|pair| pair.is_served_by_mirror())) {
+        let taken_over = hit().filter(|pair| pair.is_served_by_mirror() && pair.is_available());
+        if let Some(contents) = contents(taken_over) {
             let back = "once in sync, `outrigger recover -r` switches back";
             effects.push(format!("mirrors have taken over {contents}; {back}"));
         }
@@ -439,6 +445,55 @@ impl Evidence<'_> {
         Some(self.explain(&Subject::Shard(shard), found))
     }
 
+    /// Returns a finding for each replica that answers, but reports that it cannot do its work.
+    fn unready_replicas(&self, pair: &Pair<'_>) -> Vec<Finding> {
+        let replicas = pair.remaining().filter(|replica| {
+            replica.is_alive() && replica.condition() != InstanceCondition::Suspect
+        });
+        replicas.filter_map(|replica| self.unready_replica(pair, replica)).collect()
+    }
+
+    fn unready_replica(&self, pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Option<Finding> {
+        let readiness = replica.readiness();
+        let shard = pair.shard;
+        let host = replica.host();
+
+        // A mirror that is missing, a change of primary and a failing store have findings of their
+        // own, which name the cause of such a wait.
+        let is_explained = match readiness.waits_for {
+            Some(WaitReason::Holdup(_) | WaitReason::Shortage | WaitReason::Disk) => false,
+            Some(WaitReason::Mirror) => !pair.is_complete() || pair.is_below_min_in_sync(),
+            Some(WaitReason::Apply) => replica.instance?.store_fault.is_some(),
+            None => !pair.is_complete() || pair.is_changing() || pair.is_double_fault(),
+        };
+        let is_starting = replica.is_primary() && !replica.is_serving();
+        if is_explained || !(replica.is_waiting() || is_starting) {
+            return None;
+        }
+
+        let what = if !replica.is_primary() {
+            format!("the mirror of content {shard} could not take over")
+        } else if is_starting {
+            format!("content {shard} does not serve")
+        } else {
+            format!("content {shard} takes no writes")
+        };
+        let why = match readiness.waits_for {
+            Some(reason) => reason.to_string(),
+            None => "its primary has not begun its epoch yet".to_owned(),
+        };
+        let next = match readiness.waits_for {
+            _ if readiness.is_held_by_old_store() => {
+                "end that work, or let `outrigger recover` restart the instance".to_owned()
+            }
+            Some(WaitReason::Shortage) => format!("see the instance's log and `/health` on {host}"),
+            _ => format!("{WAIT}; if it lasts, see the instance's log on {host}"),
+        };
+
+        let found = finding(what, replica.place(), "", next);
+        Some(Finding { why, ..self.explain(&Subject::Instance(replica.dbid()?), found) })
+    }
+
     /// Replicas of a host that are out for the same reason, as after its reboot, share a finding.
     fn instances(&self) -> Vec<Finding> {
         let mut groups: Vec<(_, Finding, Vec<_>)> = Vec::new();
@@ -549,7 +604,7 @@ impl Evidence<'_> {
     /// Switched roles are a finding of their own once nothing else is left of their cause.
     fn roles(&self) -> Option<Finding> {
         let switched =
-            || self.pairs.iter().filter(|pair| pair.is_served_by_mirror() && pair.is_complete());
+            || self.pairs.iter().filter(|pair| pair.is_served_by_mirror() && pair.is_ready());
         let what = format!("primary and mirror of {} have switched roles", contents(switched())?);
         let place = list(switched().filter_map(Pair::primary).map(ReplicaEntry::label));
         let why = "see `outrigger catalog gp_configuration_history`";

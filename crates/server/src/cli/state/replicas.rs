@@ -8,7 +8,7 @@ use outrigger_cluster::admin::{
 };
 pub(in crate::cli) use outrigger_cluster::placement::CATALOG;
 use outrigger_cluster::placement::Role;
-use outrigger_cluster::{Dbid, DesiredState, ProcessState, short_id};
+use outrigger_cluster::{Dbid, DesiredState, ProcessState, Readiness, short_id};
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// One replica of a shard.
@@ -119,11 +119,17 @@ impl<'a> Pair<'a> {
 
     /// Returns whether a primary serves the shard. A mirror that could take over is not enough.
     pub(in crate::cli) fn is_available(&self) -> bool {
-        self.is_usable() && self.primary().is_some_and(ReplicaEntry::is_alive)
+        self.is_usable() && self.primary().is_some_and(ReplicaEntry::is_serving)
     }
 
     pub(in crate::cli) fn takes_writes(&self) -> bool {
-        self.is_available() && !self.is_below_min_in_sync()
+        let is_waiting = self.primary().is_some_and(ReplicaEntry::is_waiting);
+        self.is_available() && !self.is_below_min_in_sync() && !is_waiting
+    }
+
+    /// Returns whether every replica is in sync, and reports that it could serve.
+    pub(in crate::cli) fn is_ready(&self) -> bool {
+        self.takes_writes() && self.is_complete() && !self.remaining().any(ReplicaEntry::is_waiting)
     }
 
     pub(in crate::cli) fn is_complete(&self) -> bool {
@@ -264,6 +270,25 @@ impl ReplicaEntry<'_> {
 
         self.condition() != InstanceCondition::Dead
             && self.status.is_some_and(|status| status.is_reachable)
+    }
+
+    /// Returns what the instance has reported. One that is not heard does not serve.
+    pub(in crate::cli) fn readiness(&self) -> Readiness {
+        self.instance.and_then(|instance| instance.readiness).unwrap_or_default()
+    }
+
+    /// Returns whether the instance reports that it serves as the primary.
+    pub(in crate::cli) fn is_serving(&self) -> bool {
+        // The coordinator's report is the state itself. An instance without a row is not asked for
+        // heartbeats, so only its connection is known.
+        if self.shard == CATALOG || self.instance.is_none() {
+            return self.is_primary() && self.is_alive();
+        }
+        self.is_alive() && self.readiness().is_serving
+    }
+
+    pub(in crate::cli) fn is_waiting(&self) -> bool {
+        self.readiness().waits_for.is_some()
     }
 
     pub(in crate::cli) fn is_sound(&self) -> bool {

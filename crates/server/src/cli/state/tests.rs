@@ -3,6 +3,7 @@
 mod causes;
 mod explanations;
 mod narrow_terminals;
+mod readiness;
 pub(in crate::cli) mod sample_clusters;
 
 use outrigger_cluster::admin::{ClusterState, Diagnostics, InstanceCondition, ShardCondition};

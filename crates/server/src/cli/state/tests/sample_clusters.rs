@@ -7,8 +7,8 @@ use outrigger_cluster::admin::{
 };
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{
-    ClusterRunState, Dbid, DesiredState, ExitCause, Host, Instance, ProcessState, Rebuild,
-    SegmentStatus,
+    ClusterRunState, Dbid, DesiredState, ExitCause, Host, Instance, ProcessState, Readiness,
+    Rebuild, SegmentStatus,
 };
 use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -51,6 +51,7 @@ fn row(shard: i32, dbid: u16, host: &str, preferred: Role) -> InstanceState {
         health_text: "up".to_owned(),
         is_silent: false,
         store_fault: None,
+        readiness: (shard >= 0).then_some(Readiness { is_serving: primary, waits_for: None }),
         unreachable_addresses: Vec::new(),
     }
 }
@@ -146,7 +147,8 @@ pub(in crate::cli) fn instance(state: &mut ClusterState, dbid: u16) -> &mut Inst
     state.instances.iter_mut().find(|instance| instance.dbid.0 == dbid).unwrap()
 }
 
-/// Changes the replica of an instance, and returns its shard.
+/// Changes the replica of an instance, and returns its shard. An instance serves as soon as it is
+/// the primary.
 pub(in crate::cli) fn with_replica(
     state: &mut ClusterState,
     dbid: u16,
@@ -156,7 +158,13 @@ pub(in crate::cli) fn with_replica(
     let mut shards = state.shards.iter_mut();
     let shard =
         shards.find(|shard| shard.replicas.iter().any(|replica| replica.instance == id)).unwrap();
-    shard.replicas.iter_mut().filter(|replica| replica.instance == id).for_each(change);
+    let replica = shard.replicas.iter_mut().find(|replica| replica.instance == id).unwrap();
+    change(replica);
+
+    let instances = state.instances.iter_mut().filter(|instance| instance.row.instance == id);
+    for readiness in instances.flat_map(|instance| &mut instance.readiness) {
+        readiness.is_serving = replica.role == Role::Primary;
+    }
     shard
 }
 

@@ -1,0 +1,100 @@
+//! Whether an instance serves, and what it waits for, as the instance itself reports it.
+//!
+//! A role is no evidence of that: a recorded primary may be unable to begin its epoch, and an
+//! in-sync mirror may be unable to take over. The status of a cluster, its switchovers and the
+//! replacement of a primary that is held up therefore rely on a [`Readiness`].
+
+use std::fmt::{self, Display, Formatter};
+
+use outrigger_replica::{Fitness, Holdup, Status};
+use outrigger_wal::Lsn;
+use serde::{Deserialize, Serialize};
+
+/// Whether an instance serves, and what it waits for.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Readiness {
+    /// Whether it serves reads and accepts writes as the primary.
+    pub is_serving: bool,
+    /// What the writes of a serving primary wait for, or what any other instance would have to wait
+    /// for before it could serve. Under load, brief waits are normal.
+    pub waits_for: Option<WaitReason>,
+}
+
+/// What an instance waits for. It is displayed as a clause about that instance.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WaitReason {
+    /// It cannot serve as primary yet.
+    Holdup(Holdup),
+    /// Its disk is full, or the operating system refuses to open its files.
+    Shortage,
+    /// Its disk has yet to complete a write of the log.
+    Disk,
+    /// It cannot commit until a mirror answers, catches up or leaves the in-sync set.
+    Mirror,
+    /// Its store has yet to apply records that are committed.
+    Apply,
+}
+
+impl Readiness {
+    /// That of a primary which would take a write.
+    pub const SERVING: Self = Self { is_serving: true, waits_for: None };
+
+    /// Returns the readiness of a replica with this status.
+    #[must_use]
+    pub fn of(status: &Status) -> Self {
+        let is_serving = status.serving_epoch.is_some();
+        let has_uncommitted_writes = is_serving && status.commit < status.end;
+
+        // ORDER: the store comes before the commit, because commits go on while the store hangs.
+        let waits_for = if let Some(holdup) = status.holdup {
+            Some(WaitReason::Holdup(holdup))
+        } else if status.paused.is_some() {
+            Some(WaitReason::Shortage)
+        } else if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
+            Some(WaitReason::Apply)
+        } else if has_uncommitted_writes && status.commit == status.durable {
+            Some(WaitReason::Disk)
+        } else if has_uncommitted_writes || matches!(status.fitness, Fitness::Blocked(_)) {
+            Some(WaitReason::Mirror)
+        } else {
+            None
+        };
+        Self { is_serving, waits_for }
+    }
+
+    /// Returns whether the instance cannot serve until its store or its log is ready.
+    #[must_use]
+    pub const fn is_held_up(&self) -> bool {
+        matches!(self.waits_for, Some(WaitReason::Holdup(_)))
+    }
+
+    /// Returns whether work of an epoch that has ended still uses the store. Only the embedder can
+    /// end that work, so the remedy is a restart.
+    #[must_use]
+    pub const fn is_held_by_old_store(&self) -> bool {
+        matches!(self.waits_for, Some(WaitReason::Holdup(Holdup::StoreInUse)))
+    }
+
+    /// Returns where a replica with these LSNs waits; `None` if it does not. A wait lasts as long
+    /// as this stays the same, so a replica that is slow but advances never waits for long.
+    pub(crate) fn waits_at(&self, commit: Lsn, applied: Lsn) -> Option<Lsn> {
+        Some(match self.waits_for? {
+            // Replication goes on during a holdup, which is no progress towards its end.
+            WaitReason::Holdup(_) => Lsn::ZERO,
+            WaitReason::Shortage | WaitReason::Disk | WaitReason::Mirror => commit,
+            WaitReason::Apply => applied,
+        })
+    }
+}
+
+impl Display for WaitReason {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Holdup(holdup) => holdup.fmt(f),
+            Self::Shortage => f.write_str("its disk is full, or it cannot open its files"),
+            Self::Disk => f.write_str("its disk is late with a write"),
+            Self::Mirror => f.write_str("it waits for a mirror that does not answer it or lags"),
+            Self::Apply => f.write_str("its store does not apply the committed log"),
+        }
+    }
+}
