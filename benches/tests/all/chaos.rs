@@ -13,6 +13,7 @@ fn chaos_loses_nothing(arguments: &[&str]) -> Value {
     let report: Value = serde_json::from_str(&run(&mut command).ok()).unwrap();
     assert!(report["acked"].as_u64().unwrap() > 0, "{report}");
     assert!(report["acked_by_replicas"].as_u64().unwrap() > 0, "{report}");
+    assert!(report["confirmed_verdicts"].as_u64().unwrap() > 0, "{report}");
     for counter in ["lost", "out_of_turn", "requests_failed"] {
         assert_eq!(report[counter], 0, "{report}");
     }

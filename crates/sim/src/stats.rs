@@ -182,6 +182,8 @@ counters! {
     flaps [Cluster] "row 57: mirrors disconnect and reconnect under load";
     stopped_hosts [Cluster] "row 58: a host is stopped normally and started again under load";
     short_outages [Cluster] "a short outage that no operator follows";
+    held_primaries [Cluster] "a primary that its old store holds for good, beside a sound mirror";
+    confirmed_verdicts [Cluster] "a write to a shard that is called healthy";
     operation_kills [Cluster] "the coordinator is killed during a step of an operation";
     cancelled_operations [Cluster] "an operation is cancelled";
     moved_mirrors [Cluster] "a mirror moves to another host";

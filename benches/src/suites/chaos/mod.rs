@@ -2,10 +2,12 @@
 //! acknowledged row is lost.
 //!
 //! The same seed draws the same faults. At the end, every acknowledged row is looked up, whichever
-//! process acknowledged it and however late. No process is left behind.
+//! process acknowledged it and however late. After each fault, and again after its recovery, a
+//! shard that is called healthy must take a write. No process is left behind.
 
 mod archive;
 mod faults;
+mod verdict;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,6 +68,8 @@ struct Report {
     activations: u32,
     /// Replicas that left the in-sync set because a host lost one of its two networks.
     dropped_by_one_network: usize,
+    /// How often a shard that was called healthy took a write, and all its replicas stored it.
+    confirmed_verdicts: u32,
     longest_recovery_ms: u128,
     requests_failed: u64,
     #[serde(flatten)]
@@ -104,7 +108,8 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
     } else {
         print_line(format_args!(
             "seed {}: {} cycles, {} rows acknowledged, {} lost, {} acknowledged by an outdated \
-             epoch, {} of {} pairs of replicas equal, {} of {} logs sound, {} shards restored",
+             epoch, {} of {} pairs of replicas equal, {} of {} logs sound, {} shards restored, {} \
+             healthy verdicts confirmed",
             report.seed,
             report.cycles,
             report.found.acked,
@@ -115,6 +120,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict, Error> {
             report.found.sound,
             report.found.logs,
             report.restored,
+            report.confirmed_verdicts,
         ))?;
     }
 
@@ -149,9 +155,12 @@ async fn run_cycles(
             report.dropped_by_one_network += replicas.filter(|replica| !replica.in_sync).count();
         }
 
+        report.confirmed_verdicts += verdict::check(cluster, &load).await.map_err(with_context)?;
         let recovery_start = Instant::now();
         recover_cluster(cluster).await.map_err(with_context)?;
         let recovery_millis = recovery_start.elapsed().as_millis();
+        report.confirmed_verdicts += verdict::check(cluster, &load).await.map_err(with_context)?;
+
         report.longest_recovery_ms = report.longest_recovery_ms.max(recovery_millis);
         if activated {
             report.activations += 1;

@@ -5,10 +5,10 @@ use outrigger_cluster::{
     FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, Readiness, ReplicaProgress,
 };
 use outrigger_net::ConfigVersion;
-use outrigger_replica::{Role, Status};
+use outrigger_replica::{ReplicaCore, Role, Status};
 use outrigger_wal::{Lsn, Micros};
 
-use super::ClusterSim;
+use super::{Bug, ClusterSim};
 use crate::world::{ProcessId, instance};
 
 impl ClusterSim {
@@ -96,9 +96,16 @@ impl ClusterSim {
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
             store_fault: None,
-            readiness: core.map(|core| Readiness::of(&Status::from(core))).unwrap_or_default(),
+            readiness: core.map(|core| self.readiness(core)).unwrap_or_default(),
             usage: outrigger_cluster::Usage::NONE,
         }
+    }
+
+    fn readiness(&self, core: &ReplicaCore) -> Readiness {
+        if self.control.has_bug(Bug::TrustRole) {
+            return Readiness { is_serving: core.role() == Role::Primary, waits_for: None };
+        }
+        Readiness::of(&Status::from(core))
     }
 
     fn send_heartbeat(&mut self, node: usize, to: ProcessId, request: &HeartbeatRequest) {

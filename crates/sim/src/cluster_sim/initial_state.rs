@@ -36,6 +36,7 @@ impl ClusterSim {
             stale_standby: StaleStandby::Waiting,
             snapshots: Snapshots::default(),
             dead_host: None,
+            verdict_checks: BTreeMap::new(),
             last_id: 0,
         };
 

@@ -11,6 +11,7 @@ mod coordinator_runtime;
 mod faults;
 mod generations;
 mod heartbeats;
+mod held_store;
 mod initial_state;
 mod instances;
 mod operations;
@@ -20,6 +21,7 @@ mod plan;
 mod rows;
 mod short_outages;
 mod snapshots;
+mod verdict;
 mod votes;
 
 use std::collections::BTreeMap;
@@ -38,6 +40,7 @@ use self::instances::Instance;
 use self::operator::Operator;
 pub use self::plan::{Bug, ClusterFaults, ClusterPlan};
 use self::snapshots::Snapshots;
+use self::verdict::VerdictCheck;
 use crate::world::{ControlPlane, Exit, Outcome, Packet, World, instance};
 
 const CATALOG_NODES: Range<usize> = 0..2;
@@ -58,6 +61,7 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     }
 
     world.after(Duration::from_millis(300), ClusterSim::run_operator);
+    world.check_verdicts();
     if world.control.plan.has_short_outages {
         world.survive_short_outages();
     } else {
@@ -71,6 +75,9 @@ pub fn run_cluster(plan: ClusterPlan) -> Outcome {
     }
 
     world.converge();
+    if world.control.plan.has_held_store() {
+        world.survive_held_store();
+    }
     if world.control.plan.has_restored_standby {
         world.survive_restored_standby();
     }
@@ -94,6 +101,8 @@ struct Cluster {
     snapshots: Snapshots,
     /// The host that stays dead although the faults have ended.
     dead_host: Option<usize>,
+    /// By shard: the attempt to confirm that it is healthy.
+    verdict_checks: BTreeMap<usize, VerdictCheck>,
     last_id: u64,
 }
 
@@ -131,12 +140,7 @@ impl ControlPlane for Cluster {
     }
 
     fn may_lag(world: &ClusterSim, node: usize) -> bool {
-        let catalog = world.primary(0).and_then(|node| world.nodes[node].store.catalog());
-        let row = catalog.and_then(|catalog| {
-            catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
-        });
-        row.is_some_and(|row| row.desired_state == DesiredState::Removed)
-            || world.shards[world.nodes[node].shard].config.replica(instance(node)).is_none()
+        !world.is_promised_copy(node)
     }
 
     fn must_progress(world: &ClusterSim, shard: usize) -> bool {
@@ -237,6 +241,16 @@ impl ControlPlane for Cluster {
 impl ClusterSim {
     fn nodes_on(&self, host: usize) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].host == host).collect()
+    }
+
+    /// Returns whether a node is a replica of its shard, and is not being removed.
+    fn is_promised_copy(&self, node: usize) -> bool {
+        let catalog = self.primary(0).and_then(|node| self.nodes[node].store.catalog());
+        let row = catalog.and_then(|catalog| {
+            catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
+        });
+        row.is_none_or(|row| row.desired_state != DesiredState::Removed)
+            && self.shard_of(node).config.replica(instance(node)).is_some()
     }
 
     /// Returns whether messages pass from one host to another.

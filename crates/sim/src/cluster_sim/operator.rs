@@ -44,6 +44,8 @@ struct Session {
 
 #[derive(Default)]
 pub(super) struct Operator {
+    /// Whether it does nothing for now, because a scenario needs the cluster to cope alone.
+    pub(super) is_away: bool,
     session: Option<Session>,
     pending_requests: BTreeMap<u64, RequestKind>,
     /// Since when no coordinator has been serving.
@@ -60,7 +62,8 @@ impl ClusterSim {
     pub(super) fn run_operator(&mut self) {
         let delay = self.faults.micros(150_000..450_000);
         self.after(delay, Self::run_operator);
-        if self.control.plan.is_unattended && self.shards[1].commits > 0 {
+        let has_left = self.control.plan.is_unattended && self.shards[1].commits > 0;
+        if has_left || self.control.operator.is_away {
             return;
         }
         if self.continue_generation() {

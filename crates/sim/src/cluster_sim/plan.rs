@@ -26,17 +26,20 @@ pub enum Bug {
     AbandonEpoch,
     /// The only voter of two hosts serves after a boot without having heard the other one.
     ServeAlone,
+    /// An instance reports that it serves whenever it has the role of a primary.
+    TrustRole,
 }
 
 impl Bug {
     /// All defects.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::ObeyLower,
         Self::RunAgain,
         Self::TrustImage,
         Self::TrustStandby,
         Self::AbandonEpoch,
         Self::ServeAlone,
+        Self::TrustRole,
     ];
 
     /// Returns whether a run is worth its time in the search for this defect. Most defects show
@@ -48,6 +51,7 @@ impl Bug {
             Self::TrustStandby => plan.has_restored_standby,
             Self::AbandonEpoch => plan.takeover_millis.is_some(),
             Self::ServeAlone => plan.hosts == 2 && plan.faults.lose_hosts > 0,
+            Self::TrustRole => plan.has_held_store(),
             Self::ObeyLower | Self::RunAgain => true,
         }
     }
@@ -222,6 +226,11 @@ impl ClusterPlan {
         }
 
         plan
+    }
+
+    /// Returns whether the run ends with the scenario of a store that is held for good.
+    pub(super) const fn has_held_store(&self) -> bool {
+        self.world.core.store_runs_ahead && !self.is_unattended && self.world.seed.is_multiple_of(3)
     }
 
     /// Removes the faults that would end a process, and all that would bring a failed one back.

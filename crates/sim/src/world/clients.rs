@@ -100,6 +100,8 @@ pub(crate) struct Client {
     rng: Rng,
     /// Requests whose commit status is unknown.
     in_doubt: VecDeque<Request>,
+    /// Whether it writes only for [`World::append_probe`].
+    is_probe: bool,
 }
 
 impl Client {
@@ -144,6 +146,7 @@ impl<C: ControlPlane> World<C> {
                 target: self.shards[shard].nodes.start,
                 rng: Rng::new(self.rng.fork("clients").next_u64() ^ number),
                 in_doubt: VecDeque::new(),
+                is_probe: false,
             });
         }
     }
@@ -151,7 +154,9 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn start_clients(&mut self) {
         self.are_clients_stopped = false;
         for client in 0..self.clients.len() {
-            self.after(Duration::from_millis(10), move |world| world.run_client(client));
+            if !self.clients[client].is_probe {
+                self.after(Duration::from_millis(10), move |world| world.run_client(client));
+            }
         }
     }
 
@@ -161,6 +166,26 @@ impl<C: ControlPlane> World<C> {
         let Some(client) = self.clients.first_mut() else { return false };
         let request = Request::new(vec![client.put(bytes)]);
         self.append_request(0, node, request).is_ok()
+    }
+
+    /// Appends a small record on behalf of a client that does nothing else, so that earlier writes
+    /// cannot hold it back. Returns its epoch and its end, unless the node refuses it.
+    pub(crate) fn append_probe(&mut self, node: usize) -> Option<(Epoch, Lsn)> {
+        let known = self.clients.iter().position(|client| client.is_probe && client.target == node);
+        let client = known.unwrap_or(self.clients.len());
+        if known.is_none() {
+            self.clients.push(Client {
+                last_write: WriteId { client: client as u64 + 1, sequence: 0 },
+                in_flight: 0,
+                target: node,
+                rng: Rng::new(client as u64),
+                in_doubt: VecDeque::new(),
+                is_probe: true,
+            });
+        }
+
+        let request = Request::new(vec![self.clients[client].put(0)]);
+        self.append_request(client, node, request).ok()
     }
 
     /// Lets a client write, resolve a write in doubt, or wait.
@@ -227,13 +252,14 @@ impl<C: ControlPlane> World<C> {
         Some(Request { attempt, ..in_doubt })
     }
 
-    /// Appends the records of a client at a node. Returns the request if the node refuses it.
+    /// Appends the records of a client at a node. Returns their epoch and their end, or the request
+    /// if the node refuses it.
     fn append_request(
         &mut self,
         client: usize,
         node: usize,
         request: Request,
-    ) -> Result<(), Request> {
+    ) -> Result<(Epoch, Lsn), Request> {
         // An engine gets its guard only when its primary serves.
         let lacks_guard = self.plan.core.store_runs_ahead && !self.is_serving(node);
         if self.is_paused(node) || lacks_guard {
@@ -273,7 +299,7 @@ impl<C: ControlPlane> World<C> {
             self.record_verdict(executed.map_err(|error| format!("node {node}: {error}")));
         }
         self.deliver(node, Input::Tick);
-        Ok(())
+        Ok((epoch, end))
     }
 
     /// Moves committed writes to the queue of writes that are not applied yet.
