@@ -27,6 +27,7 @@ mod lost_contents;
 mod min_in_sync;
 mod network_loss;
 mod object_stores;
+mod other_users;
 mod reasons;
 mod reboots_and_rollbacks;
 mod recover_command;

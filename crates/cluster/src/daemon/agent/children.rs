@@ -1,9 +1,7 @@
 //! The child processes of an agent.
 //!
-//! A PID file also holds the start time of the process, so that another process with the same
-//! number is not mistaken for it. Without the file, a process is found by its command line. One
-//! thread waits for each process, even if an earlier agent started it. A process that does not stop
-//! in time is killed.
+//! One thread waits for each process, even if an earlier agent started it. A process that does not
+//! stop in time is killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,11 +16,11 @@ use outrigger_node::{Error, Removal, remove_owned};
 use outrigger_replica::Identity;
 use outrigger_wal::ClusterId;
 use outrigger_wal::disk::write_private;
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use rustix::process::{Pid, Signal};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::data_dirs::{DataDirs, Specs};
+use super::process::{self, Process};
 use super::{AgentEvent, instance_config, log_files, obstacles};
 use crate::agent::{AgentInput, ExitCause, InstanceSpec};
 use crate::catalog::tables::{Dbid, DesiredState, Rebuild};
@@ -75,8 +73,19 @@ impl Starts {
 }
 
 struct RunningChild {
-    pid: Pid,
+    process: Process,
     phase: ChildPhase,
+}
+
+impl RunningChild {
+    fn signal(&self, dbid: Dbid, signal: Signal) {
+        if let Err(error) = self.process.signal(signal) {
+            tracing::error!(
+                %dbid, pid = self.process.id(), signal = signal.as_raw(), %error,
+                "the agent may not signal the process of an instance; stop that process by hand"
+            );
+        }
+    }
 }
 
 /// How far the agent has gone to end a process.
@@ -148,23 +157,15 @@ impl ChildProcesses {
                 continue;
             }
             let dbid = *dbid;
-            let Some(pid) = self.find_process(dbid) else { continue };
+            let Some(process) = Process::adopt(|| self.find_process(dbid)) else { continue };
             if is_foreign(spec) {
                 continue;
             }
 
-            // The number may have gone to another process before the handle was open.
-            let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
-            if self.find_process(dbid) != Some(pid) {
-                continue;
-            }
-
             let events = self.events.clone();
+            let watched = process.clone();
             let is_watched = spawn_named(dbid, move || {
-                let mut fds = [PollFd::new(&handle, PollFlags::IN)];
-                while poll(&mut fds, None).is_err() {
-                    // A signal has interrupted the wait.
-                }
+                watched.wait();
 
                 let text =
                     "it exited; how is unknown, because an earlier agent started it".to_owned();
@@ -172,8 +173,8 @@ impl ChildProcesses {
                 drop(events.send(AgentEvent::Agent(event)));
             });
             if is_watched {
-                self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
-                found.push((dbid, pid.as_raw_nonzero().get().unsigned_abs()));
+                found.push((dbid, process.id()));
+                self.running.insert(dbid, RunningChild { process, phase: ChildPhase::Running });
             }
         }
 
@@ -331,7 +332,11 @@ impl ChildProcesses {
             .spawn()
             .map_err(failed)?;
 
-        let id = child.id();
+        // ORDER: the process is recorded before a thread can reap it, which frees its id.
+        let pid = Pid::from_child(&child);
+        let process = Process::of_child(pid);
+        let pid_file = process::pid_file(pid);
+
         let stdout = child.stdout.take();
         let log_path = self.log_path(dbid);
         let events = self.events.clone();
@@ -359,14 +364,11 @@ impl ChildProcesses {
             drop(events.send(AgentEvent::Agent(event)));
         });
 
-        let pid = match i32::try_from(id).ok().and_then(Pid::from_raw) {
-            Some(pid) if is_watched => pid,
-            _ => {
-                return Err(Error::file("cannot be watched", &config, io::ErrorKind::Other.into()));
-            }
-        };
+        if !is_watched {
+            return Err(Error::file("cannot be watched", &config, io::ErrorKind::Other.into()));
+        }
 
-        if let Err(error) = self.write_pid(dbid, pid) {
+        if let Err(error) = self.write_pid_file(dbid, &pid_file) {
             tracing::warn!(
                 %dbid, %error,
                 "an instance runs without a PID file; check the agent's directory, or a restarted \
@@ -374,7 +376,8 @@ impl ChildProcesses {
             );
         }
 
-        self.running.insert(dbid, RunningChild { pid, phase: ChildPhase::Running });
+        let id = process.id();
+        self.running.insert(dbid, RunningChild { process, phase: ChildPhase::Running });
         Ok(id)
     }
 
@@ -384,9 +387,9 @@ impl ChildProcesses {
             if running.phase == ChildPhase::Running {
                 running.phase = ChildPhase::Stopping { since: Instant::now() };
             }
-            signal(running.pid, Signal::TERM);
+            running.signal(dbid, Signal::TERM);
             // A process that was suspended with SIGSTOP could not exit otherwise.
-            signal(running.pid, Signal::CONT);
+            running.signal(dbid, Signal::CONT);
         }
     }
 
@@ -400,7 +403,7 @@ impl ChildProcesses {
                 tracing::warn!(log = %log.display(), "dbid {dbid} is down: {text}");
             }
 
-            // A file that remains does no harm, because it also has the start time of its process.
+            // A file that remains does no harm, because it can name no other process.
             drop(fs::remove_file(self.pid_path(*dbid)));
         }
         event
@@ -425,7 +428,7 @@ impl ChildProcesses {
             {
                 tracing::warn!(%dbid, "an instance did not stop in time; killing it");
                 running.phase = ChildPhase::Killed;
-                signal(running.pid, Signal::KILL);
+                running.signal(*dbid, Signal::KILL);
             }
         }
     }
@@ -438,7 +441,7 @@ impl ChildProcesses {
         }
 
         let began = Instant::now();
-        while self.running.values().any(|running| is_alive(running.pid)) {
+        while self.running.values().any(|running| !running.process.has_exited()) {
             if began.elapsed() >= self.stop_timeout {
                 self.kill_overdue();
             }
@@ -488,17 +491,18 @@ impl ChildProcesses {
         self.dir.join("instances").join(format!("{dbid}.pid"))
     }
 
-    fn write_pid(&self, dbid: Dbid, pid: Pid) -> Result<(), Error> {
+    fn write_pid_file(&self, dbid: Dbid, text: &str) -> Result<(), Error> {
         let path = self.pid_path(dbid);
-        let start_time = start_time(pid).unwrap_or_default();
-        write_private(&path, format!("{} {start_time}\n", pid.as_raw_nonzero()))
-            .map_err(|cause| Error::file("cannot be written", &path, cause))
+        write_private(&path, text).map_err(|cause| Error::file("cannot be written", &path, cause))
     }
 
-    /// Returns whether an instance has a live process. One that was adopted by its pid file may have
-    /// been killed, and only wait to be reaped.
+    /// Returns whether a process that an agent has started for an instance still runs. That proves
+    /// that the host has not been off since.
+    ///
+    /// A process without a PID file does not count, because an administrator may have started it
+    /// after a reboot. Nor does one that was killed and only waits to be reaped.
     pub(super) fn has_live_process(&self, dbid: Dbid) -> bool {
-        process_with_config(&self.config_path(dbid)).is_some()
+        self.read_pid(dbid).is_some_and(|pid| process::has_config(pid, &self.config_path(dbid)))
     }
 
     fn config_path(&self, dbid: Dbid) -> PathBuf {
@@ -507,15 +511,12 @@ impl ChildProcesses {
 
     /// Returns the process of an instance, if it runs.
     fn find_process(&self, dbid: Dbid) -> Option<Pid> {
-        self.read_pid(dbid).or_else(|| process_with_config(&self.config_path(dbid)))
+        self.read_pid(dbid).or_else(|| process::search(&self.config_path(dbid)))
     }
 
     /// Returns the process that was started for an instance, if it still runs.
     fn read_pid(&self, dbid: Dbid) -> Option<Pid> {
-        let text = fs::read_to_string(self.pid_path(dbid)).ok()?;
-        let (pid, recorded_start) = text.trim().split_once(' ')?;
-        let pid = pid.parse().ok().and_then(Pid::from_raw)?;
-        if start_time(pid)? == recorded_start { Some(pid) } else { None }
+        process::named_in(&fs::read_to_string(self.pid_path(dbid)).ok()?)
     }
 }
 
@@ -551,45 +552,6 @@ fn is_foreign(spec: &InstanceSpec) -> bool {
 
 fn spawn_named(dbid: Dbid, work: impl FnOnce() + Send + 'static) -> bool {
     std::thread::Builder::new().name(format!("watch-{dbid}")).spawn(work).is_ok()
-}
-
-fn signal(pid: Pid, signal: Signal) {
-    if let Err(error) = kill_process(pid, signal) {
-        tracing::debug!(%error, "a process cannot be signalled");
-    }
-}
-
-/// Returns the process that was started with this configuration file.
-fn process_with_config(config: &Path) -> Option<Pid> {
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    let ids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let found = ids.filter_map(Pid::from_raw).find(|pid| {
-        // A process that has exited meanwhile has no command line.
-        let line = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-        let arguments: Vec<_> = line.split(|byte| *byte == 0).collect();
-        let config = config.as_os_str().as_encoded_bytes();
-        arguments.windows(2).any(|pair| pair == [b"--config", config])
-    });
-    found.filter(|pid| is_alive(*pid))
-}
-
-fn is_alive(pid: Pid) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())) else {
-        return false;
-    };
-
-    // The state follows the name, which may contain anything. `Z` is a zombie that waits to be
-    // reaped.
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    !after_name.trim_start().starts_with('Z')
-}
-
-/// Returns the start time of a process in kernel ticks. With the process id it identifies the
-/// process.
-fn start_time(pid: Pid) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    let after_name = stat.rsplit(')').next()?;
-    after_name.split_whitespace().nth(19).map(str::to_owned)
 }
 
 /// Like [`exit_event`], but adds what the process could not report: an abort, or a problem with its

@@ -14,6 +14,7 @@ mod listener;
 mod log_files;
 pub(crate) mod machine;
 mod obstacles;
+mod process;
 pub(crate) mod reload;
 mod restores;
 mod voter;
