@@ -110,6 +110,14 @@ groups:
           summary: A certificate of {{ $labels.host }} expires on {{ $value | humanizeTimestamp }}
           description: Renew it with `outrigger cert`. The new files need no restart.
 
+      - alert: OutriggerRevocationListsDiffer
+        expr: outrigger_cluster_revocation_lists > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A host still accepts a certificate that others have revoked
+          description: Copy revoked.pem to the hosts that `outrigger state -e` names.
+
       - alert: OutriggerVoteMissing
         expr: outrigger_cluster_votes < outrigger_cluster_voters
         for: 5m

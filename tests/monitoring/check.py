@@ -107,6 +107,16 @@ def a_certificate_ends_soon():
     until("a renewal ends the alert", lambda: "OutriggerCertificateEnds" not in prometheus.alerts())
 
 
+def a_host_lacks_a_revocation():
+    run(OUTRIGGER, "cert", "tls", "--client", "lost")
+    run(OUTRIGGER, "cert", "tls", "--revoke", "client-lost")
+    Path("tls/host-sdw3/revoked.pem").unlink()
+    alerts("RevocationListsDiffer")
+    run(OUTRIGGER, "cert", "tls", "--revoke", "client-lost")
+    until("the new list ends the alert",
+          lambda: "OutriggerRevocationListsDiffer" not in prometheus.alerts())
+
+
 def a_primary_dies_and_cannot_start():
     data = Path("sdw3/primary")
     away = data.rename("sdw3/away")
@@ -161,6 +171,7 @@ with cleanup:
     a_healthy_cluster_under_load()
     names_are_hostile()
     a_certificate_ends_soon()
+    a_host_lacks_a_revocation()
     a_primary_dies_and_cannot_start()
     the_coordinators_host_is_lost()
     a_second_host_is_lost()

@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, Caveat, CaveatKind, CertificateEnd, ClusterSpec, ClusterState, Diagnostics, HostState,
-    Incident, InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaState, Request,
-    ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
+    Answer, Caveat, CaveatKind, CertificateEnd, CertificateReport, ClusterSpec, ClusterState,
+    Diagnostics, FailedReload, HostState, Incident, InstanceCondition, InstanceState, LossPolicy,
+    RecoverMode, ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, Task,
+    VoteState, VoteStatus,
 };
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{
@@ -303,7 +304,11 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                 .collect(),
             certificates: vec![(
                 text.clone(),
-                CertificateEnd { at_seconds: at.into(), name: text },
+                CertificateReport {
+                    end: Some(CertificateEnd { at_seconds: at.into(), name: text.clone() }),
+                    revocations: outrigger_node::Revocations { count: 1, digest: at.into() },
+                    failed_reload: Some(FailedReload { since_seconds: at.into(), reason: text }),
+                },
             )],
             archive: Default::default(),
         }

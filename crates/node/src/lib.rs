@@ -68,7 +68,7 @@ pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, U
 pub use identity::dev_ca::{CertificateAuthority, Subject};
 pub use identity::{Certificates, ProcessKind, check_exposure};
 #[cfg(feature = "tls")]
-pub use identity::{EXPIRY_WARNING, Expiry, credentials};
+pub use identity::{EXPIRY_WARNING, Expiry, ReloadFailure, Revocations, credentials};
 pub use node_core::{
     Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness, StateMismatch,
     Waiting, WaitingFor,

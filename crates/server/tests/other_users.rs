@@ -4,14 +4,17 @@ use std::process::Command;
 
 use outrigger_testkit::{Process, eventually};
 
+use crate::support::BINARY;
 use crate::support::hosts::{Hosts, PATIENT, STANDBY};
 
+const SERVICE: u32 = 61_001;
 const STRANGER: u32 = 61_002;
 
 /// Starts a stranger's process with the arguments of an instance on `sdw1`. It keeps root as its
 /// effective user at first, as a setuid program does, and then runs this Python statement.
 fn decoy(cluster: &Hosts, dbid: u16, statement: &str) -> Process {
-    let script = format!("import os, time; {statement}; print('ready', flush=True); time.sleep(900)");
+    let script =
+        format!("import os, time; {statement}; print('ready', flush=True); time.sleep(900)");
     let mut command = Command::new("setpriv");
     command.args(["--ruid", &STRANGER.to_string(), "/usr/bin/python3", "-c", &script, "--config"]);
     command.arg(cluster.path(&format!("data/sdw1/agent/instances/{dbid}.toml")));
@@ -54,4 +57,45 @@ fn a_strangers_process_does_not_make_a_repaired_host_serve_its_old_generation() 
     cluster.start_agent(1);
     cluster.wait_for_state("--cluster cluster.toml", "sdw2, which may have taken over");
     assert_ne!(cluster.ask("kv put apart old --timeout 2").code, Some(0));
+}
+
+/// Gives the directory of a host to the service's user, and starts its agent as that user.
+fn start_service(cluster: &mut Hosts, host: u8) {
+    let script = format!(
+        "#!/bin/sh\nexec setpriv --reuid {SERVICE} --regid {SERVICE} --clear-groups {} \"$@\"\n",
+        cluster.path("outrigger").display()
+    );
+    std::fs::write(cluster.path("service.sh"), script).unwrap();
+    cluster.shell(&format!("install -C {BINARY} outrigger && install -C service.sh service")).ok();
+    cluster.shell(&format!("chmod 755 . data && chown -R {SERVICE}:{SERVICE} data/sdw{host}")).ok();
+    cluster.start_agent_from(host, &cluster.path("service"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_revocation_list_that_the_service_cannot_read_is_shown() {
+    const STATE: &str = "-e --tls tls/operator-ann";
+    let mut cluster = Hosts::new(2, 2, PATIENT);
+    cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app").ok();
+    for host in 1..=2 {
+        let etc = format!("/data/sdw{host}/etc");
+        cluster.shell(&format!("cp -a tls/host-sdw{host} {etc}/tls")).ok();
+        cluster.shell(&format!("echo \"tls = '{etc}/tls'\" >> {etc}/agent.toml")).ok();
+        start_service(&mut cluster, host);
+    }
+    cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
+
+    // The copies belong to root, and have the mode of the original.
+    cluster.ask("cert tls --revoke client-app").ok();
+    let copy = "cp -p tls/authority/revoked.pem /data/sdw$n/etc/tls/";
+    cluster.shell(&format!("for n in 1 2; do {copy}; done")).ok();
+    eventually("the revoked client is refused", || {
+        cluster.ask("kv put a 1 --timeout 1 --tls tls/client-app").err.contains("revoked")
+    });
+    cluster.ask_until_ok(&format!("state {STATE}"));
+
+    cluster.shell("chmod 600 /data/sdw2/etc/tls/revoked.pem").ok();
+    cluster.wait_for_state(STATE, "host sdw2 cannot reload its certificate files");
+    cluster.shell("chmod 644 /data/sdw2/etc/tls/revoked.pem").ok();
+    cluster.ask_until_ok(&format!("state {STATE}"));
 }

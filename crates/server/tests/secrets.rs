@@ -18,7 +18,7 @@ fn start_with_pages(hosts: &mut Hosts, keys: &str) {
 }
 
 /// Returns the answer of `sdw1` at this port to a request with this `Host`; empty if there is none.
-fn fetch(hosts: &Hosts, port: u16, path: &str, host: &str) -> String {
+pub(crate) fn fetch(hosts: &Hosts, port: u16, path: &str, host: &str) -> String {
     let mut page = String::new();
     if let Ok(mut stream) = TcpStream::connect(hosts.localize(&format!("sdw1:{port}"))) {
         drop(stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()));

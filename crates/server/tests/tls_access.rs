@@ -4,6 +4,7 @@ use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
 use crate::gateway::Gateway;
+use crate::secrets::fetch;
 use crate::support::hosts::{Hosts, PATIENT};
 
 fn hosts_with_certificates(keys: &str) -> Hosts {
@@ -88,6 +89,51 @@ fn certificates_limit_access_across_a_failover_and_a_revocation() {
     cluster.ask("cert tls --client app").ok();
     eventually("the gateway uses the new certificate", || gateway.ask("GET /row?key=b").0 == 200);
     assert_eq!(app("kv get b").ok(), "2\n");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_revocation_that_has_not_reached_every_host_is_shown() {
+    const STATE: &str = "-e --tls tls/operator-ann";
+    const DIFFER: &str = "the revocation lists of the hosts differ";
+    let mut cluster = Hosts::new(2, 2, PATIENT);
+    cluster.ask("cert tls --host sdw1 --host sdw2 --operator ann --client app").ok();
+    for host in 1..=2 {
+        let keys = format!("tls = '$PWD/sdw{host}'\nmetrics_port_offset = 10000");
+        cluster.shell(&format!("cp -a tls/host-sdw{host} sdw{host}")).ok();
+        cluster.shell(&format!("echo \"{keys}\" >> data/sdw{host}/etc/agent.toml")).ok();
+        cluster.start_agent(host);
+    }
+    cluster.ask("init cluster.toml -a --tls tls/operator-ann").ok();
+    cluster.ask_until_ok(&format!("state {STATE}"));
+
+    let (agent, coordinator) = (17070, 17000);
+    let shows = |port, path: &str, text: &str| {
+        eventually(&format!("{path} at port {port} has {text:?}"), || {
+            fetch(&cluster, port, path, "localhost").contains(text)
+        });
+    };
+
+    cluster.ask("cert tls --revoke client-app").ok();
+    cluster.shell("cp tls/authority/revoked.pem sdw2").ok();
+    cluster.wait_for_state(STATE, DIFFER);
+    shows(coordinator, "/health", DIFFER);
+    shows(coordinator, "/metrics", "\noutrigger_cluster_revocation_lists 2");
+    shows(coordinator, "/metrics", "\noutrigger_cluster_needs_attention 1");
+
+    cluster.shell("head -c 100 tls/authority/revoked.pem > sdw1/revoked.pem").ok();
+    cluster.wait_for_state(STATE, "host sdw1 cannot reload its certificate files");
+    shows(agent, "/health", "503 Service Unavailable");
+    shows(agent, "/health", "sdw1/revoked.pem");
+    shows(agent, "/metrics", "\noutrigger_certificate_reload_failed 1");
+    shows(coordinator, "/health", "host sdw1 cannot reload");
+    shows(coordinator, "/health", "200 OK");
+
+    cluster.shell("cp tls/authority/revoked.pem sdw1").ok();
+    cluster.ask_until_ok(&format!("state {STATE}"));
+    shows(agent, "/health", "200 OK");
+    shows(agent, "/metrics", "\noutrigger_certificate_reload_failed 0");
+    shows(coordinator, "/metrics", "\noutrigger_cluster_revocation_lists 1");
 }
 
 #[test]

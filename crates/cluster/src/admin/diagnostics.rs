@@ -4,7 +4,7 @@ use bytes::Bytes;
 use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::certificate::CertificateEnd;
+use crate::agent::certificate::CertificateReport;
 use crate::catalog::tables::Dbid;
 
 /// The background of a cluster's state.
@@ -13,7 +13,7 @@ pub struct Diagnostics {
     /// Everything that is not as it should be.
     pub incidents: Vec<(Subject, Incident)>,
     /// The certificates of the hosts, by the host's name.
-    pub certificates: Vec<(String, CertificateEnd)>,
+    pub certificates: Vec<(String, CertificateReport)>,
     /// The status of the archive, in the encoding of the processes; empty if there is none.
     pub archive: Bytes,
 }

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::PartitionMap;
 use crate::catalog::tables::{HistoryEntry, Host};
 
-pub use crate::agent::certificate::CertificateEnd;
+pub use crate::agent::certificate::{CertificateEnd, CertificateReport, FailedReload};
 pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode, ReplicaResult};
 pub use crate::catalog::tables::ClusterSpec;
 pub use archive::{ArchiveChange, ArchiveRequest};

@@ -1,12 +1,48 @@
-//! The expiry of a host's certificate, as its agent reports it.
+//! The state of a host's certificate files, as its agent reports it. The instances of the host read
+//! the same files as the same user.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use outrigger_node::Expiry;
+use outrigger_net::truncated;
+use outrigger_node::{Certificates, Expiry, ReloadFailure, Revocations};
 use serde::{Deserialize, Serialize};
+
+use crate::catalog::tables::MAX_ROW_TEXT_BYTES;
 
 /// The last second of the year 9999. Later times have no date.
 const MAX_UTC_SECONDS: u64 = 253_402_300_799;
+
+/// What an agent has loaded from its certificate directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CertificateReport {
+    /// The expiry; `None` if the certificate has no date that can be read.
+    pub end: Option<CertificateEnd>,
+    /// What the revocation list in use revokes.
+    pub revocations: Revocations,
+    /// Set while the files cannot be loaded again.
+    pub failed_reload: Option<FailedReload>,
+}
+
+impl CertificateReport {
+    /// Returns `None` for plaintext.
+    pub(crate) fn of(certificates: &Certificates) -> Option<Self> {
+        Some(Self {
+            end: certificates.expiry().map(Into::into),
+            revocations: certificates.revocations()?,
+            failed_reload: certificates.reload_failure().map(Into::into),
+        })
+    }
+}
+
+/// Since when and why an agent cannot load its certificate files again.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FailedReload {
+    /// The time, in seconds UTC.
+    #[serde(deserialize_with = "utc_seconds")]
+    pub since_seconds: u64,
+    /// The error, with the path of the file.
+    pub reason: String,
+}
 
 /// When the first of the certificates on which a host's identity depends expires.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,6 +61,15 @@ pub(crate) fn utc_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u
         return Err(serde::de::Error::custom("a time after the year 9999"));
     }
     Ok(seconds)
+}
+
+impl From<ReloadFailure> for FailedReload {
+    fn from(ReloadFailure { since, reason }: ReloadFailure) -> Self {
+        Self {
+            since_seconds: since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+            reason: truncated(&reason, MAX_ROW_TEXT_BYTES).to_owned(),
+        }
+    }
 }
 
 impl From<Expiry> for CertificateEnd {

@@ -11,7 +11,7 @@ use outrigger_replica::{Denial, Identity};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::certificate::CertificateEnd;
+use super::certificate::CertificateReport;
 use crate::catalog::CatalogBackup;
 use crate::catalog::tables::{Dbid, DesiredState};
 
@@ -58,7 +58,7 @@ pub enum AgentRequest {
     },
     /// Write an event that concerns this host into the agent's log.
     LogEvent { text: String },
-    /// Return when the host's certificate expires.
+    /// Return the state of the host's certificate files.
     Certificate,
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
@@ -281,8 +281,8 @@ pub enum AgentResponse {
         /// request.
         number: u64,
     },
-    /// When the host's certificate expires; `None` without TLS.
-    Certificate(Option<CertificateEnd>),
+    /// The state of the host's certificate files; `None` without TLS.
+    Certificate(Option<CertificateReport>),
     /// The state of the voter.
     Voted {
         /// The encoded `Acceptor`.

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use super::ProcessKind;
 use super::directory::{FileStamps, IdentityDirectory};
 use super::expiry::Expiry;
+use super::revocations::Revocations;
 use crate::error::Error;
 
 /// The interval between checks of the files.
@@ -29,6 +30,18 @@ pub struct Certificates(Option<Arc<Loaded>>);
 struct Loaded {
     tls: Tls,
     expiry: Mutex<Option<Expiry>>,
+    revocations: Mutex<Revocations>,
+    reload_failure: Mutex<Option<ReloadFailure>>,
+}
+
+/// Why a process cannot load its certificate files again. It goes on with what it loaded last, so a
+/// renewal or a revocation has not taken effect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReloadFailure {
+    /// When the first attempt failed.
+    pub since: SystemTime,
+    /// The error of the last attempt.
+    pub reason: String,
 }
 
 impl Certificates {
@@ -65,6 +78,18 @@ impl Certificates {
     pub fn expiry(&self) -> Option<Expiry> {
         self.0.as_ref()?.expiry.lock().clone()
     }
+
+    /// Returns what the revocation list in use revokes; `None` for plaintext.
+    #[must_use]
+    pub fn revocations(&self) -> Option<Revocations> {
+        Some(*self.0.as_ref()?.revocations.lock())
+    }
+
+    /// Returns why the files cannot be loaded again, for as long as that lasts.
+    #[must_use]
+    pub fn reload_failure(&self) -> Option<ReloadFailure> {
+        self.0.as_ref()?.reload_failure.lock().clone()
+    }
 }
 
 /// Returns the credentials of a `kind` of process, for benchmarks that act as several processes.
@@ -84,7 +109,10 @@ impl Loaded {
         }
     }
 
-    fn report_expiry(&self) {
+    fn record_metrics(&self) {
+        let has_failed = self.reload_failure.lock().is_some();
+        metrics::gauge!("outrigger_certificate_reload_failed").set(u8::from(has_failed));
+
         if let Some(expiry) = &*self.expiry.lock()
             && let Ok(timestamp) = expiry.at.duration_since(UNIX_EPOCH)
         {
@@ -101,8 +129,6 @@ struct CertificateRenewer {
     /// The stamps of the files from which the certificate was made.
     stamp: FileStamps,
     created: SystemTime,
-    /// The last logged error, with the stamps of the files at that time.
-    last_error: Option<(FileStamps, String)>,
 }
 
 impl CertificateRenewer {
@@ -113,18 +139,19 @@ impl CertificateRenewer {
         let stamp = directory.stamp();
         let files = directory.read()?;
         let expiry = Mutex::new(files.expiry());
+        let revocations = Mutex::new(files.revocations());
         let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
         let tls = Tls::new(credentials).map_err(|error| directory.unusable(&error))?;
 
-        let owner = Arc::new(Loaded { tls, expiry });
+        let owner = Arc::new(Loaded { tls, expiry, revocations, reload_failure: Mutex::default() });
         let loaded = Arc::downgrade(&owner);
         let created = SystemTime::now();
-        Ok((owner, Self { loaded, directory, kind, stamp, created, last_error: None }))
+        Ok((owner, Self { loaded, directory, kind, stamp, created }))
     }
 
     fn run(mut self) {
         while let Some(loaded) = self.loaded.upgrade() {
-            loaded.report_expiry();
+            loaded.record_metrics();
             thread::park_timeout(CHECK_INTERVAL);
             match self.renew_if_due(&loaded) {
                 Some(Ok(())) => {
@@ -132,8 +159,11 @@ impl CertificateRenewer {
                     loaded.warn_before_expiry();
                 }
                 Some(Err(error)) => {
-                    tracing::error!(%error, "cannot renew the certificate; the old one remains \
-                                             in use until this is fixed");
+                    tracing::error!(
+                        %error,
+                        "cannot reload the certificate files; the old certificate and revocation \
+                         list remain in use until this is fixed"
+                    );
                 }
                 None => {}
             }
@@ -147,34 +177,38 @@ impl CertificateRenewer {
 
         // If the clock was set back, the age is unknown, and the certificate is renewed.
         let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
-        if stamp == self.stamp && is_young {
+        // After a failure every check tries again, because its fix may not change the stamps.
+        let has_failed = loaded.reload_failure.lock().is_some();
+        if stamp == self.stamp && is_young && !has_failed {
             return None;
         }
 
         let renewed = self.directory.read().and_then(|files| {
             let expiry = files.expiry();
+            let revocations = files.revocations();
             let credentials = files.credentials(self.kind, CERTIFICATE_LIFETIME)?;
             loaded.tls.renew(credentials).map_err(|error| self.directory.unusable(&error))?;
             *loaded.expiry.lock() = expiry;
+            *loaded.revocations.lock() = revocations;
             Ok(())
         });
 
+        let mut failure = loaded.reload_failure.lock();
         match renewed {
             Ok(()) => {
                 self.stamp = stamp;
                 self.created = SystemTime::now();
-                self.last_error = None;
+                *failure = None;
                 Some(Ok(()))
             }
-            // The stamps stay outdated, so the next check tries again: a fix such as `chmod` may
-            // not change them.
             Err(error) => {
-                let error_state = Some((stamp, error.to_string()));
-                if error_state == self.last_error {
+                let reason = error.to_string();
+                if failure.as_ref().is_some_and(|known| known.reason == reason) {
                     return None;
                 }
 
-                self.last_error = error_state;
+                let since = failure.as_ref().map_or_else(SystemTime::now, |known| known.since);
+                *failure = Some(ReloadFailure { since, reason });
                 Some(Err(error))
             }
         }
@@ -188,7 +222,7 @@ mod tests {
 
     use super::*;
     use crate::identity::dev_ca::{CertificateAuthority, Subject};
-    use crate::identity::directory::IDENTITY_FILE;
+    use crate::identity::directory::{IDENTITY_FILE, REVOKED_FILE};
 
     #[test]
     fn a_certificate_is_renewed_after_half_of_its_life() -> Result<(), Error> {
@@ -219,6 +253,49 @@ mod tests {
         set_permissions(&key, Permissions::from_mode(0o600)).unwrap();
         assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
         assert!(renewer.renew_if_due(&loaded).is_none(), "the new certificate is in use");
+        Ok(())
+    }
+
+    #[test]
+    fn an_unusable_revocation_list_readmits_nobody_and_is_reported() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = CertificateAuthority::open(dir.path())?;
+        let path = authority.sign(&Subject::Host("h1".to_owned()), 365)?;
+        authority.sign(&Subject::Client("app".to_owned()), 365)?;
+        authority.revoke("client-app")?;
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        let certificates = Certificates(Some(Arc::clone(&loaded)));
+
+        let list = path.join(REVOKED_FILE);
+        let spoilers: [fn(&Path) -> std::io::Result<()>; 2] =
+            [|list| std::fs::write(list, ""), |list| std::os::unix::fs::symlink("missing", list)];
+        for spoil in spoilers {
+            std::fs::remove_file(&list).unwrap();
+            spoil(&list).unwrap();
+            renewer.renew_if_due(&loaded);
+            assert!(certificates.reload_failure().unwrap().reason.contains(REVOKED_FILE));
+            assert_eq!(certificates.revocations().unwrap().count, 1);
+
+            authority.revoke("client-app")?;
+            renewer.renew_if_due(&loaded);
+            assert_eq!(certificates.reload_failure(), None);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_failure_ends_when_the_same_files_are_back() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let host = Subject::Host("h1".to_owned());
+        let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
+        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+
+        let aside = dir.path().join("aside");
+        std::fs::rename(&path, &aside).unwrap();
+        assert!(matches!(renewer.renew_if_due(&loaded), Some(Err(_))));
+        std::fs::rename(&aside, &path).unwrap();
+        renewer.renew_if_due(&loaded);
+        assert_eq!(*loaded.reload_failure.lock(), None);
         Ok(())
     }
 }

@@ -8,7 +8,8 @@
 //! An organization can use its own certificate authority instead. SECURITY.md lists the
 //! requirements for the certificates.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -79,9 +80,9 @@ impl CertificateAuthority {
             let authority =
                 create_authority(&format!("outrigger:authority:{id:032x}"), DAY * CA_DAYS);
             let authority = authority.map_err(|error| ca_error(&ca_dir, error.to_string()))?;
-            write_private_file(&ca_dir, AUTHORITY_FILE, &authority.certificate.pem())?;
+            write_file(&ca_dir, AUTHORITY_FILE, &authority.certificate.pem())?;
             // ORDER: the key is written last, because the authority exists once it has a key.
-            write_private_file(&ca_dir, IDENTITY_FILE, &authority.pem())?;
+            write_file(&ca_dir, IDENTITY_FILE, &authority.pem())?;
         }
 
         let text = read_key(&key_path)?;
@@ -126,9 +127,9 @@ impl CertificateAuthority {
         let authority = fs::read_to_string(&authority_path);
         let authority =
             authority.map_err(|cause| Error::file("cannot be read", &authority_path, cause))?;
-        write_private_file(&directory, AUTHORITY_FILE, &authority)?;
-        write_private_file(&directory, REVOKED_FILE, &self.revocation_list(&lines)?)?;
-        write_private_file(&directory, IDENTITY_FILE, &signed.pem())?;
+        write_file(&directory, AUTHORITY_FILE, &authority)?;
+        write_file(&directory, REVOKED_FILE, &self.revocation_list(&lines)?)?;
+        write_file(&directory, IDENTITY_FILE, &signed.pem())?;
         Ok(directory)
     }
 
@@ -157,7 +158,7 @@ impl CertificateAuthority {
             let directory = self.dir.join(directory);
             // A directory that was moved elsewhere must be updated there.
             if directory.is_dir() {
-                write_private_file(&directory, REVOKED_FILE, &list)?;
+                write_file(&directory, REVOKED_FILE, &list)?;
             }
         }
         Ok(found)
@@ -174,7 +175,7 @@ impl CertificateAuthority {
 
     fn write_issued(&self, lines: &[String]) -> Result<(), Error> {
         let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
-        write_private_file(&self.dir.join(CA_DIR), ISSUED_FILE, &text)
+        write_file(&self.dir.join(CA_DIR), ISSUED_FILE, &text)
     }
 
     /// Returns the revocation list. It never expires, because an old list is better than none.
@@ -208,12 +209,17 @@ fn make_private_dir(dir: &Path) -> Result<(), Error> {
     make_dir(dir).map_err(|error| ca_error(dir, error.to_string()))
 }
 
-/// Writes or replaces a file that only its owner can read.
-fn write_private_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
+/// Writes or replaces a file. Only its owner can read it, except for the two files that hold no
+/// secret: they must stay readable for a service when another user copies them to its host.
+fn write_file(dir: &Path, name: &str, text: &str) -> Result<(), Error> {
     let new = dir.join(format!("{name}.new"));
     let path = dir.join(name);
     let failed = |cause| Error::file("cannot be written", &path, cause);
     write_private(&new, text).map_err(failed)?;
+    if [AUTHORITY_FILE, REVOKED_FILE].contains(&name) {
+        fs::set_permissions(&new, Permissions::from_mode(0o644)).map_err(failed)?;
+    }
+
     replace(&new, &path).map_err(|error| failed(std::io::Error::other(error.to_string())))
 }
 
@@ -288,16 +294,32 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_everybody_can_read_is_refused() -> Result<(), Error> {
-        use std::os::unix::fs::PermissionsExt;
+    fn only_the_authority_and_the_revocation_list_are_public() -> Result<(), Error> {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = CertificateAuthority::open(dir.path())?;
+        let ann = authority.sign(&subject(Subject::Operator, "ann"), 365)?;
+        let modes = |dir: &Path| {
+            let mode = |name| fs::metadata(dir.join(name)).unwrap().permissions().mode() & 0o777;
+            [AUTHORITY_FILE, REVOKED_FILE, IDENTITY_FILE, "."].map(mode)
+        };
+        assert_eq!(modes(&ann), [0o644, 0o644, 0o600, 0o700]);
 
+        authority.revoke("operator-ann")?;
+        for dir in [ann, dir.path().join(CA_DIR)] {
+            assert_eq!(modes(&dir), [0o644, 0o644, 0o600, 0o700]);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_key_that_everybody_can_read_is_refused() -> Result<(), Error> {
         let dir = tempfile::tempdir().unwrap();
         let ann = CertificateAuthority::open(dir.path())?
             .sign(&subject(Subject::Operator, "ann"), 365)?;
         let key = ann.join(IDENTITY_FILE);
         assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
 
-        fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+        fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
         assert!(identity_in(&ann, ProcessKind::Command).is_err());
         Ok(())
     }

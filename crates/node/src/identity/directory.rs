@@ -7,6 +7,7 @@
 //! A key that other users of the machine can read is refused. [`super::dev_ca`] creates the files.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -19,14 +20,16 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use super::ProcessKind;
 use super::expiry::{Expiry, Validity};
 use super::issue::{CertificateUse, Signer, private_key};
+use super::revocations::Revocations;
 use crate::error::Error;
 
 pub(super) const AUTHORITY_FILE: &str = "authority.pem";
 pub(super) const IDENTITY_FILE: &str = "identity.pem";
 pub(super) const REVOKED_FILE: &str = "revoked.pem";
 
-/// The state of the three files: time of modification, size, inode.
-pub(super) type FileStamps = [Option<(SystemTime, u64, u64)>; 3];
+/// The state of the three files: time of the last change in seconds and nanoseconds, size, inode.
+/// A new owner or mode counts as a change, because it may keep the next process from starting.
+pub(super) type FileStamps = [Option<(i64, i64, u64, u64)>; 3];
 
 /// A directory with an identity.
 #[derive(Clone, Debug)]
@@ -50,8 +53,9 @@ impl IdentityDirectory {
 
     pub(super) fn stamp(&self) -> FileStamps {
         [AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE].map(|name| {
-            let meta = fs::metadata(self.path.join(name)).ok()?;
-            Some((meta.modified().ok()?, meta.len(), meta.ino()))
+            let path = self.path.join(name);
+            let meta = path.metadata().or_else(|_| path.symlink_metadata()).ok()?;
+            Some((meta.ctime(), meta.ctime_nsec(), meta.len(), meta.ino()))
         })
     }
 
@@ -77,13 +81,7 @@ impl IdentityDirectory {
         let key = PrivateKeyDer::from_pem_slice(&identity)
             .map_err(|error| invalid(IDENTITY_FILE, error.to_string()))?;
 
-        let revoked = if path_of(REVOKED_FILE).exists() {
-            CertificateRevocationListDer::pem_slice_iter(&read_file(REVOKED_FILE)?)
-                .collect::<Result<Vec<_>, _>>()
-                .map_err(|error| invalid(REVOKED_FILE, error.to_string()))?
-        } else {
-            Vec::new()
-        };
+        let revoked = read_revocation_lists(&path_of(REVOKED_FILE))?;
         Ok(IdentityFiles { path: self.path.clone(), authority, revoked, certificate, key })
     }
 }
@@ -99,6 +97,10 @@ impl IdentityFiles {
             _ => (own, &self.certificate),
         };
         Some(Expiry { at: first.not_after, name: certificate_uri(certificate).unwrap_or_default() })
+    }
+
+    pub(super) fn revocations(&self) -> Revocations {
+        Revocations::of(&self.revoked)
     }
 
     /// Returns the credentials for this kind of process. The processes of a host sign their own
@@ -159,6 +161,24 @@ impl IdentityFiles {
             revocation_lists: revoked,
         })
     }
+}
+
+/// The file is optional. But a broken link, or a file without a list, is an error, because it would
+/// otherwise readmit every revoked certificate.
+fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
+    if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        return Ok(Vec::new());
+    }
+
+    let text = fs::read(path).map_err(|cause| Error::file("cannot be read", path, cause))?;
+    let invalid = |cause: String| Error::path(path, cause, "copy it from the authority again");
+    let lists = CertificateRevocationListDer::pem_slice_iter(&text)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| invalid(error.to_string()))?;
+    if lists.is_empty() {
+        return Err(invalid("holds no revocation list in PEM format".to_owned()));
+    }
+    Ok(lists)
 }
 
 /// Reads a file with a private key.

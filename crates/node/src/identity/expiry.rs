@@ -55,17 +55,20 @@ pub(super) struct Validity {
 
 impl Validity {
     pub(super) fn read(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let parts =
-            |der: &[u8]| parse_der(der, |all| all.collect_sequence_of(|part| part.read_der())).ok();
-        let signed = parts(parts(certificate)?.first()?)?;
+        let signed = der_parts(der_parts(certificate)?.first()?)?;
         let [_version, _serial, _algorithm, issuer, validity, subject, ..] = &signed[..] else {
             return None;
         };
 
-        let seconds = parse_der(parts(validity)?.get(1)?, read_seconds).ok()?;
+        let seconds = parse_der(der_parts(validity)?.get(1)?, read_seconds).ok()?;
         let not_after = UNIX_EPOCH + Duration::from_secs(u64::try_from(seconds).ok()?);
         Some(Self { issuer: issuer.clone(), subject: subject.clone(), not_after })
     }
+}
+
+/// Returns the elements of a sequence in DER.
+pub(super) fn der_parts(der: &[u8]) -> Option<Vec<Vec<u8>>> {
+    parse_der(der, |all| all.collect_sequence_of(|part| part.read_der())).ok()
 }
 
 fn read_seconds(time: BERReader<'_, '_>) -> yasna::ASN1Result<i64> {

@@ -8,8 +8,8 @@
 //! # Guarantees
 //! - Changed files are read again within one second. They apply to new connections; open
 //!   ones continue.
-//! - If the files are unusable, the error is logged once, the old certificate remains, and the next
-//!   check tries again.
+//! - If the files are unusable, the old certificate and revocation list remain, and the next check
+//!   tries again. The error is logged once, and reported until the files are usable.
 //! - Without a certificate a process listens on loopback addresses only, unless an administrator
 //!   has allowed plaintext.
 //!
@@ -26,6 +26,8 @@ mod directory;
 mod expiry;
 #[cfg(feature = "tls")]
 mod issue;
+#[cfg(feature = "tls")]
+mod revocations;
 
 use std::path::PathBuf;
 
@@ -36,9 +38,11 @@ use crate::error::{Error, ErrorKind};
 
 pub use self::certificates::Certificates;
 #[cfg(feature = "tls")]
-pub use self::certificates::credentials;
+pub use self::certificates::{ReloadFailure, credentials};
 #[cfg(feature = "tls")]
 pub use self::expiry::{EXPIRY_WARNING, Expiry};
+#[cfg(feature = "tls")]
+pub use self::revocations::Revocations;
 
 /// The kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

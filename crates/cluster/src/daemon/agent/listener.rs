@@ -23,6 +23,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;
 use super::restores::Restores;
+use crate::agent::certificate::CertificateReport;
 use crate::agent::{
     AgentInput, AgentRequest, AgentResponse, AgentState, NetworkView, ResolvedAddress,
 };
@@ -194,7 +195,7 @@ fn services(
                 reply.send(&AgentResponse::Accepted { number: 0 });
             }
             AgentRequest::Certificate => {
-                reply.send(&AgentResponse::Certificate(certificates.expiry().map(Into::into)));
+                reply.send(&AgentResponse::Certificate(CertificateReport::of(&certificates)));
             }
             request => {
                 let mut pending = pending.lock();

@@ -124,6 +124,7 @@ pub fn run_agent(
     let mut agent_loop = AgentLoop {
         config: config.clone(),
         client: certificates.client(),
+        certificates: certificates.clone(),
         agent,
         state_file,
         children,
@@ -158,6 +159,7 @@ pub fn run_agent(
 struct AgentLoop {
     config: AgentConfig,
     client: RpcClient,
+    certificates: Certificates,
     agent: Agent,
     state_file: DualSlotFile,
     children: ChildProcesses,
@@ -249,7 +251,7 @@ impl AgentLoop {
                 self.limit_logs();
                 addresses.update(self.agent.state());
                 self.machine.update(self.agent.state());
-                report_agent(&self.agent);
+                report_agent(&self.agent, &self.certificates);
                 self.agent.notify_all_watchers(&mut out);
             }
 

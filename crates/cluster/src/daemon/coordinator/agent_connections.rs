@@ -23,7 +23,7 @@ use crate::coordinator::Input;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit of an answer. An agent answers a watch request every second, so a silent one is gone.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two requests for the expiry of a host's certificate.
+/// Time between two requests for the state of a host's certificate files.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(2);
 /// Events that wait for an agent that is not connected. Later ones are dropped.
 const MAX_WAITING_EVENTS: usize = 256;
@@ -155,8 +155,8 @@ impl ConnectionTask {
     ) -> Result<(), RpcError> {
         let mut request = AgentRequest::Certificate;
         loop {
-            if let AgentResponse::Certificate(Some(expiry)) = connection.call(&request).await? {
-                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), expiry)));
+            if let AgentResponse::Certificate(Some(report)) = connection.call(&request).await? {
+                drop(self.events.send(LoopEvent::Certificate(self.host.clone(), report)));
             }
 
             request = match timeout(CERTIFICATE_INTERVAL, lines.recv()).await {

@@ -10,7 +10,9 @@ use outrigger_node::HANG_LIMIT;
 use outrigger_wal::disk::Shortage;
 use outrigger_wal::{InstanceId, Micros};
 
-use crate::admin::{CertificateEnd, ClusterState, Diagnostics, Incident, Journal, Notice, Subject};
+use crate::admin::{
+    CertificateReport, ClusterState, Diagnostics, Incident, Journal, Notice, Subject,
+};
 use crate::catalog::CatalogState;
 use crate::coordinator::CATALOG;
 
@@ -23,7 +25,7 @@ pub(super) struct EventLog {
     pub(super) is_below_floor: bool,
     /// The administrator who has asked this standby to become the coordinator.
     pub(super) activated_by: Option<String>,
-    pub(super) certificates: BTreeMap<String, CertificateEnd>,
+    pub(super) certificates: BTreeMap<String, CertificateReport>,
     /// The newest known configuration of the catalog.
     config: Option<ShardConfig>,
     /// The coordinator that this process has replaced, until that is reported.

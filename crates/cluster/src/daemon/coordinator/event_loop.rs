@@ -25,7 +25,7 @@ use super::agent_connections::AgentConnections;
 use super::event_log::EventLog;
 use super::event_queue::{Batch, EventQueue};
 use crate::EVENT_TARGET;
-use crate::admin::{Answer, CertificateEnd, Notice, Request};
+use crate::admin::{Answer, CertificateReport, Notice, Request};
 use crate::archive::ClusterArchive;
 use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, Ticket};
@@ -58,8 +58,8 @@ pub(super) enum LoopEvent {
     /// A message and its sender. The connection holds its share of the receive window, so no client
     /// can fill the queue.
     Message(ConnectionHandle, Envelope, Message),
-    /// The agent of this host has reported when its certificate expires.
-    Certificate(String, CertificateEnd),
+    /// The agent of this host has reported the state of its certificate files.
+    Certificate(String, CertificateReport),
     /// The standby cannot continue from its log; the text says why.
     StandbyCannotFollow(String),
     /// A connection has closed.
@@ -354,8 +354,8 @@ impl EventLoop {
             LoopEvent::Message(connection, envelope, message) => {
                 self.handle_message(connection, envelope, message);
             }
-            LoopEvent::Certificate(host, expiry) => {
-                self.event_log.certificates.insert(host, expiry);
+            LoopEvent::Certificate(host, report) => {
+                self.event_log.certificates.insert(host, report);
             }
             LoopEvent::StandbyCannotFollow(text) => {
                 self.catalog.read(|state| self.event_log.set_standby_cause(state, &text));

@@ -45,6 +45,9 @@ pub enum Unhealthy {
     /// A child of this agent should run, and has exited.
     #[error("the process of dbid {0} has exited")]
     ChildExited(Dbid),
+    /// This agent cannot load the certificate files of its host again, for this reason.
+    #[error("the certificate files cannot be reloaded: {0}")]
+    CertificateFiles(String),
 }
 
 /// What a replica of the catalog knows about the cluster.

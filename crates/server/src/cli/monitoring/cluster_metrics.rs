@@ -12,9 +12,9 @@ use outrigger_cluster::ArchiveReport;
 use outrigger_cluster::admin::{ClusterState, Diagnostics};
 
 use super::process_metrics::describe;
-use crate::cli::state::archive;
 use crate::cli::state::findings::Assessment;
 use crate::cli::state::replicas::pairs;
+use crate::cli::state::{archive, certificate_files};
 
 /// Returns the metrics in the text format of Prometheus.
 pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String {
@@ -24,6 +24,8 @@ pub(super) fn render(state: &ClusterState, diagnostics: &Diagnostics) -> String 
         record(state);
         let assessment = Assessment::new(state, diagnostics, Vec::new(), SystemTime::now());
         set("outrigger_cluster_needs_attention", &[], assessment.is_wrong());
+        let lists = certificate_files::revocation_lists(state, diagnostics);
+        set("outrigger_cluster_revocation_lists", &[], lists.len() as u64);
         if let Some(report) = ArchiveReport::of(diagnostics) {
             record_archive(&report);
         }

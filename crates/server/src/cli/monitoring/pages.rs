@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hyper::StatusCode;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use super::overview::Overview;
 use super::rates::Rates;
 use super::{cluster_metrics, process_metrics};
+use crate::cli::state::certificate_files;
 use crate::cli::state::replicas::CATALOG;
 use crate::host_names::HostNames;
 use crate::http::{self, Pages, Response, Transport};
@@ -104,6 +105,16 @@ fn page_address(listen: &str, port_offset: u16) -> Option<String> {
     Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(port_offset)?))
 }
 
+/// Returns the lines that follow "ok" in the coordinator's health. They do not change its status,
+/// because a load balancer would then stop all clients while a revocation is being copied.
+fn warnings(report: Option<&ClusterReport>) -> String {
+    let Some(ClusterReport::Active { state, diagnostics, .. }) = report else {
+        return String::new();
+    };
+    let findings = certificate_files::findings(state, diagnostics, SystemTime::now());
+    findings.iter().map(|finding| format!("warning: {}\n", finding.what)).collect()
+}
+
 struct Site {
     metrics: PrometheusHandle,
     rates: Mutex<Rates>,
@@ -130,8 +141,8 @@ impl Site {
         let missing =
             Response::error(StatusCode::NOT_FOUND, "this process serves /metrics and /health");
         match (path, cluster_report().as_deref()) {
-            (http::HEALTH_PATH, _) => match process_health() {
-                Ok(()) => Response::ok("text/plain", "ok\n"),
+            (http::HEALTH_PATH, report) => match process_health() {
+                Ok(()) => Response::ok("text/plain", format!("ok\n{}", warnings(report))),
                 Err(reason) => Response::error(StatusCode::SERVICE_UNAVAILABLE, reason),
             },
             ("/metrics", report) => {

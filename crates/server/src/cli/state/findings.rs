@@ -97,8 +97,9 @@ impl Assessment {
         }
 
         findings.extend(others);
-        findings.extend(diagnostics.certificates.iter().filter_map(|(host, end)| {
-            certificate(&format!("host {host}"), &end.clone().into(), now)
+        findings.extend(super::certificate_files::findings(state, diagnostics, now));
+        findings.extend(diagnostics.certificates.iter().filter_map(|(host, report)| {
+            certificate(&format!("host {host}"), &report.end.clone()?.into(), now)
         }));
 
         let data = || pairs.iter().filter(|pair| pair.shard != CATALOG);
@@ -674,7 +675,7 @@ fn contents<'a>(pairs: impl Iterator<Item = &'a Pair<'a>>) -> Option<String> {
     }
 }
 
-fn list(items: impl Iterator<Item = impl ToString>) -> String {
+pub(super) fn list(items: impl Iterator<Item = impl ToString>) -> String {
     let items: Vec<_> = items.map(|item| item.to_string()).collect();
     match items.split_at_checked(MAX_LISTED) {
         Some((shown, rest)) if rest.len() > 1 => {
@@ -685,7 +686,7 @@ fn list(items: impl Iterator<Item = impl ToString>) -> String {
 }
 
 /// Formats a time in the past as the logs do, with its age.
-fn moment(at: SystemTime, now: SystemTime) -> String {
+pub(super) fn moment(at: SystemTime, now: SystemTime) -> String {
     let age = rough_duration(now.duration_since(at).unwrap_or_default());
     format!("{} ({age} ago)", format_rfc3339_seconds(at.min(now)))
 }

@@ -3,6 +3,7 @@
 //! The exit code is 1 if the verdict in the first line, or the table of `-m` or `-Q`, is bad.
 
 pub(super) mod archive;
+pub(super) mod certificate_files;
 mod corruption;
 mod details;
 pub(super) mod findings;
