@@ -5,7 +5,7 @@ use std::process::Command;
 use outrigger_testkit::{Process, eventually};
 
 use crate::support::BINARY;
-use crate::support::hosts::{Hosts, PATIENT, STANDBY};
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, STANDBY};
 
 const SERVICE: u32 = 61_001;
 const STRANGER: u32 = 61_002;
@@ -98,4 +98,55 @@ fn a_revocation_list_that_the_service_cannot_read_is_shown() {
     cluster.wait_for_state(STATE, "host sdw2 cannot reload its certificate files");
     cluster.shell("chmod 644 /data/sdw2/etc/tls/revoked.pem").ok();
     cluster.ask_until_ok(&format!("state {STATE}"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_agent_starts_no_program_of_a_stranger() {
+    let mut cluster = Hosts::new(2, 2, "program = ['/data/stranger/script']");
+    let script = "#!/bin/sh\ntouch /data/proof; exit 1\n\0outrigger instance program, contract 1\0";
+    std::fs::write(cluster.path("script"), cluster.localize(script)).unwrap();
+    cluster.shell(&format!("install -D -o {STRANGER} script /data/stranger/script")).ok();
+    for host in 1..=2 {
+        cluster.start_agent(host);
+    }
+
+    let _init = cluster.begin("init cluster.toml -a");
+    let has_run = || cluster.path("data/proof").exists();
+    let refusal = format!("grep 'script belongs to user {STRANGER}' data/sdw1/etc/agent.log");
+    eventually("the agent has decided", || has_run() || cluster.shell(&refusal).code == Some(0));
+    assert!(!has_run());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_agent_that_root_starts_first_leaves_files_of_the_service() {
+    let mut cluster = Hosts::new(2, 2, "");
+    cluster.shell(&format!("chmod 755 . data && chown {SERVICE}:{SERVICE} data/sdw[12]")).ok();
+    cluster.start_agent(1);
+    assert_eq!(cluster.shell(&format!("find data/sdw1/agent ! -uid {SERVICE}")).ok(), "");
+
+    let link = format!("ln -s $PWD/of-root data/sdw2/agent && chown -h {SERVICE} data/sdw2/agent");
+    cluster.shell(&format!("mkdir -m 755 of-root && {link}")).ok();
+    cluster.expect_refusal("agent --config data/sdw2/etc/agent.toml", "Permission denied");
+    assert_eq!(cluster.shell("ls -A of-root").ok(), "");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_rebuild_by_root_writes_nowhere_that_the_service_could_not() {
+    const CONFIG: &str = "/data/sdw2/agent/instances/4.toml";
+    let cluster = Hosts::cluster(2, 2, PATIENT);
+    cluster.ask("stop --host sdw2 -a").ok();
+    cluster.shell(&format!("rm -r {MIRROR} && mkdir -m 755 of-root && chmod 755 . data")).ok();
+
+    // The service's user can link the data directory elsewhere, or name another one in the file.
+    for redirect in
+        [format!("ln -s $PWD/of-root {MIRROR}"), format!("sed -i s,{MIRROR},of-root, {CONFIG}")]
+    {
+        cluster.shell(&format!("{redirect} && chown -hR {SERVICE}:{SERVICE} data/sdw2")).ok();
+        let rebuild = format!("rebuild -a --config {CONFIG} --from sdw1:6000");
+        cluster.expect_refusal(&rebuild, "Permission denied");
+        assert_eq!(cluster.shell("ls -A of-root").ok(), "");
+    }
 }

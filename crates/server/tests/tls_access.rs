@@ -150,3 +150,12 @@ fn a_public_port_in_plaintext_needs_the_plaintext_key() {
         hosts.shell("grep PLAINTEXT data/sdw1/etc/agent.log")
     });
 }
+
+#[test]
+fn without_tls_an_agent_logs_that_every_local_user_is_an_administrator() {
+    let mut hosts = Hosts::new(1, 1, "");
+    hosts.start_agent(1);
+    eventually("the agent warns", || {
+        hosts.shell("grep 'every user of this machine is an administrator' data/sdw1/etc/agent.log")
+    });
+}

@@ -58,7 +58,7 @@ pub enum ProcessKind {
 }
 
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an
-/// administrator has allowed plaintext.
+/// administrator has allowed plaintext. In both cases it logs a warning.
 ///
 /// # Errors
 /// It would accept plaintext connections from other hosts.
@@ -80,12 +80,20 @@ pub fn check_exposure(
                  a directory with one, or set `plaintext = true`"
             ),
         )),
-        None => Ok(()),
+        None => {
+            tracing::warn!(
+                listen = %listen.join(", "),
+                "connections are plaintext: without TLS, every user of this machine is an \
+                 administrator; set `tls` to a certificate directory"
+            );
+            Ok(())
+        }
         Some(_) => {
             tracing::warn!(
                 listen = %listen.join(", "),
-                "connections are PLAINTEXT: everybody who can reach the port can read data and \
-                 send commands; set `tls` to a certificate directory"
+                "connections are PLAINTEXT: without TLS, every user of this machine and everybody \
+                 else who can reach the port is an administrator; set `tls` to a certificate \
+                 directory"
             );
             Ok(())
         }

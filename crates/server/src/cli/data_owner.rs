@@ -1,23 +1,61 @@
 //! Commands of root on the data of a service that runs as another user.
 //!
-//! What root writes there, the service could not read. So the command goes on as the owner of the
-//! data.
+//! What root writes there, the service could not read. And the service's user can redirect those
+//! writes with a symbolic link. So the command goes on as that user.
 
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_cluster::is_child_of_agent;
+use outrigger_cluster::{InstanceConfig, is_child_of_agent};
 
 use crate::Error;
 
+/// Reads the file of an instance, as the service's user if root has started this command.
+///
+/// The owner of the file comes before that of the data, because whoever can write the file chooses
+/// the directory.
+///
+/// # Errors
+/// The file is invalid, or that user cannot run this program.
+pub(super) fn read_as_owner(file: &Path) -> Result<InstanceConfig, Error> {
+    if let Ok(owner) = file.metadata() {
+        run_again_as(&owner, file)?;
+    }
+
+    let config = InstanceConfig::read(file)?;
+    become_owner(&config.data_dir)?;
+    Ok(config)
+}
+
 /// Runs this command again as the owner of a data directory, if root has started it.
+///
+/// A directory that does not exist yet belongs to the owner of its nearest existing parent. One that
+/// is reached through a user's symbolic link belongs to that user, wherever the link leads.
 ///
 /// # Errors
 /// The owner cannot run this program.
 pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
-    let Ok(owner) = std::fs::metadata(dir) else { return Ok(()) };
+    let Ok(dir) = std::path::absolute(dir) else { return Ok(()) };
+
+    // With a trailing slash, the name of a link would stand for its target.
+    let dir = dir.components().as_path();
+    let links = dir.ancestors().filter_map(|path| {
+        let entry = path.symlink_metadata().ok()?;
+        if entry.is_symlink() && entry.uid() != 0 { Some((entry, path)) } else { None }
+    });
+    let nearest = || dir.ancestors().find_map(|path| Some((path.metadata().ok()?, path)));
+
+    match links.last().or_else(nearest) {
+        Some((owner, path)) => run_again_as(&owner, path),
+        None => Ok(()),
+    }
+}
+
+/// Returns `Ok` if this process need not change its user, and otherwise only with an error.
+fn run_again_as(owner: &Metadata, path: &Path) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() || owner.uid() == 0 || is_child_of_agent() {
         return Ok(());
     }
@@ -31,7 +69,7 @@ pub(super) fn become_owner(dir: &Path) -> Result<(), Error> {
         .exec();
 
     Err(Error::path(
-        dir,
+        path,
         format!("belongs to user {}, who cannot run this program: {cause}", owner.uid()),
         "run the command as that user, or put the program where that user can read it",
     ))

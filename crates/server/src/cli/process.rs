@@ -85,8 +85,7 @@ impl Process {
 
     /// Reads the file of the process, and starts its log and its pages.
     fn begin(&self, has_status_page: bool) -> Result<InstanceConfig, Error> {
-        let config = InstanceConfig::read(&self.config)?;
-        super::data_owner::become_owner(&config.data_dir)?;
+        let config = super::data_owner::read_as_owner(&self.config)?;
         self.prepare(&config.agent.log)?;
         pages::serve(&PageOptions {
             listen: &config.listen,

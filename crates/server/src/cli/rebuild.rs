@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::{InstanceConfig, is_child_of_agent, run_rebuild};
+use outrigger_cluster::{is_child_of_agent, run_rebuild};
 use outrigger_node::{RebuildOptions, RebuildProgress};
 use serde::Serialize;
 
@@ -51,13 +51,8 @@ enum ProgressArg {
 
 impl Rebuild {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let config = InstanceConfig::read(&self.config)?;
+        let config = super::data_owner::read_as_owner(&self.config)?;
         super::process::check_is_key_value(&config)?;
-
-        // A directory that was lost belongs to the owner of its parent.
-        if let Some(existing) = config.data_dir.ancestors().take(2).find(|dir| dir.exists()) {
-            super::data_owner::become_owner(existing)?;
-        }
         if let Some(parent) = self.die_with {
             outrigger_cluster::die_with(parent)?;
         }

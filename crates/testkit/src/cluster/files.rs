@@ -51,11 +51,12 @@ pub fn write_cluster_file(
 }
 
 /// Writes the file of the agent of the host in `dir`, and returns its path. `tls` is the host's
-/// certificate directory.
+/// certificate directory, and `program` that of its instances.
 pub(crate) fn write_agent_file(
     dir: &Path,
     addresses: &[String],
     tls: Option<&Path>,
+    program: Option<&Path>,
 ) -> Result<PathBuf, Error> {
     // Several addresses occur only in a network namespace, which the host has to itself.
     let address = if let [only] = addresses { only } else { "0.0.0.0" };
@@ -64,8 +65,11 @@ pub(crate) fn write_agent_file(
         None => "plaintext = true".to_owned(),
     };
     let data_dir = dir.join("agent");
-    let text =
+    let mut text =
         format!("data_dir = {data_dir:?}\nlisten = \"{address}:{AGENT_PORT}\"\n{security}\n");
+    if let Some(program) = program {
+        text.push_str(&format!("program = [{program:?}]\n"));
+    }
     write(dir, "agent.toml", text)
 }
 

@@ -237,7 +237,13 @@ impl Cluster {
 
             let dir = self.host_dir(index);
             let tls = self.spec.tls.as_ref().map(|tls| tls.join(format!("host-{}", host.name)));
-            let file = write_agent_file(&dir, &host.addresses, tls.as_deref())?;
+
+            // An agent refuses the cluster's program if another user can replace it, as in a
+            // checkout that is mounted into a container. It trusts the one in its own file.
+            let program = self.spec.program.as_path();
+            let runs_instances = self.spec.keys.contains(&format!("program = [{program:?}]"));
+            let program = if runs_instances { Some(program) } else { None };
+            let file = write_agent_file(&dir, &host.addresses, tls.as_deref(), program)?;
             let mut command = match self.spec.namespaces {
                 Some(_) => Namespaces::command_on(index, &self.spec.program),
                 None => Command::new(&self.spec.program),

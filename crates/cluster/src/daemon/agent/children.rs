@@ -104,18 +104,20 @@ pub(super) fn instance_command(
     of_agent: &[String],
     of_cluster: &[String],
 ) -> Result<Command, Error> {
-    let (program, arguments) = match (of_agent.split_first(), of_cluster.split_first()) {
-        (Some((program, arguments)), _) => (program.into(), arguments),
-        (_, Some((program, arguments))) => {
-            crate::daemon::instance_program::check(program.as_ref(), arguments)?;
-            (program.into(), &[][..])
+    match (of_agent.split_first(), of_cluster.split_first()) {
+        (Some((program, arguments)), _) => {
+            let mut command = Command::new(program);
+            command.args(arguments);
+            Ok(command)
         }
-        _ => (own_program(), &[][..]),
-    };
-
-    let mut command = Command::new(program);
-    command.args(arguments);
-    Ok(command)
+        (None, Some((program, arguments))) => {
+            let checked = crate::daemon::instance_program::check(program.as_ref(), arguments)?;
+            let mut command = Command::new(checked);
+            command.arg0(program);
+            Ok(command)
+        }
+        (None, None) => Ok(Command::new(own_program())),
+    }
 }
 
 impl ChildProcesses {
