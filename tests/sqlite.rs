@@ -8,7 +8,7 @@ mod frames;
 mod session;
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
@@ -18,15 +18,17 @@ use std::thread;
 use outrigger::store::{StateStore, StoreError};
 use outrigger::wal::{Lsn, Record, RecordFlag};
 use outrigger::{Engine, Node, NodeConfig, PrimaryGuard, ReadLevel};
-use outrigger_testkit::{TIMEOUT, eventually};
+use outrigger_testkit::{Process, TIMEOUT, eventually};
 use rusqlite::{Connection, ErrorCode};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use self::database::Database;
 use self::session::Session;
-use crate::support::{Group, NODES, unused_addresses};
+use crate::support::{Group, NODES, example_path, unused_addresses};
 
 const AIRPORTS: &str = include_str!("../crates/server/data/airports.csv");
+const ENDLESS: &str = "WITH c AS (VALUES (1) UNION ALL SELECT * FROM c) SELECT count(*) FROM c";
 const WRITERS: usize = 3;
 
 struct Client(BufReader<TcpStream>);
@@ -111,7 +113,10 @@ fn the_sqlite_store_keeps_the_wal_rule() {
     };
     let observe = |database: &Database| -> String {
         let sql = "SELECT group_concat(name) FROM sqlite_schema";
-        database.read(|reader| reader.query_row(sql, [], |row| row.get(0))).unwrap().unwrap()
+        database
+            .read(|| false, |reader| reader.query_row(sql, [], |row| row.get(0)))
+            .unwrap()
+            .unwrap()
     };
 
     let dir = tempfile::tempdir().unwrap();
@@ -143,7 +148,7 @@ fn read<T>(node: &SqliteNode, look: impl FnOnce(&Database) -> T) -> T {
 /// Returns the number of rows in the table `t`, after checking the whole database.
 fn count(database: &Database) -> i64 {
     let sql = "SELECT count(*) FROM t HAVING (SELECT * FROM pragma_integrity_check) = 'ok'";
-    database.read(|reader| reader.query_row(sql, [], |row| row.get(0))).unwrap().unwrap()
+    database.read(|| false, |reader| reader.query_row(sql, [], |row| row.get(0))).unwrap().unwrap()
 }
 
 fn fingerprint(database: &Database) -> u64 {
@@ -226,17 +231,54 @@ fn first_record() -> Record {
 fn a_query_that_holds_up_the_replay_of_sqlite_is_cancelled() {
     let dir = tempfile::tempdir().unwrap();
     let database = Database::open(dir.path()).unwrap();
-    let endless = "WITH c AS (VALUES (1) UNION ALL SELECT * FROM c) SELECT count(*) FROM c";
 
     let answer = thread::scope(|scope| {
-        database.read(|reader| {
-            scope.spawn(|| database.apply(&[first_record()]).unwrap());
-            reader.query_row(endless, [], |_| Ok(()))
-        })
+        database.read(
+            || false,
+            |reader| {
+                scope.spawn(|| database.apply(&[first_record()]).unwrap());
+                reader.query_row(ENDLESS, [], |_| Ok(()))
+            },
+        )
     });
     let code = answer.unwrap().unwrap_err().sqlite_error_code();
     assert_eq!(code, Some(ErrorCode::OperationInterrupted));
     assert_eq!(count(&database), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn sqlite_outlasts_a_lack_of_descriptors_and_shuts_down_on_sigterm_during_a_statement() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    let [address, clients, _] = unused_addresses();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"ulimit -n 128 && exec "$0" "$@""#]).arg(example_path("sqlite"));
+    command.arg("--dir").arg(dir.path().join("node")).arg("--init");
+    command.args(["--address", &address, "--peers", &address, "--clients", &clients]);
+    let mut node = Process::spawn(command.stderr(std::fs::File::create(&log).unwrap())).unwrap();
+
+    let clients = [clients];
+    let write = || on_any(&clients, |client| client.rows(&json!(["PRAGMA user_version = 1"])));
+    write();
+
+    let idle: Vec<_> = (0..128).map(|_| Client::connect(&clients[0]).unwrap()).collect();
+    eventually("an accept fails", || {
+        std::fs::read_to_string(&log).unwrap().contains("cannot accept a client")
+    });
+    drop(idle);
+    write();
+
+    let _running = eventually("a statement is running", || {
+        let mut stream = Client::connect(&clients[0])?.0.into_inner();
+        writeln!(stream, "{ENDLESS}").ok()?;
+        let mut first = [0];
+        stream.read_exact(&mut first).ok()?;
+        (&first == b" ").then_some(stream)
+    });
+    node.signal(Signal::TERM);
+    eventually("the node has exited", || !node.is_running());
+    assert_eq!(node.finish().code, Some(0), "{}", std::fs::read_to_string(&log).unwrap());
 }
 
 struct SmallDisk(tempfile::TempDir);
@@ -316,7 +358,7 @@ fn a_sqlite_mirror_with_a_full_disk_shows_nobody_half_a_transaction() {
 
     let ballast = disk.fill(16 << 10);
     assert!(matches!(database.apply(&run), Err(StoreError::DiskFull { .. })));
-    database.read(|_| ()).unwrap_err();
+    database.read(|| false, |_| ()).unwrap_err();
     database.snapshot().unwrap_err();
 
     ballast.set_len(0).unwrap();

@@ -37,6 +37,9 @@ const MAX_REPLAY_DELAY: Duration = Duration::from_secs(1);
 /// How long a fingerprint waits for a transaction, which may itself be waiting for `advance`.
 const MAX_FINGERPRINT_DELAY: Duration = Duration::from_millis(200);
 
+/// After how many of its instructions SQLite asks whether a statement should be interrupted.
+pub(super) const INTERRUPT_STEPS: i32 = 10_000;
+
 pub(crate) struct Database {
     dir: PathBuf,
     file: File,
@@ -114,8 +117,13 @@ impl Database {
     }
 
     /// Calls `look` with a connection that cannot write, and sees the latest state. On a mirror, its
-    /// statements fail with `SQLITE_INTERRUPT` once they have delayed the replay for too long.
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&Connection) -> T) -> Result<T, Error> {
+    /// statements fail with `SQLITE_INTERRUPT` once they have delayed the replay for too long. They
+    /// also do when `is_abandoned` returns true.
+    pub(crate) fn read<T>(
+        &self,
+        mut is_abandoned: impl FnMut() -> bool + Send + 'static,
+        look: impl FnOnce(&Connection) -> T,
+    ) -> Result<T, Error> {
         let mut state = self.state.lock();
         state.check_whole()?;
 
@@ -129,7 +137,8 @@ impl Database {
         let connection = connect(&self.dir, mode)?;
         connection.authorizer(Some(authorize))?;
         let is_cancelled = Arc::clone(&self.cancels_queries);
-        connection.progress_handler(1000, Some(move || is_cancelled.load(Ordering::Relaxed)))?;
+        let interrupts = move || is_cancelled.load(Ordering::Relaxed) || is_abandoned();
+        connection.progress_handler(INTERRUPT_STEPS, Some(interrupts))?;
         Ok(look(&connection))
     }
 

@@ -9,6 +9,7 @@ use std::net::TcpListener;
 use std::process::ExitCode;
 
 use outrigger::{Engine, Node, NodeConfig};
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::database::{Database, Error};
 
@@ -19,15 +20,26 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run_server() -> Result<(), Error> {
+#[tokio::main(flavor = "current_thread")]
+async fn run_server() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let config = NodeConfig::from_args();
     let port = TcpListener::bind(config.client_address.as_ref().ok_or("give --clients")?)?;
-    let node = Node::open_with_blocking(config, Engine::new(Database::open))?;
+    let node = Node::open_with(config, Engine::new(Database::open)).await?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
 
     let state = node.handle().clone();
     let status = node.status();
     let primary_address = move || status.borrow().primary_client_address.clone();
     std::thread::spawn(move || server::serve(&port, &state, primary_address));
-    Err(node.blocking().failed().into())
+
+    tokio::select! {
+        failure = node.failed() => return Err(failure.into()),
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+
+    // A primary switches over first. That ends its epoch, and so the statement that is running.
+    Ok(node.shutdown().await?)
 }

@@ -4,7 +4,9 @@
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::time::Duration;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use outrigger::{Engine, PrimaryGuard, ReadLevel, StateHandle, TcpOptions};
 use rusqlite::ffi::{SQLITE_CONSTRAINT_COMMITHOOK, SQLITE_FULL, SQLITE_INTERRUPT, SQLITE_READONLY};
@@ -12,7 +14,7 @@ use rusqlite::types::ValueRef::{Blob, Integer, Null, Real, Text};
 use rusqlite::{Connection, Row, params_from_iter, types::Value};
 use serde_json::{Value as Json, json};
 
-use super::database::{Database, Error};
+use super::database::{Database, Error, INTERRUPT_STEPS};
 use super::session::Session;
 
 /// A transaction whose client is silent for this long is rolled back, because all others wait.
@@ -20,6 +22,9 @@ const IDLE_LIMIT: Duration = Duration::from_secs(10);
 /// A client whose host answers no probe for this long has gone, and may be waiting on another network
 /// for its own transaction to end.
 const SILENCE_LIMIT: Duration = Duration::from_secs(4);
+/// How often a running statement checks that its client is still there.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves each client on a thread. `primary_address` returns where to send a client that cannot be
 /// served here.
@@ -33,7 +38,9 @@ pub(crate) fn serve(
     let serve_client = |stream: TcpStream| {
         tcp.apply_to(&stream);
         stream.set_write_timeout(Some(IDLE_LIMIT))?;
-        let mut client = Client(BufReader::new(stream));
+
+        let stream = Arc::new(stream);
+        let mut client = Client { requests: BufReader::new(&*stream), stream: &stream };
         let Err(error) = answer_requests(state, &mut client);
 
         // The connection closes, so that no later statement runs outside of its transaction, or
@@ -41,32 +48,70 @@ pub(crate) fn serve(
         client.send(&json!({"unavailable": error.to_string(), "primary": primary_address()}))
     };
 
-    std::thread::scope(|scope| {
-        for stream in port.incoming().flatten() {
-            scope.spawn(|| serve_client(stream));
+    thread::scope(|scope| {
+        for stream in port.incoming() {
+            let started = stream.and_then(|stream| {
+                thread::Builder::new().spawn_scoped(scope, || serve_client(stream))
+            });
+
+            // The process may be out of descriptors or threads until some clients have left.
+            if let Err(error) = started {
+                tracing::warn!(%error, "cannot accept a client; trying again");
+                thread::sleep(ACCEPT_RETRY_DELAY);
+            }
         }
     });
 }
 
 fn answer_requests(
     state: &StateHandle<Engine<Database>>,
-    client: &mut Client,
+    client: &mut Client<'_>,
 ) -> Result<Infallible, Error> {
     let mut request = client.receive(None)?;
     let guard = loop {
         match state.try_primary() {
             Some(guard) => break guard,
-            None => client.send(&read_on_mirror(state, &request)?)?,
+            None => client.send(&read_on_mirror(state, &request, client)?)?,
         }
         request = client.receive(None)?;
     };
 
     let mut session = Session::new(guard.clone());
     loop {
-        let answer =
-            session.transact(|connection| run_transaction(&guard, connection, &request, client))?;
+        let answer = session.transact(|connection| {
+            let interrupts = is_abandoned(client, Some(guard.clone()));
+            connection.progress_handler(INTERRUPT_STEPS, Some(interrupts))?;
+            let answer = run_transaction(&guard, connection, &request, client);
+
+            // The store owns the connection, so a guard that stayed in it would keep the node open.
+            connection.progress_handler(0, None::<fn() -> bool>)?;
+            answer
+        })?;
         client.send(&answer?)?;
         request = client.receive(None)?;
+    }
+}
+
+/// Returns a check of whether the client has gone or the epoch has ended. A statement that went on
+/// then would block all other clients, and keep a deposed primary from reopening its store.
+fn is_abandoned(
+    client: &Client<'_>,
+    guard: Option<PrimaryGuard<Engine<Database>>>,
+) -> impl FnMut() -> bool + Send + use<> {
+    let stream = Arc::clone(client.stream);
+    let mut probed_at = Instant::now();
+    move || {
+        if guard.as_ref().is_some_and(|guard| guard.store().is_err()) {
+            return true;
+        }
+        if probed_at.elapsed() < PROBE_INTERVAL {
+            return false;
+        }
+
+        // A read cannot tell a client that has gone from one that has only closed its sending half
+        // and still waits. A write can, and JSON allows spaces before the answer.
+        probed_at = Instant::now();
+        (&*stream).write_all(b" ").is_err()
     }
 }
 
@@ -76,7 +121,7 @@ fn run_transaction(
     guard: &PrimaryGuard<Engine<Database>>,
     connection: &Connection,
     request: &str,
-    client: &mut Client,
+    client: &mut Client<'_>,
 ) -> Result<Json, Error> {
     let mut answer = run(connection, request);
     while !connection.is_autocommit() {
@@ -93,7 +138,11 @@ fn run_transaction(
     Ok(answer)
 }
 
-fn read_on_mirror(state: &StateHandle<Engine<Database>>, request: &str) -> Result<Json, Error> {
+fn read_on_mirror(
+    state: &StateHandle<Engine<Database>>,
+    request: &str,
+    client: &Client<'_>,
+) -> Result<Json, Error> {
     let query = |connection: &Connection| {
         let answer = run(connection, request);
         if answer["code"] == SQLITE_READONLY || !connection.is_autocommit() {
@@ -101,24 +150,40 @@ fn read_on_mirror(state: &StateHandle<Engine<Database>>, request: &str) -> Resul
         }
         Ok(answer)
     };
-    state.blocking().read(ReadLevel::Linearizable, |database| database.read(query))??
+
+    // This node may become the primary while the read waits for a failover.
+    let read =
+        |database: &Database| database.read(is_abandoned(client, state.try_primary()), query);
+    state.blocking().read(ReadLevel::Linearizable, read)??
 }
 
-struct Client(BufReader<TcpStream>);
+struct Client<'a> {
+    stream: &'a Arc<TcpStream>,
+    requests: BufReader<&'a TcpStream>,
+}
 
-impl Client {
+impl Client<'_> {
     fn receive(&mut self, limit: Option<Duration>) -> Result<String, Error> {
         let mut line = String::new();
-        self.0.get_ref().set_read_timeout(limit)?;
-        self.0.read_line(&mut line)?;
+        self.stream.set_read_timeout(limit)?;
+        self.requests.read_line(&mut line)?;
+
+        // Any web page can make a browser post to this port, and the body would run as SQL.
+        if is_http_request(&line) {
+            return Err("this port takes SQL, not HTTP".into());
+        }
 
         // Half of a statement may be a statement too, such as a `DELETE` without its `WHERE`.
         if line.ends_with('\n') { Ok(line) } else { Err("the connection has closed".into()) }
     }
 
     fn send(&mut self, answer: &Json) -> Result<(), Error> {
-        Ok(self.0.get_mut().write_all(format!("{answer}\n").as_bytes())?)
+        Ok(self.requests.get_mut().write_all(format!("{answer}\n").as_bytes())?)
     }
+}
+
+fn is_http_request(line: &str) -> bool {
+    line.trim_end().splitn(3, ' ').nth(2).is_some_and(|version| version.starts_with("HTTP/"))
 }
 
 fn run(connection: &Connection, request: &str) -> Json {
@@ -173,7 +238,9 @@ fn to_sql(parameter: &Json) -> Value {
             None => number.as_f64().into(),
         },
         Json::String(text) => Value::Text(text.clone()),
-        // A blob has the same form as in a row.
+        // Infinities and blobs have the same form as in a row.
+        other if other["real"] == "Inf" => Value::Real(f64::INFINITY),
+        other if other["real"] == "-Inf" => Value::Real(f64::NEG_INFINITY),
         other => match serde_json::from_value(other.clone()) {
             Ok(bytes) => Value::Blob(bytes),
             Err(_) => Value::Text(other.to_string()),
@@ -185,6 +252,9 @@ fn cells(row: &Row<'_>) -> rusqlite::Result<Json> {
     let cell = |value| match value {
         Null => Json::Null,
         Integer(number) => json!(number),
+        // JSON has no such numbers, and would turn them into null.
+        Real(f64::INFINITY) => json!({"real": "Inf"}),
+        Real(f64::NEG_INFINITY) => json!({"real": "-Inf"}),
         Real(number) => json!(number),
         Text(text) => json!(String::from_utf8_lossy(text)),
         Blob(bytes) => json!(bytes),

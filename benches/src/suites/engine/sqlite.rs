@@ -112,5 +112,5 @@ fn transact(session: &mut Session, sql: &str) -> Result<(), Error> {
 
 fn count_rows(database: &Database) -> Result<i64, Error> {
     let sql = "SELECT count(*) FROM items";
-    Ok(database.read(|connection| connection.query_row(sql, [], |row| row.get(0)))??)
+    Ok(database.read(|| false, |connection| connection.query_row(sql, [], |row| row.get(0)))??)
 }
