@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use clap::FromArgMatches;
 use mimalloc::MiMalloc;
 
-pub use cli::parse_seconds;
+pub use cli::{ClusterOptions, parse_seconds};
 pub use error::{Error, Verdict};
 pub use output::{announce, log_to_stderr, print_error, print_json, print_line};
 

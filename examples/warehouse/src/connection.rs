@@ -8,6 +8,19 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use crate::Error;
+use crate::error::Refusal;
+
+/// The table in which each content records the writes that it has committed.
+pub(crate) const CREATE_WRITES: &str =
+    "CREATE TABLE IF NOT EXISTS warehouse_writes (id PRIMARY KEY, hash, caller) WITHOUT ROWID";
+
+/// Who has committed a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Committed {
+    /// This caller, though perhaps in an attempt whose answer was lost.
+    Now,
+    Earlier,
+}
 
 /// A connection to one SQLite. Drop it after an error or a cancelled call, which rolls back an open
 /// transaction.
@@ -25,17 +38,34 @@ impl Connection {
     }
 
     /// Runs a request unless one with this id has taken effect. The id commits together with the
-    /// request, so a failover keeps both or neither.
-    pub(crate) async fn run_once(&mut self, id: &str, request: &Value) -> Result<(), Error> {
+    /// request, so a failover keeps both or neither. All attempts of a `caller` give the same number.
+    pub(crate) async fn run_once(
+        &mut self,
+        id: &str,
+        caller: u32,
+        request: &Value,
+    ) -> Result<Committed, Error> {
+        let hash = crc32fast::hash(request.to_string().as_bytes());
+        let record = json!(["INSERT INTO warehouse_writes VALUES (?, ?, ?)", id, hash, caller]);
+
         self.run(&json!(["BEGIN"])).await?;
-        let noted = self.ask(&json!(["INSERT INTO warehouse_writes VALUES (?)", id])).await?;
-        if noted["code"] != SQLITE_CONSTRAINT_PRIMARYKEY {
-            unless_refused(noted)?;
+        let recorded = self.ask(&record).await?;
+        if recorded["code"] != SQLITE_CONSTRAINT_PRIMARYKEY {
+            unless_refused(recorded)?;
             self.run(request).await?;
+            self.run(&json!(["COMMIT"])).await?;
+            return Ok(Committed::Now);
         }
 
+        let select = json!(["SELECT hash, caller FROM warehouse_writes WHERE id = ?", id]);
+        let found = self.run(&select).await?["rows"][0].take();
         self.run(&json!(["COMMIT"])).await?;
-        Ok(())
+
+        // Skipping a request that differs would silently lose it.
+        if found[0] != hash {
+            return Err(Refusal::IdInUse.into());
+        }
+        Ok(if found[1] == caller { Committed::Now } else { Committed::Earlier })
     }
 
     async fn ask(&mut self, request: &Value) -> io::Result<Value> {
@@ -55,7 +85,7 @@ impl Connection {
 
 fn unless_refused(answer: Value) -> Result<Value, Error> {
     match answer["error"].as_str() {
-        Some(reason) => Err(reason.into()),
+        Some(reason) => Err(Refusal::Sql(reason.to_owned()).into()),
         None => Ok(answer),
     }
 }

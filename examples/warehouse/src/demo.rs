@@ -82,7 +82,8 @@ impl Demo {
 
         let mut rows = 0;
         loop {
-            rows += warehouse.load(&format!("after {rows}"), "input", &self.key, csv).await?;
+            let id = format!("after {rows}");
+            rows += warehouse.load(&id, "input", &self.key, csv, |_| {}).await?.added;
             for record in csv::Reader::from_reader(csv).records() {
                 insert.execute(params_from_iter(&record?))?;
             }

@@ -13,6 +13,8 @@ mod session;
 mod client;
 mod connection;
 mod demo;
+mod error;
+mod quotes;
 
 use std::io;
 use std::net::TcpListener;
@@ -21,10 +23,11 @@ use std::process::ExitCode;
 use outrigger::Engine;
 use outrigger_cluster::ClusterInstance;
 
-pub use self::client::{Table, Warehouse};
+pub use self::client::{Loaded, Table, Warehouse};
 pub use self::connection::Connection;
 use self::database::Database;
 pub use self::demo::{Demo, local_cluster};
+pub use self::error::WriteError;
 
 /// Why a call has failed. An [`io::Error`] from a [`Connection`] means that another attempt may work.
 pub type Error = database::Error;

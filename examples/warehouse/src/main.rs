@@ -1,16 +1,23 @@
 //! The binary `warehouse`: the instances, their client, and all commands of `outrigger`.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the commands' output")]
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::{Args, CommandFactory, Parser};
-use outrigger_cluster::Locator;
+use outrigger_server::ClusterOptions;
 use outrigger_testkit::Cluster;
-use outrigger_warehouse::{Demo, Error, Warehouse, local_cluster, serve_content};
+use outrigger_warehouse::{
+    Demo, Error, Loaded, Warehouse, WriteError, local_cluster, serve_content,
+};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// SQLite in each content of a cluster, with no planner and no transactions across contents
 #[derive(Parser)]
+#[command(name = "warehouse", version)]
 #[command(after_help = "The commands of `outrigger`, such as `init` and `state`, work too.")]
 enum Command {
     /// Load and query four hosts on this machine, while a host and the coordinator are killed
@@ -38,24 +45,8 @@ enum Command {
         #[arg(long, value_name = "SQL")]
         combine: Option<String>,
         #[command(flatten)]
-        target: Target,
+        cluster: ClusterOptions,
     },
-}
-
-#[derive(Args)]
-struct Target {
-    /// The addresses of the coordinator and its standby
-    #[arg(long, env = "OUTRIGGER_COORDINATOR", value_delimiter = ',', required = true)]
-    coordinator: Vec<String>,
-    /// The directory of a certificate for the coordinator
-    #[arg(long, env = "OUTRIGGER_TLS")]
-    tls: Option<PathBuf>,
-}
-
-impl Target {
-    async fn connect(&self) -> Result<Warehouse, Error> {
-        Warehouse::connect(&Locator::new(&self.coordinator, self.tls.as_deref())?).await
-    }
 }
 
 #[derive(Args)]
@@ -64,59 +55,115 @@ struct Write {
     #[arg(long)]
     id: Option<String>,
     #[command(flatten)]
-    target: Target,
+    cluster: ClusterOptions,
 }
 
 impl Write {
-    async fn run<T>(
-        self,
-        write: impl AsyncFnOnce(Warehouse, &str) -> Result<T, Error>,
-    ) -> Result<(), Error> {
+    fn id(&self) -> Result<String, Error> {
         let random = getrandom::u64().map_err(|error| error.to_string())?;
-        let id = self.id.unwrap_or_else(|| format!("{random:x}"));
-        let written = write(self.target.connect().await?, &id).await;
-        written
-            .map_err(|error| format!("{error}; with --id {id}, what has committed is skipped"))?;
-        Ok(())
+        Ok(self.id.clone().unwrap_or_else(|| format!("{random:x}")))
     }
 }
 
-#[expect(clippy::print_stderr, reason = "an error that `main` returns is printed with `Debug`")]
 fn main() -> ExitCode {
     if let Some(code) = serve_content() {
         return code;
     }
-
-    let verb = std::env::args_os().nth(1).unwrap_or_default();
-    if Command::command().find_subcommand(verb).is_none() && outrigger_server::is_server_command() {
+    if is_for_outrigger() {
         return outrigger_server::main();
     }
 
-    let Err(error) = run(Command::parse()) else { return ExitCode::SUCCESS };
-    eprintln!("error: {error}");
-    ExitCode::from(2)
+    run(Command::parse()).unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        ExitCode::from(2)
+    })
+}
+
+/// Returns whether the arguments are a command of `outrigger`, or ask for its help.
+fn is_for_outrigger() -> bool {
+    let is_own = |verb| Command::command().find_subcommand(verb).is_some();
+    match std::env::args_os().collect::<Vec<_>>().as_slice() {
+        [_, help, verb, ..] if help == "help" => !is_own(verb),
+        [_, verb, ..] => !is_own(verb) && outrigger_server::is_server_command(),
+        _ => false,
+    }
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(command: Command) -> Result<(), Error> {
+async fn run(command: Command) -> Result<ExitCode, Error> {
     match command {
         Command::Demo(demo) => {
             let spec = local_cluster(&std::env::current_exe()?, Demo::SETTINGS)?;
-            demo.run(&mut Cluster::plan(spec)?).await?.print()
+            demo.run(&mut Cluster::plan(spec)?).await?.print()?;
         }
-        Command::Execute { sql, write } => {
-            write.run(async |warehouse, id| warehouse.execute(id, &sql).await).await
-        }
-        Command::Load { table, file, key, write } => {
-            let csv = File::open(&file).map_err(|error| format!("{}: {error}", file.display()))?;
-            write.run(async |warehouse, id| warehouse.load(id, &table, &key, csv).await).await
-        }
-        Command::Query { sql, combine, target } => {
-            let results = target.connect().await?.query(&sql).await?;
+        Command::Execute { sql, write } => return execute(&sql, write).await,
+        Command::Load { table, file, key, write } => load(&table, &file, &key, write).await?,
+        Command::Query { sql, combine, cluster } => {
+            let results = Warehouse::connect(&cluster.locator()?).await?.query(&sql).await?;
             match combine {
-                Some(sql) => results.combine(&sql)?.print(),
-                None => results.print(),
+                Some(sql) => results.combine(&sql)?.print()?,
+                None => results.print()?,
             }
         }
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn execute(sql: &str, write: Write) -> Result<ExitCode, Error> {
+    let id = write.id()?;
+    let warehouse = Warehouse::connect(&write.cluster.locator()?).await?;
+
+    let executed = tokio::select! {
+        biased;
+        Ok(()) = tokio::signal::ctrl_c() => {
+            eprintln!("interrupted; with --id {id}, contents that have committed are skipped");
+            return Ok(ExitCode::from(130));
+        }
+        executed = warehouse.execute(&id, sql) => executed,
+    };
+
+    let Err(error) = executed else { return Ok(ExitCode::SUCCESS) };
+    let has_committed =
+        error.downcast_ref().is_some_and(|error: &WriteError| !error.committed.is_empty());
+    Err(with_advice(error, &id, has_committed))
+}
+
+async fn load(table: &str, file: &Path, key: &str, write: Write) -> Result<(), Error> {
+    let csv = File::open(file).map_err(|error| format!("{}: {error}", file.display()))?;
+
+    // A load may be killed at any time, and only its id lets the user repeat it safely.
+    let id = write.id()?;
+    eprintln!("loading with --id {id}");
+    let warehouse = Warehouse::connect(&write.cluster.locator()?).await?;
+
+    let mut loaded = Loaded::default();
+    let mut shown_at = Instant::now();
+    let progress = |latest: Loaded| {
+        loaded = latest;
+        if shown_at.elapsed() >= PROGRESS_INTERVAL {
+            shown_at = Instant::now();
+            eprintln!("{} rows so far", latest.added + latest.skipped);
+        }
+    };
+    let result = warehouse.load(&id, table, key, csv, progress).await;
+
+    println!(
+        "rows added: {}; skipped, because this id had loaded them: {}",
+        loaded.added, loaded.skipped
+    );
+    result.map_err(|error| with_advice(error, &id, loaded != Loaded::default()))?;
+    Ok(())
+}
+
+/// Recommends the id only if something may have committed, and a repetition can complete it.
+fn with_advice(error: Error, id: &str, has_committed: bool) -> Error {
+    let write = error.downcast_ref::<WriteError>();
+    if write.is_some_and(WriteError::is_id_in_use) {
+        return format!("{error}; use a new id, after undoing what should not be written twice")
+            .into();
+    }
+    if has_committed || write.is_some_and(WriteError::is_in_doubt) {
+        return format!("{error}; with --id {id}, what has committed is skipped").into();
+    }
+    error
 }

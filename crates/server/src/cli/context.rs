@@ -10,7 +10,7 @@ use std::{env, fs};
 use clap::{Args, Subcommand};
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::{ClusterConfig, Host, read_config};
+use outrigger_cluster::{ClusterConfig, Host, Locator, read_config};
 use outrigger_node::build_runtime;
 use outrigger_wal::disk::{replace, write_private};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,8 @@ const COLUMNS: &[Label] =
 // The options that name a cluster. Clap would take a doc comment for that of the program.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Naming the cluster")]
-pub(super) struct ClusterOptions {
+#[expect(missing_docs, reason = "see above")]
+pub struct ClusterOptions {
     /// Cluster file or saved context [default: `OUTRIGGER_CLUSTER`, or the current context]
     #[arg(long, value_name = "FILE|CONTEXT", global = true)]
     cluster: Option<PathBuf>,
@@ -63,6 +64,16 @@ pub(super) struct Context {
 }
 
 impl ClusterOptions {
+    /// Returns a locator for the cluster that the options, the environment or the current context
+    /// name, so that an embedder's commands find the same cluster as the administrator's.
+    ///
+    /// # Errors
+    /// The cluster file, the context or the certificate cannot be used.
+    pub fn locator(self) -> Result<Locator, Error> {
+        let context = self.resolve()?;
+        Ok(Locator::new(context.coordinator.split(','), context.tls.as_deref())?)
+    }
+
     /// Finds the cluster that the options, the environment or the current context name.
     pub(super) fn resolve(self) -> Result<Context, Error> {
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());

@@ -51,6 +51,7 @@ use self::admin_client::Timeouts;
 use crate::{Error, Verdict};
 
 pub use self::admin_client::parse_seconds;
+pub use self::context::ClusterOptions;
 pub(crate) use self::manual::command;
 
 /// A key-value server on a replicated write-ahead log, with automatic failover
@@ -66,7 +67,7 @@ pub(crate) struct Arguments {
     #[command(subcommand)]
     verb: Verb,
     #[command(flatten)]
-    cluster: context::ClusterOptions,
+    cluster: ClusterOptions,
 }
 
 // `--help` keeps this order, and inserts the headings of `manual`.

@@ -109,7 +109,8 @@ impl Load {
             let first = self.sent.replace(self.sent.get() + LOAD_ROWS);
             let ids: Vec<_> = (first..first + LOAD_ROWS).map(|id| id.to_string()).collect();
             let csv = format!("id\n{}", ids.join("\n"));
-            self.warehouse.load(&ids[0], "events", "id", csv.as_bytes()).await.unwrap();
+            let loaded = self.warehouse.load(&ids[0], "events", "id", csv.as_bytes(), |_| {}).await;
+            assert_eq!(loaded.unwrap().added, ids.len());
 
             self.acked.update(|acked| acked + LOAD_ROWS);
             sleep(PAUSE).await;

@@ -1,18 +1,22 @@
 //! The warehouse as real processes.
 #![expect(clippy::unwrap_used, clippy::print_stdout, reason = "helpers of tests")]
 
+mod answers;
 mod faults;
 
 use std::path::Path;
 
 use outrigger_cluster::{Locator, ShardId};
 use outrigger_testkit::{Cluster, ClusterSpec, Namespaces, TIMEOUT, eventually_async};
-use outrigger_warehouse::{Connection, Demo, Warehouse, local_cluster};
-use serde_json::json;
+use outrigger_warehouse::{Demo, Warehouse, local_cluster};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 const AIRPORTS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/server/data/airports.csv");
+
+const ENDLESS: &str = "WITH c AS (VALUES (1) UNION ALL SELECT * FROM c) SELECT count(*) FROM c";
 
 fn spec(keys: &str) -> ClusterSpec {
     local_cluster(env!("CARGO_BIN_EXE_warehouse").as_ref(), keys).unwrap()
@@ -21,6 +25,25 @@ fn spec(keys: &str) -> ClusterSpec {
 async fn connect(cluster: &Cluster) -> Warehouse {
     let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
     Warehouse::connect(&locator).await.unwrap()
+}
+
+/// Returns a cluster of two contents.
+async fn small_cluster(namespaces: Option<Namespaces>) -> Cluster {
+    let spec = ClusterSpec { hosts: 2, segments_per_host: 1, namespaces, ..spec(Demo::SETTINGS) };
+    let mut cluster = Cluster::plan(spec).unwrap();
+    cluster.create(&["init"]).await.unwrap();
+    cluster
+}
+
+/// Returns once the server shows by a space that the statement is running.
+async fn begin_endless_query(stream: &mut TcpStream) {
+    stream.write_all(format!("{ENDLESS}\n").as_bytes()).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap(), b' ');
+}
+
+async fn assert_serves(warehouse: &Warehouse) {
+    let answer = timeout(TIMEOUT, warehouse.query("SELECT 1")).await.unwrap();
+    assert_eq!(answer.unwrap().rows.len(), 2);
 }
 
 async fn heal(cluster: &mut Cluster) {
@@ -92,9 +115,7 @@ async fn a_warehouse_with_spread_mirrors_answers_like_one_sqlite_and_is_restored
 #[ignore = "needs network namespaces and nftables"]
 async fn a_query_that_is_running_when_its_network_fails_ends_and_the_other_network_serves() {
     let namespaces = Namespaces::new(2).unwrap();
-    let small = ClusterSpec { hosts: 2, segments_per_host: 1, ..spec(Demo::SETTINGS) };
-    let mut cluster = Cluster::plan(ClusterSpec { namespaces: Some(namespaces), ..small }).unwrap();
-    cluster.create(&["init"]).await.unwrap();
+    let cluster = small_cluster(Some(namespaces)).await;
     let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
     let warehouse = Warehouse::connect(&locator).await.unwrap();
 
@@ -102,28 +123,55 @@ async fn a_query_that_is_running_when_its_network_fails_ends_and_the_other_netwo
         let mut addresses = locator.primary(ShardId(0)).await.unwrap().addresses;
         assert_eq!(addresses.len(), 2);
         addresses.sort_by_key(|address| !Namespaces::is_on(network, address));
-        let stream = eventually_async("a connection uses the network", async || {
+        let mut stream = eventually_async("a connection uses the network", async || {
             let stream = locator.connect(&addresses).await.unwrap();
             (stream.peer_addr().unwrap().to_string() == addresses[0]).then_some(stream)
         })
         .await;
-        let mut connection = Connection::new(stream);
-        connection.run(&json!(["BEGIN"])).await.unwrap();
+        begin_endless_query(&mut stream).await;
 
         namespaces.drop_network(network).unwrap();
-        timeout(TIMEOUT, connection.run(&json!(["SELECT 1"]))).await.unwrap().unwrap_err();
-
-        let answer = timeout(TIMEOUT, warehouse.query("SELECT 1")).await.unwrap();
-        assert_eq!(answer.unwrap().rows.len(), 2);
+        timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap().unwrap_err();
+        assert_serves(&warehouse).await;
         namespaces.restore().unwrap();
     }
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_statement_is_interrupted_when_its_client_or_its_epoch_has_gone() {
+    let cluster = small_cluster(None).await;
+    let locator = Locator::new(&cluster.coordinators, None).unwrap().with_timeout(TIMEOUT);
+    let warehouse = Warehouse::connect(&locator).await.unwrap();
+    cluster.recover(TIMEOUT).await.unwrap();
+    let primary = locator.primary(ShardId(0)).await.unwrap();
+
+    let mut stream = locator.connect(&primary.addresses).await.unwrap();
+    begin_endless_query(&mut stream).await;
+    drop(stream);
+    assert_serves(&warehouse).await;
+
+    // A client that has only closed its sending half still waits for its answer.
+    let mut stream = locator.connect(&primary.addresses).await.unwrap();
+    begin_endless_query(&mut stream).await;
+    stream.shutdown().await.unwrap();
+    let mut probes = [0; 4];
+    stream.read_exact(&mut probes).await.unwrap();
+    assert_eq!(&probes, b"    ");
+
+    let switch_over = ["switchover", "--content", "0", "-a"];
+    cluster.run(&switch_over).await.unwrap();
+    let mut answer = String::new();
+    timeout(TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+    assert!(answer.contains("unavailable"), "{answer}");
+
+    eventually_async("the roles are switched back", async || cluster.run(&switch_over).await).await;
+    assert_serves(&warehouse).await;
+}
+
+#[tokio::test]
 async fn a_load_that_is_repeated_with_its_id_adds_only_the_missing_batches() {
-    let spec = ClusterSpec { hosts: 2, segments_per_host: 1, ..spec(Demo::SETTINGS) };
-    let mut cluster = Cluster::plan(spec).unwrap();
-    cluster.create(&["init"]).await.unwrap();
+    let cluster = small_cluster(None).await;
 
     let execute = async |sql| cluster.run(&["execute", sql]).await.unwrap();
     execute("CREATE TABLE airports (faa, name, lat, lon, alt INTEGER, tz, dst, tzone)").await;
