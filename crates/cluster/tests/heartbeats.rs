@@ -159,8 +159,13 @@ fn ages() -> impl Strategy<Value = Option<u64>> {
 fn readiness() -> impl Strategy<Value = Readiness> {
     use outrigger_replica::Holdup::{Log, Replay, StoreInUse, StoreOpening};
 
-    let mut reasons =
-        vec![WaitReason::Shortage, WaitReason::Disk, WaitReason::Mirror, WaitReason::Apply];
+    let mut reasons = vec![
+        WaitReason::Repair,
+        WaitReason::Shortage,
+        WaitReason::Disk,
+        WaitReason::Mirror,
+        WaitReason::Apply,
+    ];
     reasons.extend([StoreInUse, StoreOpening, Replay, Log].map(WaitReason::Holdup));
     (any::<bool>(), prop::option::of(prop::sample::select(reasons)))
         .prop_map(|(is_serving, waits_for)| Readiness { is_serving, waits_for })

@@ -145,6 +145,9 @@ fn corruption_on_both_replicas_makes_the_shard_read_only() {
     assert_eq!(state.code, Some(1));
     assert!(state.out.contains("corrupt log") && state.out.contains("refused"), "{}", state.out);
 
+    // Only `-e` asks the instances for corruption, whereas the page and the metrics are like `-b`.
+    cluster.wait_for_state("-b", "is failing: no writes to content 0");
+
     // Reads still work.
     cluster.ask(&format!("kv get {key}")).ok();
 }

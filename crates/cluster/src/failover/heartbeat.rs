@@ -394,6 +394,7 @@ fn put_readiness(out: &mut BytesMut, readiness: Readiness) {
         Some(WaitReason::Mirror) => 6,
         Some(WaitReason::Apply) => 7,
         Some(WaitReason::Disk) => 8,
+        Some(WaitReason::Repair) => 9,
     });
 }
 
@@ -414,6 +415,7 @@ fn take_readiness(reader: &mut FieldReader<'_>) -> Result<Readiness, HeartbeatEr
         6 => Some(WaitReason::Mirror),
         7 => Some(WaitReason::Apply),
         8 => Some(WaitReason::Disk),
+        9 => Some(WaitReason::Repair),
         _ => return Err(unknown),
     };
     Ok(Readiness { is_serving, waits_for })

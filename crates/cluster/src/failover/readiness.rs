@@ -25,6 +25,8 @@ pub struct Readiness {
 pub enum WaitReason {
     /// It cannot serve as primary yet.
     Holdup(Holdup),
+    /// It refuses writes until a range of its log is repaired, which is corrupt on every replica.
+    Repair,
     /// Its disk is full, or the operating system refuses to open its files.
     Shortage,
     /// Its disk has yet to complete a write of the log.
@@ -48,6 +50,8 @@ impl Readiness {
         // ORDER: the store comes before the commit, because commits go on while the store hangs.
         let waits_for = if let Some(holdup) = status.holdup {
             Some(WaitReason::Holdup(holdup))
+        } else if status.is_read_only {
+            Some(WaitReason::Repair)
         } else if status.paused.is_some() {
             Some(WaitReason::Shortage)
         } else if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
@@ -79,8 +83,8 @@ impl Readiness {
     /// as this stays the same, so a replica that is slow but advances never waits for long.
     pub(crate) fn waits_at(&self, commit: Lsn, applied: Lsn) -> Option<Lsn> {
         Some(match self.waits_for? {
-            // Replication goes on during a holdup, which is no progress towards its end.
-            WaitReason::Holdup(_) => Lsn::ZERO,
+            // Replication goes on meanwhile, which is no progress towards the end of these.
+            WaitReason::Holdup(_) | WaitReason::Repair => Lsn::ZERO,
             WaitReason::Shortage | WaitReason::Disk | WaitReason::Mirror => commit,
             WaitReason::Apply => applied,
         })
@@ -91,6 +95,7 @@ impl Display for WaitReason {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Holdup(holdup) => holdup.fmt(f),
+            Self::Repair => f.write_str("a part of its log is corrupt on every replica"),
             Self::Shortage => f.write_str("its disk is full, or it cannot open its files"),
             Self::Disk => f.write_str("its disk is late with a write"),
             Self::Mirror => f.write_str("it waits for a mirror that does not answer it or lags"),

@@ -35,9 +35,13 @@ impl CorruptionState {
         new
     }
 
+    pub(super) fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
+    }
+
     /// Returns an error if appends are refused.
     pub(super) fn check_writable(&self) -> Result<(), ReplicaError> {
-        if !self.is_read_only.load(Ordering::Relaxed) {
+        if !self.is_read_only() {
             return Ok(());
         }
 

@@ -191,6 +191,8 @@ pub struct Status {
     /// operating system lacks the descriptors or the memory to open a file.
     /// [`DiskError::shortage`] says which. The replica continues by itself.
     pub paused: Option<DiskError>,
+    /// Whether appends are refused, because a range of the log is corrupt on every replica.
+    pub is_read_only: bool,
     /// The mirror that takes over, while a switchover is under way (S9).
     pub switchover_target: Option<InstanceId>,
     /// The configuration that this replica acts under.

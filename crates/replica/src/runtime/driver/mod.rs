@@ -478,7 +478,8 @@ impl Shared {
     pub(super) fn status(&self) -> Status {
         let taken_at = self.now();
         let ticks = self.ticks.load(Ordering::Relaxed);
-        Status { taken_at, ticks, ..self.status.lock().clone() }
+        let is_read_only = self.corruption.is_read_only();
+        Status { taken_at, ticks, is_read_only, ..self.status.lock().clone() }
     }
 
     pub(super) fn serving_epoch(&self) -> Option<Epoch> {
@@ -718,6 +719,7 @@ impl From<&ReplicaCore> for Status {
             last_join: None,
             last_truncation: None,
             needs_base_backup: core.base_backup_need().cloned(),
+            is_read_only: false,
             store_fault: None,
             failed: None,
             failure_cause: None,

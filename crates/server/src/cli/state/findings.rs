@@ -462,9 +462,9 @@ impl Evidence<'_> {
         // A mirror that is missing, a change of primary and a failing store have findings of their
         // own, which name the cause of such a wait.
         let is_explained = match readiness.waits_for {
-            Some(WaitReason::Holdup(_) | WaitReason::Shortage | WaitReason::Disk) => false,
             Some(WaitReason::Mirror) => !pair.is_complete() || pair.is_below_min_in_sync(),
             Some(WaitReason::Apply) => replica.instance?.store_fault.is_some(),
+            Some(_) => false,
             None => !pair.is_complete() || pair.is_changing() || pair.is_double_fault(),
         };
         let is_starting = replica.is_primary() && !replica.is_serving();
@@ -486,6 +486,9 @@ impl Evidence<'_> {
         let next = match readiness.waits_for {
             _ if readiness.is_held_by_old_store() => {
                 "end that work, or let `outrigger recover` restart the instance".to_owned()
+            }
+            Some(WaitReason::Repair) => {
+                format!("`outrigger wal salvage DATADIR` on {host} shows what is readable")
             }
             Some(WaitReason::Shortage) => format!("see the instance's log and `/health` on {host}"),
             _ => format!("{WAIT}; if it lasts, see the instance's log on {host}"),
