@@ -250,7 +250,7 @@ impl ClusterSim {
             catalog.read(|state| state.instances.get(&instances::dbid(node)).cloned())
         });
         row.is_none_or(|row| row.desired_state != DesiredState::Removed)
-            && self.shard_of(node).config.replica(instance(node)).is_some()
+            && self.shards[self.nodes[node].shard].config.replica(instance(node)).is_some()
     }
 
     /// Returns whether messages pass from one host to another.
