@@ -13,11 +13,11 @@ groups:
           description: Run `outrigger state`. If its host is lost, run `outrigger standby activate`.
 
       - alert: OutriggerContentUnavailable
-        expr: outrigger_content_available == 0
+        expr: outrigger_content_writable == 0
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: Content {{ $labels.content }} has no primary that serves
+          summary: Content {{ $labels.content }} takes no writes
           description: Run `outrigger state -e`.
 
       - alert: OutriggerReplicaOut

@@ -6,6 +6,8 @@ use std::time::Duration;
 use outrigger_cluster::WaitReason;
 use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
+use outrigger_net::Message;
+use outrigger_net::rpc::{Call, Encoding};
 use outrigger_replica::Holdup;
 use outrigger_wal::ShardId;
 
@@ -95,6 +97,47 @@ fn recover_restarts_a_held_primary_that_has_no_mirror_to_yield_to() {
 
     assert_eq!(fleet.failures_of(Task::Recover(RecoverMode::Auto)), "");
     assert_eq!(fleet.fake(0, Mirror).starts, 2);
+    assert!(is_healthy(&mut fleet));
+}
+
+#[test]
+fn recover_does_not_shut_down_a_cluster_without_mirrors_for_a_held_instance() {
+    let mut fleet = Fleet::unmirrored(2, 2);
+    fleet.fake(0, Primary).waits_for = HELD;
+    fleet.run(SECOND * 30);
+
+    let denial = fleet.denied(&Request::Submit(Task::Recover(RecoverMode::Auto)));
+    assert!(denial.contains("run `outrigger restart`"), "{denial}");
+    assert!(fleet.run_state().is_running());
+}
+
+#[test]
+fn a_full_recovery_only_restarts_a_held_mirror_that_is_in_sync() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.fake(0, Mirror).waits_for = HELD;
+    fleet.run(SECOND);
+
+    let id = fleet.submit(Task::Recover(RecoverMode::Full));
+    assert_eq!(fleet.finish(id).replicas[0].mode, RecoverMode::Auto);
+    assert!(is_healthy(&mut fleet));
+}
+
+#[test]
+fn a_primary_that_clients_cannot_find_is_not_healthy() {
+    let announce = |fleet: &mut Fleet, role| {
+        let request = Request::Announce { addresses: vec!["10.0.0.1:5432".to_owned()] };
+        let body = request.encode().unwrap();
+        let sender = fleet.fake(0, role).clone();
+        fleet.send_message(&sender, Message::Request { op: 1, service: request.service(), body });
+        fleet.run(SECOND / 4);
+    };
+
+    let mut fleet = Fleet::mirrored(1, 2);
+    announce(&mut fleet, Mirror);
+    assert!(!is_healthy(&mut fleet));
+    assert!(fleet.note(0).contains("has announced no client address"), "{}", fleet.note(0));
+
+    announce(&mut fleet, Primary);
     assert!(is_healthy(&mut fleet));
 }
 

@@ -47,6 +47,8 @@ pub(super) struct Connections {
     open: BTreeMap<LinkId, Connection>,
     /// The connection to each instance.
     by_instance: BTreeMap<(ShardId, InstanceId), LinkId>,
+    /// Whether any instance has announced a client address to this coordinator.
+    has_announcements: bool,
     /// When each connection to an instance is silent for too long.
     timers: Timers<LinkId>,
     /// The replicas of the catalog that are connected to the coordinator's own replica.
@@ -59,6 +61,7 @@ impl Connections {
         Self {
             open: BTreeMap::new(),
             by_instance: BTreeMap::new(),
+            has_announcements: false,
             timers: Timers::new(),
             catalog_replicas: BTreeSet::new(),
             silence: options.silence,
@@ -104,6 +107,7 @@ impl Connections {
     pub(super) fn set_client_addresses(&mut self, link: LinkId, addresses: Vec<String>) {
         if let Some(connection) = self.open.get_mut(&link) {
             connection.client_addresses = addresses;
+            self.has_announcements = true;
         }
     }
 
@@ -111,6 +115,12 @@ impl Connections {
     pub(super) fn client_addresses(&self, shard: ShardId, instance: InstanceId) -> Vec<String> {
         let connection = self.to(shard, instance).and_then(|link| self.open.get(&link));
         connection.map(|connection| connection.client_addresses.clone()).unwrap_or_default()
+    }
+
+    /// Returns whether a connected instance has announced no address, although others have.
+    pub(super) fn lacks_client_address(&self, shard: ShardId, instance: InstanceId) -> bool {
+        let connection = self.to(shard, instance).and_then(|link| self.open.get(&link));
+        self.has_announcements && connection.is_some_and(|it| it.client_addresses.is_empty())
     }
 
     pub(super) fn remove(&mut self, link: LinkId) -> Option<Peer> {

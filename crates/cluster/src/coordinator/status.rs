@@ -18,6 +18,7 @@ use crate::catalog::tables::{Dbid, Instance};
 use crate::client::routes::{Routes, RoutesVersion, ShardRoute};
 use crate::config::settings;
 use crate::failover::detect::{FailureReason, Health};
+use crate::failover::readiness::Readiness;
 use crate::failover::{Decision, PrimaryChange};
 use crate::placement::Role;
 
@@ -135,9 +136,21 @@ impl Coordinator {
             is_silent: matches!(health, Some(Health::Dead { reason: FailureReason::Silent, .. })),
             unreachable_addresses: self.unreachable_addresses(row),
             store_fault: self.detection.store_fault(row.instance),
-            readiness: named.and_then(|it| self.detection.readiness(row.instance, it.epoch)),
+            readiness: named.and_then(|config| self.reported_readiness(row, config)),
             process,
         }
+    }
+
+    /// Returns the readiness of an instance. Where the embedder's program announces addresses, a
+    /// primary does not serve before it has done so, because no client could find it.
+    pub(super) fn reported_readiness(
+        &self,
+        row: &Instance,
+        config: &ShardConfig,
+    ) -> Option<Readiness> {
+        let mut readiness = self.detection.readiness(row.instance, config.epoch)?;
+        readiness.is_serving &= !self.connections.lacks_client_address(row.shard, row.instance);
+        Some(readiness)
     }
 
     /// Returns where an instance does not answer, although it answers elsewhere.
@@ -236,6 +249,9 @@ impl Coordinator {
                 notes.push(format!("{} is not ready: {reason}", name(instance)));
             } else if instance == config.primary && !readiness.is_serving {
                 notes.push(format!("{} does not serve yet", name(instance)));
+            } else if readiness.is_serving && self.connections.lacks_client_address(shard, instance)
+            {
+                notes.push(format!("{} has announced no client address", name(instance)));
             }
         }
 

@@ -15,7 +15,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::ConfigVersion;
 use outrigger_node::{Error, ProbeAge};
 use outrigger_replica::{Identity, Replica, Role, Status};
 use outrigger_wal::Lsn;
@@ -236,7 +235,7 @@ impl ResponderState {
             counter,
             incarnation: self.incarnation,
             phase: status.map_or(InstancePhase::Recovering, phase),
-            progress: status.map(replica_progress),
+            progress: status.map(ReplicaProgress::of),
             oldest_write_micros: status.map(|status| {
                 status.unsynced_since.map_or(0, |since| status.taken_at.0.saturating_sub(since.0))
             }),
@@ -295,17 +294,6 @@ const fn phase(status: &Status) -> InstancePhase {
         Role::Down => InstancePhase::Down,
         // The replica has no role yet, or one that heartbeats do not distinguish.
         _ => InstancePhase::Waiting,
-    }
-}
-
-fn replica_progress(status: &Status) -> ReplicaProgress {
-    ReplicaProgress {
-        is_lost: status.is_lost,
-        epoch: status.epoch,
-        version: status.config.as_ref().map_or(ConfigVersion(0), |config| config.version),
-        durable: status.durable,
-        commit: status.commit,
-        applied: status.applied,
     }
 }
 

@@ -10,11 +10,11 @@
 
 use bytes::{BufMut, BytesMut};
 use outrigger_net::{CodecError, ConfigVersion, FieldReader};
-use outrigger_replica::{Holdup, StoreCall, StoreFault};
+use outrigger_replica::{Holdup, Status, StoreCall, StoreFault};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::readiness::{Readiness, WaitReason};
+use super::readiness::{Readiness, WaitReason, store_position};
 use crate::service::usage::Usage;
 
 /// Length of every heartbeat datagram in bytes.
@@ -80,10 +80,25 @@ pub struct ReplicaProgress {
     pub durable: Lsn,
     /// Known commit LSN.
     pub commit: Lsn,
-    /// LSN up to which the store has applied the log.
+    /// LSN up to which the store has the committed log. It falls back when the store is reopened.
     pub applied: Lsn,
     /// Whether it may lack records that it has acknowledged, and has not caught up since.
     pub is_lost: bool,
+}
+
+impl ReplicaProgress {
+    /// Returns the progress of a replica with this status.
+    #[must_use]
+    pub fn of(status: &Status) -> Self {
+        Self {
+            epoch: status.epoch,
+            version: status.config.as_ref().map_or(ConfigVersion(0), |config| config.version),
+            durable: status.durable,
+            commit: status.commit,
+            applied: store_position(status),
+            is_lost: status.is_lost,
+        }
+    }
 }
 
 /// A replica that reconnects to its primary again and again without making progress.

@@ -54,6 +54,9 @@ impl Readiness {
             Some(WaitReason::Repair)
         } else if status.paused.is_some() {
             Some(WaitReason::Shortage)
+        } else if store_position(status) < status.applied.min(status.commit) {
+            // A reopened store has yet to return to where the old one was.
+            Some(WaitReason::Holdup(Holdup::Replay))
         } else if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
             Some(WaitReason::Apply)
         } else if has_uncommitted_writes && status.commit == status.durable {
@@ -88,6 +91,15 @@ impl Readiness {
             WaitReason::Shortage | WaitReason::Disk | WaitReason::Mirror => commit,
             WaitReason::Apply => applied,
         })
+    }
+}
+
+/// Returns the LSN up to which the present store has the committed log. Unlike the applied LSN, this
+/// follows the replay of a store that was reopened.
+pub(crate) fn store_position(status: &Status) -> Lsn {
+    match status.unapplied_bytes {
+        Some(bytes) => Lsn(status.commit.0.saturating_sub(bytes)),
+        None => status.applied,
     }
 }
 

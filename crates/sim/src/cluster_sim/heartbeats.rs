@@ -4,8 +4,7 @@
 use outrigger_cluster::{
     FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, Readiness, ReplicaProgress,
 };
-use outrigger_net::ConfigVersion;
-use outrigger_replica::{ReplicaCore, Role, Status};
+use outrigger_replica::{Role, Status};
 use outrigger_wal::{Lsn, Micros};
 
 use super::{Bug, ClusterSim};
@@ -55,6 +54,7 @@ impl ClusterSim {
     pub(super) fn heartbeat(&self, node: usize, request: &HeartbeatRequest) -> Heartbeat {
         let own = &self.control.instances[node];
         let core = self.core(node);
+        let status = core.map(Status::from);
         let identity = self.nodes[node].identity;
         let clock = &self.nodes[node].clock;
         let heard_at = core.and_then(|core| core.primary_heard_at());
@@ -73,14 +73,7 @@ impl ClusterSim {
                 Some(Role::Down) => InstancePhase::Down,
                 Some(_) => InstancePhase::Waiting,
             },
-            progress: core.map(|core| ReplicaProgress {
-                is_lost: core.control().is_lost,
-                epoch: core.epoch(),
-                version: core.config().map_or(ConfigVersion(0), |config| config.version),
-                durable: core.log().durable(),
-                commit: core.commit(),
-                applied: core.applied(),
-            }),
+            progress: status.as_ref().map(ReplicaProgress::of),
             oldest_write_micros: None,
             stream_age_micros: heard_at
                 .map(|heard_at| micros_between(heard_at, clock.node_now(self.now))),
@@ -96,16 +89,16 @@ impl ClusterSim {
             liveness_counter: own.liveness_counter(self.now),
             free_mib: None,
             store_fault: None,
-            readiness: core.map(|core| self.readiness(core)).unwrap_or_default(),
+            readiness: status.map(|status| self.readiness(&status)).unwrap_or_default(),
             usage: outrigger_cluster::Usage::NONE,
         }
     }
 
-    fn readiness(&self, core: &ReplicaCore) -> Readiness {
+    fn readiness(&self, status: &Status) -> Readiness {
         if self.control.has_bug(Bug::TrustRole) {
-            return Readiness { is_serving: core.role() == Role::Primary, waits_for: None };
+            return Readiness { is_serving: status.role == Role::Primary, waits_for: None };
         }
-        Readiness::of(&Status::from(core))
+        Readiness::of(status)
     }
 
     fn send_heartbeat(&mut self, node: usize, to: ProcessId, request: &HeartbeatRequest) {

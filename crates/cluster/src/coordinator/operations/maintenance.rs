@@ -75,11 +75,12 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Refuses a switchover to a mirror that has been unable to serve for a while.
+    /// Refuses a switchover to a mirror that has been unable to serve for a while. A store that is
+    /// only busy gets the time of the step to catch up.
     pub(super) fn check_successor(&self, row: &Instance) -> Result<(), String> {
         match self.readiness(row).waits_for {
+            None | Some(WaitReason::Apply) => Ok(()),
             Some(reason) => Err(self.cannot_serve_text(row, reason)),
-            None => Ok(()),
         }
     }
 

@@ -8,6 +8,7 @@ use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
 use crate::coordinator::commands::no_shard;
 use crate::coordinator::{CATALOG, Coordinator, expansion};
+use crate::failover::Mirrors;
 use crate::placement::Role;
 
 pub(crate) struct Plan {
@@ -146,18 +147,27 @@ impl Coordinator {
         for (instance, mode) in recovered {
             let row = row_of(state, instance)?;
             let is_hung = hung.contains(&instance) && !self.is_alive(row);
+            let is_held = self.is_held_by_old_store(row);
+            if is_held && self.primary_changes.mirrors() == Mirrors::Absent {
+                return Err(format!(
+                    "{} is held by its old store, and a cluster without mirrors shuts down when one \
+                     instance exits; run `outrigger restart` instead",
+                    self.catalog.name_of(instance)
+                ));
+            }
+
             let stage = match self.pid_of(row) {
-                Some(pid) if is_hung || self.is_held_by_old_store(row) => {
-                    RecoveryStage::Hung { pid }
-                }
+                Some(pid) if is_hung || is_held => RecoveryStage::Hung { pid },
                 _ if mode == RecoverMode::Full && self.is_unsound_mirror(row) => {
                     RecoveryStage::Unsound
                 }
                 _ => RecoveryStage::Planned,
             };
 
+            // A held member leaves the in-sync set only because it is restarted.
+            let keeps_files = self.is_primary(row) || (is_held && self.is_member(state, row));
             recoveries.push(Recovery {
-                mode: if self.is_primary(row) { RecoverMode::Auto } else { mode },
+                mode: if keeps_files { RecoverMode::Auto } else { mode },
                 max_rate_bytes,
                 stage,
                 // A standby is never rebuilt in place, so nothing would end the wait for one whose

@@ -393,8 +393,7 @@ impl Coordinator {
 
     pub(super) fn readiness(&self, row: &Instance) -> Readiness {
         let config = self.catalog.config(row.shard);
-        let reported = config.and_then(|it| self.detection.readiness(row.instance, it.epoch));
-        reported.unwrap_or_default()
+        config.and_then(|config| self.reported_readiness(row, &config)).unwrap_or_default()
     }
 
     pub(super) fn is_held_by_old_store(&self, row: &Instance) -> bool {
@@ -411,11 +410,13 @@ impl Coordinator {
     pub(super) fn replica_wait(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> Wait {
         let durable =
             |instance| self.reports.progress(row.shard, instance).unwrap_or_default().durable;
-        let replayed = self
-            .detection
-            .observation(row.instance)
-            .and_then(|observation| observation.recovered_to);
-        let position = durable(row.instance).0.wrapping_add(replayed.unwrap_or_default().0);
+        let observation = self.detection.observation(row.instance);
+        let recovered = observation.and_then(|observation| observation.recovered_to);
+        let applied = observation.and_then(|it| Some(it.last_heartbeat?.progress?.applied));
+
+        // The sum only has to change whenever the replica advances in any of these ways.
+        let lsns = [Some(durable(row.instance)), recovered, applied].into_iter().flatten();
+        let position = lsns.fold(0, |sum: u64, lsn| sum.wrapping_add(lsn.0));
         let mut wait = Wait { position, ..Wait::default() };
 
         let status = self.agents.status(dbid, row);

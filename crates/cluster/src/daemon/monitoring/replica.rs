@@ -8,7 +8,7 @@ use outrigger_replica::Status;
 use outrigger_wal::Lsn;
 
 use super::{ClusterReport, INTERVAL, Unhealthy, publish};
-use crate::failover::readiness::{Readiness, WaitReason};
+use crate::failover::readiness::{Readiness, WaitReason, store_position};
 
 /// The source of the reports about one replica.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl ReplicaReporter {
     /// Returns what the replica has waited for since the last report.
     fn lasting_wait(&mut self, status: &Status) -> Option<WaitReason> {
         let readiness = Readiness::of(status);
-        let waits_at = readiness.waits_at(status.commit, status.applied);
+        let waits_at = readiness.waits_at(status.commit, store_position(status));
         let waited_at = std::mem::replace(&mut self.waited_at, waits_at);
         readiness.waits_for.filter(|_| waited_at == waits_at)
     }

@@ -46,6 +46,7 @@ fn record(state: &ClusterState) {
     for pair in pairs(state) {
         let labels = [("content", pair.shard.to_string())];
         set("outrigger_content_available", &labels, pair.is_available());
+        set("outrigger_content_writable", &labels, pair.takes_writes());
         if let Some(shard) = pair.state {
             set("outrigger_content_epoch", &labels, shard.epoch.number);
         }

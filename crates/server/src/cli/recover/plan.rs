@@ -113,11 +113,14 @@ impl Plan {
             }
 
             for mirror in pair.mirrors() {
-                if needs_recovery(mirror) || is_unsound_mirror(pair, mirror) {
+                // The host of a held replica works, so `-p` has no reason to move it.
+                let is_wanted = if needs_restart(mirror) {
+                    recover.onto.is_empty()
+                } else {
+                    needs_recovery(mirror) || is_unsound_mirror(pair, mirror)
+                };
+                if is_wanted {
                     items.extend(item(pair, mirror, mode));
-                } else if needs_restart(mirror) && recover.onto.is_empty() {
-                    // Nothing is wrong with its files or its host.
-                    items.extend(item(pair, mirror, RecoverMode::Auto));
                 }
             }
         }
@@ -423,7 +426,14 @@ fn failed_replacement(pair: &Pair<'_>, named: &[String]) -> Option<InstanceId> {
 }
 
 fn item(pair: &Pair<'_>, replica: &ReplicaEntry<'_>, mode: RecoverMode) -> Option<Item> {
-    let mode = if is_unsound_mirror(pair, replica) { RecoverMode::Full } else { mode };
+    let mode = if needs_restart(replica) && replica.is_member() {
+        // Nothing is wrong with its files.
+        RecoverMode::Auto
+    } else if is_unsound_mirror(pair, replica) {
+        RecoverMode::Full
+    } else {
+        mode
+    };
 
     // A replica with a higher dbid is already replacing this one.
     let newer = pair.mirrors().filter(|other| {

@@ -481,16 +481,20 @@ impl Evidence<'_> {
         };
         let why = match readiness.waits_for {
             Some(reason) => reason.to_string(),
-            None => "its primary has not begun its epoch yet".to_owned(),
+            None => pair.note().to_owned(),
         };
+        let has_mirrors = self.pairs.iter().any(|it| it.shard != CATALOG && it.replicas.len() > 1);
         let next = match readiness.waits_for {
-            _ if readiness.is_held_by_old_store() => {
+            _ if readiness.is_held_by_old_store() && has_mirrors => {
                 "end that work, or let `outrigger recover` restart the instance".to_owned()
+            }
+            _ if readiness.is_held_by_old_store() => {
+                "end that work, or run `outrigger restart`".to_owned()
             }
             Some(WaitReason::Repair) => {
                 format!("`outrigger wal salvage DATADIR` on {host} shows what is readable")
             }
-            Some(WaitReason::Shortage) => format!("see the instance's log and `/health` on {host}"),
+            Some(WaitReason::Shortage) => format!("free some space or descriptors on {host}"),
             _ => format!("{WAIT}; if it lasts, see the instance's log on {host}"),
         };
 

@@ -23,13 +23,14 @@ fn a_content_whose_primary_takes_no_writes_is_failing() {
     let waiting = |reason| Readiness { waits_for: Some(reason), ..Readiness::SERVING };
     for (readiness, what, why) in [
         (HELD, "does not serve", "still uses it"),
-        (Readiness::default(), "does not serve", "has not begun its epoch"),
+        (Readiness::default(), "does not serve", "does not serve yet"),
         (waiting(WaitReason::Mirror), "takes no writes", "waits for a mirror"),
         (waiting(WaitReason::Apply), "takes no writes", "does not apply"),
         (waiting(WaitReason::Shortage), "takes no writes", "disk is full"),
         (waiting(WaitReason::Disk), "takes no writes", "disk is late"),
     ] {
-        let state = reporting(healthy(), 2, readiness);
+        let mut state = reporting(healthy(), 2, readiness);
+        state.shards[1].note = "dbid 2 does not serve yet".to_owned();
         let assessment = assess(&state);
         assert_eq!(assessment.verdict, "Cluster sales is failing: no writes to content 0");
         assert_eq!(data_pairs(&state)[0].is_available(), readiness.is_serving);
