@@ -1,4 +1,4 @@
-//! A cluster of two hosts as real processes: rows, errors, a failover, and the data on disk.
+//! A cluster of two hosts as real processes: rows, errors, and the data on disk.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,11 +13,11 @@ use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY};
 use crate::support::{BINARY, run};
 
 /// The data directories of primary and mirror, by shard.
-const REPLICAS: [[&str; 2]; 2] =
+pub(crate) const REPLICAS: [[&str; 2]; 2] =
     [[PRIMARY, MIRROR], ["data/sdw2/primary/gpseg1", "data/sdw1/mirror/gpseg1"]];
 
 /// Returns the records of a log by LSN: key, and CRC-32 of the value.
-fn puts(cluster: &Hosts, dir: &str) -> BTreeMap<u64, (String, u32)> {
+pub(crate) fn puts(cluster: &Hosts, dir: &str) -> BTreeMap<u64, (String, u32)> {
     use base64::Engine;
     use outrigger_kv::{Op, Write};
 
@@ -127,24 +127,6 @@ fn a_failed_load_still_records_every_acknowledged_row() {
     // Every row before the bad line is committed, and so is in the acknowledgement log.
     assert_eq!(std::fs::read_to_string(&acks).unwrap().lines().count(), 150);
     assert_eq!(cluster.ask("kv count").ok(), "150\n");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_killed_primary_is_replaced_and_catches_up() {
-    let mut cluster = Hosts::cluster(2, 2, PATIENT);
-    cluster.kill(2);
-    cluster.wait_for_state("-e", "Roles Switched");
-    cluster.write(20);
-
-    cluster.ask("recover -a").ok();
-    cluster.write(20);
-    cluster.assert_all_rows();
-    cluster.ask("stop -a").ok();
-
-    let [first, second] = REPLICAS.map(|dirs| dirs.map(|dir| puts(&cluster, dir)));
-    assert_eq!(first[0], first[1]);
-    assert_eq!(first[0].len() + second[0].len(), cluster.rows.len());
 }
 
 #[test]

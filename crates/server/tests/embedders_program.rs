@@ -1,26 +1,21 @@
-//! Real processes: the administrator's commands on a cluster of an embedder's program, which is
-//! `programs/counter.rs`. Its clients find every address through one `Locator`.
+//! Real processes: what is particular to a cluster of an embedder's program, which is
+//! `programs/counter.rs`. What it has in common with the key-value store is in `scenarios/`.
 
-use std::io::{self, Write};
-use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::io::Write;
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::{Locator, Primary, ShardId};
-use outrigger_node::ErrorKind;
 use outrigger_testkit::eventually;
 use rustix::process::Signal;
 
-use crate::support::BINARY;
-use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY, STANDBY};
+use crate::support::counter::{Client, program};
+use crate::support::hosts::{Hosts, MIRROR, PATIENT, PRIMARY, STANDBY, Workload};
 
 const ARCHIVE: &str = "file:///data/archive";
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "slow"]
-fn an_engine_keeps_its_commits_through_failovers_recoveries_and_restarts() {
-    let (cluster, client) = cluster(3, 3, PATIENT, "");
+fn clients_find_the_primary_and_the_mirror_of_an_engine_and_a_wrong_state_is_found() {
+    let (cluster, client) = cluster(2, 2, PATIENT, "");
     client.add(0, 5);
     let first = client.primary(0);
     for view in ["state", "state -s", "state -p", "state --json"] {
@@ -30,23 +25,15 @@ fn an_engine_keeps_its_commits_through_failovers_recoveries_and_restarts() {
     cluster.kill(2);
     assert!(client.0.blocking().next_primary(&first).unwrap().epoch > first.epoch);
     assert_eq!(client.add(0, 1), 6);
-    let found = cluster.ask("recover -a --json").json().pop().unwrap();
-    assert!(found["recovered"][0]["moved_bytes"].as_u64() > Some(0), "{found}");
-    cluster.ask("recover -r -a").ok();
-    assert_eq!(client.add(0, 1), 7);
 
-    cluster.kill(2);
-    assert_eq!(client.add(0, 1), 8);
-    cluster.ask("recover -a -F").ok();
-    client.wait_for_mirror(0, 8);
-    assert!(ask(&client.mirror(0), "1").is_err());
-    assert!(ask(&client.mirror(0), "linearizable").is_err());
-
-    for command in ["recover -r", "restart --content 0", "restart --host sdw2", "restart"] {
+    // One locator follows the instances to the new ports that their restarts give them.
+    for command in ["recover -F", "recover -r", "restart"] {
         cluster.ask(&format!("{command} -a")).ok();
-        client.add(0, 1);
+        client.add(0, 2);
     }
     client.wait_for_mirror(0, 12);
+    assert!(client.ask(&client.mirror(0), "1").is_err());
+    assert!(client.ask(&client.mirror(0), "linearizable").is_err());
     assert_eq!(compare(&cluster), "equal");
 
     // The mirror's checkpoint gets another total, which no log explains.
@@ -67,17 +54,17 @@ fn an_engine_may_be_slow_give_up_its_epoch_and_report_corruption() {
     let (cluster, client) = cluster(2, 2, &keys, "");
     client.add(0, 1);
     let first = client.primary(0);
-    assert_eq!(ask(&first.addresses, "1 slowly"), Ok(2));
+    assert_eq!(client.ask(&first.addresses, "1 slowly"), Ok(2));
     assert_eq!(client.add(0, 1), 3);
     assert_eq!(client.primary(0), first);
 
-    ask(&first.addresses, "abandon").unwrap();
+    client.ask(&first.addresses, "abandon").unwrap();
     client.0.blocking().next_primary(&first).unwrap();
     assert_eq!(client.add(0, 1), 4, "the change that was never logged is gone");
     client.wait_for_mirror(0, 4);
 
     let corrupt = client.primary(0);
-    ask(&corrupt.addresses, "corrupt").unwrap();
+    client.ask(&corrupt.addresses, "corrupt").unwrap();
     assert_ne!(client.0.blocking().next_primary(&corrupt).unwrap().addresses, corrupt.addresses);
     assert_eq!(client.add(0, 1), 5);
     cluster.wait_for_state("-e", "corrupt");
@@ -98,7 +85,7 @@ fn an_instance_that_its_old_store_holds_is_reported_passed_over_and_restarted() 
     for request in ["hold a read", "hold the lock"] {
         let (cluster, client) = cluster(2, 2, keys, "");
         client.add(0, 5);
-        ask(&client.primary(0).addresses, request).unwrap();
+        client.ask(&client.primary(0).addresses, request).unwrap();
 
         cluster.ask("switchover --content 0 -a").ok();
         cluster.wait_for_state("-e", "the mirror of content 0 could not take over");
@@ -140,40 +127,26 @@ fn the_directory_of_a_stopped_instance_stays_locked_while_its_program_has_the_st
 
 #[test]
 #[ignore = "slow"]
-fn an_engine_gets_mirrors_and_empty_contents_and_is_restored_with_them() {
+fn an_engine_gets_mirrors_and_contents_and_its_clients_learn_of_them() {
     let keys = format!("{PATIENT}\nmirroring = 'none'");
     let (cluster, client) = cluster(4, 2, &keys, "no-fingerprint");
     client.add(0, 5);
-    ask(&client.primary(0).addresses, "abandon").unwrap();
+    client.ask(&client.primary(0).addresses, "abandon").unwrap();
     assert_eq!(client.add(0, 0), 5);
 
     cluster.ask("mirrors add -a").ok();
     client.wait_for_mirror(0, 5);
     assert_eq!(compare(&cluster), "logs equal");
-    cluster.ask(&format!("backup configure --archive {ARCHIVE} --interval 1s")).ok();
 
     let before = client.0.blocking().routes().unwrap();
-    cluster.write_cluster_file("cluster.toml", 4, &with_program(&keys));
-    let report = cluster.ask("expand cluster.toml -a --timeout 20").ok();
-    assert!(report.contains("moving data to them is the job of your program"), "{report}");
+    cluster.write_cluster_file("cluster.toml", 4, &keys);
+    cluster.ask("expand cluster.toml -a --timeout 20").ok();
     assert_eq!(client.0.blocking().changed(&before).unwrap().shards().len(), 4);
     assert_eq!(client.add(3, 2), 2);
 
     cluster.shell("echo '0|sdw3|8010|/data/sdw3/mirror/moved' > moves").ok();
     cluster.ask("mirrors move -i moves -a").ok();
     client.wait_for_mirror(0, 5);
-
-    cluster.ask("backup mark expanded").ok();
-    client.add(0, 1);
-    cluster.ask("backup verify").ok();
-    cluster.ask("stop -a").ok();
-    cluster.ask("wipe cluster.toml -a").ok();
-
-    cluster.write_cluster_file("cluster.toml", 4, &with_program(PATIENT));
-    cluster.ask(&format!("backup restore --from {ARCHIVE} --to expanded cluster.toml -a")).ok();
-    let client = Client::new(&cluster, None);
-    assert_eq!([0, 1, 2, 3].map(|shard| client.add(shard, 1)), [6, 1, 1, 3]);
-    client.wait_for_mirror(0, 6);
 }
 
 #[test]
@@ -201,7 +174,7 @@ fn an_engine_and_its_clients_go_on_in_a_new_generation() {
 #[test]
 #[ignore = "slow"]
 fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_silent_coordinator() {
-    let mut cluster = Hosts::new(3, 3, &with_program(&format!("{PATIENT}\n{STANDBY}")));
+    let mut cluster = Hosts::for_workload(Workload::Engine, 3, 3, &format!("{PATIENT}\n{STANDBY}"));
     cluster.ask("cert tls --cluster cluster.toml --operator ann --reader bi").ok();
     for host in 1..=3 {
         let tls = cluster.path(&format!("tls/host-sdw{host}"));
@@ -212,10 +185,10 @@ fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_sile
     let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
     ann("init cluster.toml -a").ok();
     eventually("the standby is in sync", || ann("state -e"));
-    let stranger = Client::new(&cluster, None).0.with_timeout(Duration::from_millis(300));
+    let stranger = cluster.counter_client(None).0.with_timeout(Duration::from_millis(300));
     assert!(stranger.blocking().routes().is_err());
 
-    let client = Client::new(&cluster, Some(&cluster.path("tls/reader-bi")));
+    let client = cluster.counter_client(Some(&cluster.path("tls/reader-bi")));
     client.add(1, 5);
     cluster.signal(1, Signal::STOP);
     assert_eq!(client.add(1, 1), 6);
@@ -228,7 +201,7 @@ fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_sile
 #[test]
 #[ignore = "slow"]
 fn a_locator_reports_that_its_certificate_is_refused_and_goes_on_with_a_renewed_one() {
-    let mut cluster = Hosts::new(2, 2, &with_program(PATIENT));
+    let mut cluster = Hosts::for_workload(Workload::Engine, 2, 2, PATIENT);
     cluster.ask("cert tls --cluster cluster.toml --operator ann --reader bi").ok();
     cluster.shell("cp -a tls/reader-bi application").ok();
     for host in 1..=2 {
@@ -239,7 +212,7 @@ fn a_locator_reports_that_its_certificate_is_refused_and_goes_on_with_a_renewed_
 
     let ann = |line: &str| cluster.ask(&format!("{line} --tls tls/operator-ann"));
     ann("init cluster.toml -a").ok();
-    let client = Client::new(&cluster, Some(&cluster.path("application")));
+    let client = cluster.counter_client(Some(&cluster.path("application")));
     client.add(0, 5);
 
     cluster.ask("cert tls --revoke reader-bi --reader bi").ok();
@@ -267,7 +240,7 @@ fn the_routes_of_a_locator_age_in_an_outage_and_are_withheld_once_another_cluste
     cluster.ask("wipe cluster.toml -a").ok();
     cluster.ask("init cluster.toml -a").ok();
     client.wait_until_refused();
-    assert_eq!(Client::new(&cluster, None).add(0, 1), 1);
+    assert_eq!(cluster.counter_client(None).add(0, 1), 1);
 }
 
 #[test]
@@ -290,7 +263,7 @@ fn commands_that_need_the_key_value_store_refuse_and_change_nothing() {
         cluster.expect_refusal(command, "an embedder's program");
     }
 
-    cluster.write_cluster_file("site.toml", 2, &with_program(&format!("follow = '{ARCHIVE}'")));
+    cluster.write_cluster_file("site.toml", 2, &format!("follow = '{ARCHIVE}'"));
     cluster.expect_refusal("init site.toml -a", "only the key-value server");
     cluster.expect_refusal(&format!("backup follow {ARCHIVE} -a"), "follows no archive");
 
@@ -318,25 +291,15 @@ fn a_program_that_only_the_agents_name_does_not_start() {
 
 /// Returns a cluster that is in sync, as [`Hosts::empty_cluster`] does.
 fn cluster(hosts: u8, listed: u8, keys: &str, argument: &str) -> (Hosts, Client) {
-    let mut cluster = Hosts::new(hosts, listed, &with_program(keys));
+    let mut cluster = Hosts::for_workload(Workload::Engine, hosts, listed, keys);
     for host in 1..=hosts {
         start_agent(&mut cluster, host, argument);
     }
 
-    let client = Client::new(&cluster, None);
+    let client = cluster.counter_client(None);
     cluster.ask("init cluster.toml -a").ok();
     cluster.wait_in_sync();
     (cluster, client)
-}
-
-fn program() -> PathBuf {
-    let program = Path::new(BINARY).with_file_name("examples").join("test-counter");
-    assert!(program.exists(), "{} is missing: cargo build --examples", program.display());
-    program
-}
-
-fn with_program(keys: &str) -> String {
-    format!("program = [{:?}]\n{keys}", program())
 }
 
 fn start_agent(cluster: &mut Hosts, host: u8, argument: &str) {
@@ -354,57 +317,4 @@ fn add_agent_key(cluster: &Hosts, host: u8, line: &str) {
 fn compare(cluster: &Hosts) -> serde_json::Value {
     let report = cluster.ask("compare --content 0 --json").out;
     serde_json::from_str::<serde_json::Value>(&report).unwrap()["compared"][0]["result"].take()
-}
-
-struct Client(Locator);
-
-impl Client {
-    fn new(cluster: &Hosts, tls: Option<&Path>) -> Self {
-        let coordinators = ["sdw1:7000", "sdw2:7000"].map(|address| cluster.localize(address));
-        Self(Locator::new(coordinators, tls).unwrap().with_timeout(TIMEOUT))
-    }
-
-    fn primary(&self, shard: i32) -> Primary {
-        self.0.blocking().primary(ShardId(shard)).unwrap()
-    }
-
-    #[track_caller]
-    fn mirror(&self, shard: i32) -> Vec<String> {
-        eventually("a mirror is in sync", || {
-            self.0.blocking().routes().unwrap().mirrors(ShardId(shard)).first().cloned()
-        })
-    }
-
-    #[track_caller]
-    fn wait_until_refused(&self) {
-        let impatient = self.0.with_timeout(Duration::ZERO);
-        eventually("the locator withholds its routes", || {
-            let primary = impatient.blocking().primary(ShardId(0));
-            primary.is_err_and(|error| error.kind() == ErrorKind::Refused)
-        });
-    }
-
-    /// Adds to a counter once, and returns the total.
-    #[track_caller]
-    fn add(&self, shard: i32, number: u64) -> u64 {
-        eventually("a primary commits", || ask(&self.primary(shard).addresses, "0").is_ok());
-        ask(&self.primary(shard).addresses, &number.to_string()).unwrap()
-    }
-
-    #[track_caller]
-    fn wait_for_mirror(&self, shard: i32, total: u64) {
-        eventually("the mirror has the total", || ask(&self.mirror(shard), "read") == Ok(total));
-    }
-}
-
-fn ask(addresses: &[String], request: &str) -> Result<u64, String> {
-    let exchange = || {
-        let mut connection = TcpStream::connect(&addresses[0])?;
-        connection.set_read_timeout(Some(TIMEOUT))?;
-        writeln!(connection, "{request}")?;
-        io::read_to_string(connection)
-    };
-
-    let answer = exchange().map_err(|error| error.to_string())?;
-    answer.parse().map_err(|_| answer)
 }

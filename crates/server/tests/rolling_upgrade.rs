@@ -4,11 +4,9 @@
 //! both programs have the same code. The earlier one is stamped as release 0.0.0 in either case.
 
 use outrigger_testkit::eventually;
-use rustix::process::Signal;
 
 use crate::support::BINARY;
 use crate::support::hosts::Hosts;
-use crate::support::runbook::situation;
 
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
 
@@ -60,46 +58,6 @@ fn two_releases_work_together_and_a_downgrade_is_refused() {
             cluster.shell(&format!("timeout 60 ./old {verb} --config data/sdw2/{file}")).error(2);
         assert!(error.contains(CURRENT) && error.contains("0.0.0"), "{error}");
     }
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_content_switches_over_and_restarts_only_while_it_has_a_mirror() {
-    let mut cluster = Hosts::cluster(3, 3, "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"");
-    let primary = |cluster: &Hosts| cluster.replica(1, "primary")["dbid"].clone();
-    let mut book = situation("Follow or cancel an operation");
-
-    // Without its agent the restart cannot get past its first step.
-    cluster.signal_agent(3, Signal::STOP);
-    book.run(&mut cluster, "restart");
-    assert!(book.run(&mut cluster, "operations").contains("restarting dbid 6"));
-
-    cluster.kill(1);
-    cluster.signal_agent(3, Signal::CONT);
-    cluster.ask_until_ok("operations");
-    book.run(&mut cluster, "operations follow");
-    assert!(book.run(&mut cluster, "operations cancel").contains("is not running"));
-
-    let mut book = situation("Switch over or restart one content");
-    book.run(&mut cluster, "switchover");
-    assert_eq!(primary(&cluster), 6);
-
-    let pids =
-        |cluster: &Hosts| cluster.shell("cut -d' ' -f1 data/*/agent/instances/[36].pid").ok();
-    let before = pids(&cluster);
-    book.run(&mut cluster, "restart");
-    assert!(pids(&cluster).lines().zip(before.lines()).all(|(new, old)| new != old));
-    assert_eq!(primary(&cluster), 6, "a restart keeps the roles");
-
-    let mut book = situation("Upgrade the hosts");
-    book.run(&mut cluster, "restart");
-    book.run(&mut cluster, "version");
-    cluster.kill_host(2);
-    cluster.write(50);
-    cluster.expect_refusal("switchover --content 1 -a", "no running mirror in sync");
-    cluster.expect_refusal("restart --content 1 -a", "nothing was restarted");
-    cluster.expect_refusal("restart --host sdw9 -a", "has no instance");
-    cluster.assert_all_rows();
 }
 
 #[test]

@@ -598,7 +598,7 @@ fn every_runbook_situation_is_tested() {
     let documented: BTreeSet<_> = situations(&page).into_iter().map(|(title, _)| title).collect();
     let tests = concat!(
         include_str!("runbook.rs"),
-        include_str!("rolling_upgrade.rs"),
+        include_str!("scenarios/restart.rs"),
         include_str!("lost_contents.rs"),
         include_str!("identity.rs")
     );

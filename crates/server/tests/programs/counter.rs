@@ -1,14 +1,15 @@
-//! The embedder's program of `embedders_program.rs`: a counter as an engine that runs ahead.
+//! The embedder's program of the tests: a counter as an engine that runs ahead.
 //!
 //! With the argument `no-fingerprint` the engine has none, and with `state-machine` the counter is
-//! one. With `try-lock`, the program records whether it can lock its directory before it exits. A
-//! client sends one line, and gets the total or an error.
+//! one. With `try-lock`, the program records whether it can lock its directory before it exits. With
+//! `every-network` it listens on the wildcard address, as it would by itself if its two networks
+//! were not loopback. A client sends one line, and gets the total or an error.
 
 use std::collections::VecDeque;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -56,7 +57,12 @@ fn serve<S: ReplicatedState>(
     instance: &ClusterInstance<S>,
     answer: fn(&StateHandle<S>, &str) -> Answer,
 ) -> io::Result<()> {
-    let listener = TcpListener::bind((instance.address().ip(), 0))?;
+    let ip = if has_argument("every-network") {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        instance.address().ip()
+    };
+    let listener = TcpListener::bind((ip, 0))?;
     instance.announce(listener.local_addr()?)?;
 
     loop {

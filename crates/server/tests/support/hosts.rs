@@ -13,7 +13,7 @@ use outrigger_testkit::{CommandResult, LoopbackNetwork, PORTS, Process, eventual
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::{agent, program};
+use super::{agent, counter, program};
 
 /// Settings under which a busy machine causes no failover.
 pub(crate) const PATIENT: &str = "fts_probe_timeout = \"10s\"\nreplica_grace = \"1s\"";
@@ -32,10 +32,23 @@ pub(crate) const PRIMARY: &str = "data/sdw1/primary/gpseg0";
 /// The data directory of its mirror, which is dbid 4.
 pub(crate) const MIRROR: &str = "data/sdw2/mirror/gpseg0";
 
+const SCAN: &str = "kv scan --limit 1000000 --timeout 30";
+
+/// What runs in the contents of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Workload {
+    KeyValue,
+    /// The program `programs/counter.rs`. Each content has one row, whose key is the number of the
+    /// content and whose value is its total.
+    Engine,
+}
+
 /// The hosts `sdw1`, `sdw2` and so on, and the cluster on them.
 pub(crate) struct Hosts {
     home: tempfile::TempDir,
+    pub(crate) workload: Workload,
     network: LoopbackNetwork,
+    second_network: Option<LoopbackNetwork>,
     agents: BTreeMap<u8, Process>,
     /// Acknowledged rows: key and value.
     pub(crate) rows: BTreeMap<String, String>,
@@ -46,40 +59,47 @@ pub(crate) struct Hosts {
 impl Hosts {
     /// Prepares this many hosts, and a cluster file with one primary on each of the first `listed`
     /// ones. Nothing runs yet.
-    pub(crate) fn new(hosts: u8, listed: u8, keys: &str) -> Self {
+    pub(crate) fn for_workload(workload: Workload, hosts: u8, listed: u8, keys: &str) -> Self {
         let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
         let home = tempfile::tempdir().unwrap();
         let hosts = Self {
             home,
+            workload,
             network,
+            second_network: None,
             agents: BTreeMap::new(),
             rows: BTreeMap::new(),
             replacements: Vec::new(),
         };
 
         for host in 1..=15 {
-            let etc = hosts.path(&format!("data/sdw{host}/etc"));
-            std::fs::create_dir_all(&etc).unwrap();
-            let text = format!(
-                "data_dir = \"/data/sdw{host}/agent\"\nlisten = \"sdw{host}:{}\"\n",
-                PORTS[0]
-            );
-            std::fs::write(etc.join("agent.toml"), hosts.localize(&text)).unwrap();
+            let listen = format!("\"sdw{host}:{}\"", PORTS[0]);
+            hosts.write_agent_file(host, &listen);
         }
 
         hosts.write_cluster_file("cluster.toml", listed, keys);
         hosts
     }
 
+    /// As [`Self::for_workload`], for the key-value store.
+    pub(crate) fn new(hosts: u8, listed: u8, keys: &str) -> Self {
+        Self::for_workload(Workload::KeyValue, hosts, listed, keys)
+    }
+
     /// Returns a running cluster that is in sync and holds no rows.
-    pub(crate) fn empty_cluster(hosts: u8, listed: u8, keys: &str) -> Self {
-        let mut cluster = Self::new(hosts, listed, keys);
+    pub(crate) fn running(workload: Workload, hosts: u8, listed: u8, keys: &str) -> Self {
+        let mut cluster = Self::for_workload(workload, hosts, listed, keys);
         for host in 1..=hosts {
             cluster.start_agent(host);
         }
         cluster.ask("init cluster.toml -a").ok();
         cluster.wait_in_sync();
         cluster
+    }
+
+    /// As [`Self::running`], for the key-value store.
+    pub(crate) fn empty_cluster(hosts: u8, listed: u8, keys: &str) -> Self {
+        Self::running(Workload::KeyValue, hosts, listed, keys)
     }
 
     /// Returns a running cluster that is in sync and holds rows.
@@ -105,6 +125,40 @@ impl Hosts {
         old
     }
 
+    /// Gives all hosts an address on a second network, and writes the cluster file again.
+    pub(crate) fn add_network(&mut self, hosts: u8, keys: &str) {
+        let network = LoopbackNetwork::reserve(hosts, &PORTS).expect("free addresses");
+        self.second_network = Some(network);
+        self.write_cluster_file("cluster.toml", hosts, keys);
+    }
+
+    /// Returns the address of a host on each network.
+    pub(crate) fn addresses(&self, host: u8) -> Vec<String> {
+        let networks = std::iter::once(&self.network).chain(&self.second_network);
+        networks.map(|network| network.address(host - 1)).collect()
+    }
+
+    fn endpoints(&self, host: u8, port: u16) -> Vec<String> {
+        self.addresses(host).iter().map(|address| format!("{address}:{port}")).collect()
+    }
+
+    /// Returns the addresses of the coordinator and the standby, separated by commas.
+    fn coordinators(&self) -> String {
+        let addresses = [1, 2].map(|host| self.endpoints(host, PORTS[1])).concat();
+        self.localize(&addresses.join(","))
+    }
+
+    fn write_agent_file(&self, host: u8, listen: &str) {
+        let etc = self.path(&format!("data/sdw{host}/etc"));
+        std::fs::create_dir_all(&etc).unwrap();
+
+        let mut text = format!("data_dir = \"/data/sdw{host}/agent\"\nlisten = {listen}\n");
+        if self.workload == Workload::Engine && self.second_network.is_some() {
+            text.push_str(&format!("program = [{:?}, 'every-network']\n", counter::program()));
+        }
+        std::fs::write(etc.join("agent.toml"), self.localize(&text)).unwrap();
+    }
+
     pub(crate) fn write_cluster_file(&self, name: &str, hosts: u8, keys: &str) {
         let [agent, coordinator, primaries, mirrors] = PORTS;
         let mut keys = keys.to_owned();
@@ -114,6 +168,10 @@ impl Hosts {
             }
         }
 
+        if self.workload == Workload::Engine {
+            keys.insert_str(0, &format!("program = [{:?}]\n", counter::program()));
+        }
+
         let mut text = format!(
             "name = \"runbook\"\n\
              data_dirs = [\"/data/{{host}}/primary\"]\nmirror_data_dirs = [\"/data/{{host}}/mirror\"]\n\
@@ -121,10 +179,13 @@ impl Hosts {
              coordinator = {{ host = \"sdw1\", port = {coordinator}, data_dir = \"/data/sdw1/coordinator\" }}\n"
         );
         for host in 1..=hosts {
+            let addresses = self.addresses(host);
+            let agent = match &self.endpoints(host, agent)[..] {
+                [only] => format!("{only:?}"),
+                all => format!("{all:?}"),
+            };
             text.push_str(&format!(
-                "[[host]]\nname = \"sdw{host}\"\naddresses = [\"{}\"]\n\
-                 agent = \"sdw{host}:{agent}\"\n",
-                self.network.address(host - 1)
+                "[[host]]\nname = \"sdw{host}\"\naddresses = {addresses:?}\nagent = {agent}\n"
             ));
         }
         std::fs::write(self.path(name), self.localize(&text)).unwrap();
@@ -163,7 +224,7 @@ impl Hosts {
         command.args(["-c", &self.localize(line)]).current_dir(self.home.path());
         command.env("PATH", format!("{directory}:{path}"));
         command.env("XDG_CONFIG_HOME", self.path("config"));
-        command.env("OUTRIGGER_COORDINATOR", self.localize("sdw1:7000,sdw2:7000"));
+        command.env("OUTRIGGER_COORDINATOR", self.coordinators());
         command
     }
 
@@ -231,6 +292,14 @@ impl Hosts {
 
     pub(crate) fn start_agent(&mut self, host: u8) {
         self.start_agent_from(host, &program());
+    }
+
+    /// Starts the agent of a host so that it listens only on these networks, counted from 0.
+    pub(crate) fn start_agent_on(&mut self, host: u8, networks: &[usize]) {
+        let all = self.endpoints(host, PORTS[0]);
+        let listen: Vec<_> = networks.iter().map(|network| &all[*network]).collect();
+        self.write_agent_file(host, &format!("{listen:?}"));
+        self.start_agent(host);
     }
 
     /// Starts the agent of a host from another executable.
@@ -320,8 +389,33 @@ impl Hosts {
         files.filter_map(|file| pid(file.path())).filter(|(_, pid)| is_alive(*pid)).collect()
     }
 
-    /// Writes this many further rows to all shards; each is acknowledged.
+    /// Returns a client of [`Workload::Engine`], with the certificate in `tls` if there is one.
+    pub(crate) fn counter_client(&self, tls: Option<&Path>) -> counter::Client {
+        counter::Client::new(&self.coordinators(), tls)
+    }
+
+    /// Writes this many further rows to all shards, or adds at least as much to each total of an
+    /// engine. All of that is acknowledged.
     pub(crate) fn write(&mut self, count: usize) {
+        match self.workload {
+            Workload::KeyValue => self.load_rows(count),
+            Workload::Engine => self.add_to_totals(count as u64),
+        }
+    }
+
+    fn add_to_totals(&mut self, count: u64) {
+        let client = self.counter_client(None);
+        for shard in client.shards() {
+            // The totals differ, so that a content with the data of another one shows.
+            let number = count + u64::from(shard.unsigned_abs());
+            let row = self.rows.entry(shard.to_string()).or_insert_with(|| "0".to_owned());
+            let expected = row.parse::<u64>().unwrap() + number;
+            assert_eq!(client.add(shard, number), expected, "the total of content {shard}");
+            *row = expected.to_string();
+        }
+    }
+
+    fn load_rows(&mut self, count: usize) {
         let first = self.rows.len();
         let rows: Vec<_> = (first..first + count)
             .map(|row| (format!("key{row:06}"), format!("{row} {}", "x".repeat(200))))
@@ -342,6 +436,11 @@ impl Hosts {
 
     /// Returns the rows in the store of a stopped instance.
     pub(crate) fn stored_rows(&self, dir: &str) -> BTreeMap<String, String> {
+        if self.workload == Workload::Engine {
+            let (_, shard) = dir.split_once("gpseg").unwrap();
+            return [(shard.to_owned(), counter::stored_total(&self.path(dir)).to_string())].into();
+        }
+
         let lines = self.ask(&format!("store dump {dir} --json")).json();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
         lines.iter().map(|row| (text(&row["key"]), text(&row["value"]))).collect()
@@ -349,7 +448,26 @@ impl Hosts {
 
     /// Checks that exactly the acknowledged rows exist, with their values.
     pub(crate) fn assert_all_rows(&self) {
-        self.assert_rows_of("kv scan --limit 1000000 --timeout 30");
+        match self.workload {
+            Workload::KeyValue => self.assert_rows_of(SCAN),
+            Workload::Engine => self.assert_totals(&self.counter_client(None)),
+        }
+    }
+
+    /// As [`Self::assert_all_rows`], for a client that knows only this coordinator.
+    pub(crate) fn assert_all_rows_at(&self, coordinator: &str) {
+        let coordinator = self.localize(coordinator);
+        match self.workload {
+            Workload::KeyValue => {
+                self.assert_rows_of(&format!("{SCAN} --coordinator {coordinator}"))
+            }
+            Workload::Engine => self.assert_totals(&counter::Client::new(&coordinator, None)),
+        }
+    }
+
+    fn assert_totals(&self, client: &counter::Client) {
+        let row = |shard: i32| (shard.to_string(), client.total(shard).to_string());
+        assert_eq!(client.shards().into_iter().map(row).collect::<BTreeMap<_, _>>(), self.rows);
     }
 
     /// Checks that a command prints exactly the acknowledged rows.

@@ -1,6 +1,7 @@
 //! Runs the `outrigger` binary: commands that exit by themselves, and agents.
 #![allow(dead_code, reason = "each test executable uses a part of this module")]
 
+pub(crate) mod counter;
 pub(crate) mod hosts;
 pub(crate) mod runbook;
 
