@@ -345,7 +345,8 @@ impl Inventory {
         }
     }
 
-    /// Returns a shard of the newest layout whose data a plan of the latest state would leave out.
+    /// Returns a shard of the newest layout whose data a plan of the latest state would leave out,
+    /// preferably one that is lost.
     fn left_out_by(&self, plan: &Plan) -> Option<i32> {
         let newest = &self.cluster.periods.last()?.layout;
 
@@ -353,7 +354,8 @@ impl Inventory {
         // complete, and serves until the uploads reach the new layout. Rows move only to a shard
         // that has a snapshot, so a shard without one is lost rather than late.
         let is_only_late = |shard: &i32| newest.is_key_value && self.has_snapshot(*shard);
-        newest.shards.difference(&plan.layout.shards).find(|shard| !is_only_late(shard)).copied()
+        let added = newest.shards.difference(&plan.layout.shards).copied();
+        added.filter(|shard| !is_only_late(shard)).min_by_key(|shard| self.has_snapshot(*shard))
     }
 
     fn has_snapshot(&self, shard: i32) -> bool {
