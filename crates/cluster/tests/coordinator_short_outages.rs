@@ -17,6 +17,21 @@ fn silence(fleet: &mut Fleet, role: Role, seconds: u32) {
     fleet.fake(0, role).silent = false;
 }
 
+fn stall(fleet: &mut Fleet, role: Role, seconds: u32) {
+    fleet.fake(0, role).disk_is_late = true;
+    fleet.run(SECOND * seconds);
+    fleet.fake(0, role).disk_is_late = false;
+}
+
+/// Lets all instances of these hosts be silent, and all others answer.
+fn run_without(fleet: &mut Fleet, hosts: &[&str], seconds: u32) {
+    for dbid in Vec::from_iter(fleet.fakes.keys().copied()) {
+        let is_silent = hosts.contains(&fleet.host_of(dbid).as_str());
+        fleet.fakes.get_mut(&dbid).unwrap().silent = is_silent;
+    }
+    fleet.run(SECOND * seconds);
+}
+
 fn is_excluded(fleet: &Fleet, role: Role) -> bool {
     fleet.config(0).is_excluded(instance_of(0, role))
 }
@@ -69,13 +84,87 @@ fn a_replica_whose_process_exited_unseen_waits_for_recover() {
 }
 
 #[test]
-fn a_replica_whose_disk_has_failed_waits_for_recover() {
+fn a_replica_whose_disk_hangs_for_a_minute_waits_for_recover() {
     let mut fleet = Fleet::mirrored(1, 2);
     silence(&mut fleet, Mirror, 2);
     fleet.fake(0, Mirror).disk_hangs = true;
     fleet.run(SECOND * 3);
     fleet.fake(0, Mirror).disk_hangs = false;
     assert_waits_for_recover(&mut fleet, Mirror);
+}
+
+#[test]
+fn a_replica_whose_disk_was_only_late_rejoins_by_itself() {
+    for role in [Mirror, Primary] {
+        for seconds in [1, 20] {
+            let mut fleet = Fleet::mirrored(1, 2);
+            stall(&mut fleet, role, seconds);
+            assert!(is_excluded(&fleet, role), "the shard does not wait for it");
+            fleet.run(SECOND);
+            assert_eq!(fleet.note(0), "ok");
+        }
+    }
+}
+
+#[test]
+fn a_replica_whose_disk_rejects_writes_waits_for_recover() {
+    for is_full in [false, true] {
+        let mut fleet = Fleet::mirrored(1, 2);
+        fleet.fake(0, Mirror).has_probe_failed = !is_full;
+        fleet.fake(0, Mirror).free_mib = is_full.then_some(0);
+        stall(&mut fleet, Mirror, 1);
+
+        fleet.fake(0, Mirror).has_probe_failed = false;
+        fleet.fake(0, Mirror).free_mib = None;
+        assert_waits_for_recover(&mut fleet, Mirror);
+    }
+}
+
+#[test]
+fn a_disk_that_keeps_stalling_waits_for_recover() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    for round in 1..=2 {
+        for _ in 0..4 {
+            stall(&mut fleet, Mirror, 1);
+            fleet.run(SECOND * 20);
+            assert_eq!(fleet.note(0), "ok");
+        }
+
+        stall(&mut fleet, Mirror, 1);
+        assert_waits_for_recover(&mut fleet, Mirror);
+        assert_eq!(fleet.history("keeps stalling"), round);
+    }
+}
+
+#[test]
+fn time_in_which_the_coordinator_hears_nobody_is_no_outage() {
+    const ALL: &[&str] = &["sdw1", "sdw2", "sdw3"];
+
+    // The mirror of content 0 is on sdw2.
+    for (before, deaf, after, rejoins) in [(15, 21, 0, true), (5, 60, 5, true), (20, 21, 15, false)]
+    {
+        let mut fleet = Fleet::mirrored(3, 3);
+        run_without(&mut fleet, &["sdw2"], before);
+        run_without(&mut fleet, ALL, deaf);
+        run_without(&mut fleet, &["sdw2"], after);
+        run_without(&mut fleet, &[], 5);
+        assert_eq!(fleet.note(0) == "ok", rejoins, "{before} s, {deaf} s, {after} s");
+    }
+}
+
+#[test]
+fn without_mirrors_neither_a_late_disk_nor_a_coordinator_that_is_cut_off_shuts_the_cluster_down() {
+    let mut fleet = Fleet::unmirrored(2, 2);
+    stall(&mut fleet, Primary, 20);
+    fleet.run(SECOND);
+    assert!(fleet.run_state().is_running());
+
+    run_without(&mut fleet, &["sdw1", "sdw2"], 60);
+    run_without(&mut fleet, &["sdw2"], 25);
+    assert!(fleet.run_state().is_running());
+
+    run_without(&mut fleet, &["sdw2"], 10);
+    assert!(!fleet.run_state().is_running());
 }
 
 #[test]

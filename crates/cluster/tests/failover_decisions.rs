@@ -37,6 +37,7 @@ fn suspect() -> Health {
 
 fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
     ReplicaView {
+        outage: Duration::ZERO,
         instance,
         health,
         health_since: ago(10_000),
@@ -443,7 +444,7 @@ fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
     for reason in [
         FailureReason::Exited,
         FailureReason::Refused,
-        FailureReason::Disk,
+        FailureReason::DiskError,
         FailureReason::Stalled,
         FailureReason::Failed,
     ] {
@@ -457,13 +458,16 @@ fn without_mirrors_a_failed_instance_takes_the_cluster_down() {
 
 #[test]
 fn without_mirrors_a_short_silence_takes_nothing_down() {
-    let mut case = Case::of(silent(29_999), UP);
-    case.mirrors = Mirrors::Absent;
-    assert_eq!(case.decide(), Decision::WaitFor { replica: A });
-    case.replicas[0].health = silent(30_000);
-    assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason: FailureReason::Silent });
-    case.replicas[0].health = RECOVERING;
-    assert_eq!(case.decide(), Decision::WaitFor { replica: A });
+    for reason in [FailureReason::Silent, FailureReason::Disk] {
+        let mut case = Case::of(Health::Dead { reason, since: ago(30_000) }, UP);
+        case.mirrors = Mirrors::Absent;
+        case.replicas[0].outage = Duration::from_millis(29_999);
+        assert_eq!(case.decide(), Decision::WaitFor { replica: A });
+        case.replicas[0].outage = Duration::from_secs(30);
+        assert_eq!(case.decide(), Decision::Shutdown { instance: A, reason });
+        case.replicas[0].health = RECOVERING;
+        assert_eq!(case.decide(), Decision::WaitFor { replica: A });
+    }
 }
 
 #[test]
@@ -694,6 +698,7 @@ prop_compose! {
             instance,
             health,
             health_since: ago(stood),
+            outage: Duration::from_secs(stood / 40),
             was_heard,
             primary_last_heard: hears.map(ago),
             durable: durable.map(Lsn),

@@ -6,7 +6,7 @@
 //! failure detector, or the node itself in a group, decides how long is too long.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ pub struct ProbeAge {
     interval: Duration,
     /// In microseconds since `started`.
     last_success: Arc<AtomicU64>,
+    has_failed: Arc<AtomicBool>,
 }
 
 impl DiskProbe {
@@ -39,6 +40,7 @@ impl DiskProbe {
             started: Instant::now(),
             interval,
             last_success: Arc::new(AtomicU64::new(0)),
+            has_failed: Arc::default(),
         };
 
         let (running, owner) = mpsc::channel();
@@ -46,9 +48,12 @@ impl DiskProbe {
         let mut prober = DirectoryProber { dirs, probes: Vec::new(), failing: false };
         crate::process::spawn_thread("disk-probe", move || {
             loop {
-                if prober.probe() {
+                let has_succeeded = prober.probe();
+                if has_succeeded {
                     thread_age.record_success();
                 }
+                thread_age.has_failed.store(!has_succeeded, Ordering::Relaxed);
+
                 // Nothing is ever sent: the channel closes when the owner is dropped.
                 if owner.recv_timeout(interval) != Err(mpsc::RecvTimeoutError::Timeout) {
                     return;
@@ -68,6 +73,11 @@ impl ProbeAge {
     /// Returns for how long the next success is overdue.
     pub fn delay(&self) -> Duration {
         self.since_success().saturating_sub(self.interval)
+    }
+
+    /// Returns whether the last probe ended with an error. One that only hangs has not failed.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed)
     }
 
     fn now(&self) -> Micros {
@@ -172,12 +182,24 @@ mod tests {
     }
 
     #[test]
+    fn a_probe_has_failed_from_an_error_until_its_next_success() {
+        let home = tempfile::tempdir().unwrap();
+        let log = home.path().join("wal");
+        let probe = DiskProbe::start(vec![log.clone()], Duration::from_millis(1)).unwrap();
+        eventually("the probe reports the error", || probe.age().has_failed());
+
+        std::fs::create_dir(&log).unwrap();
+        eventually("the probe succeeds", || !probe.age().has_failed());
+    }
+
+    #[test]
     fn the_age_grows_until_a_write_succeeds() {
         let started = Instant::now().checked_sub(Duration::from_secs(5)).unwrap();
         let age = ProbeAge {
             started,
             interval: Duration::ZERO,
             last_success: Arc::new(AtomicU64::new(0)),
+            has_failed: Arc::default(),
         };
         assert!(age.since_success() >= Duration::from_secs(5));
 

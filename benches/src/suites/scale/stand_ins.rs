@@ -258,6 +258,7 @@ impl StandIn {
             oldest_write_micros: None,
             stream_age_micros: silence.as_micros().try_into().ok().filter(|_| !is_primary),
             probe_age_micros: Some(0),
+            has_probe_failed: false,
             replication_age_millis: None,
             recovering_at: None,
             flapping: None,

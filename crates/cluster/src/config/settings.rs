@@ -68,9 +68,9 @@ outrigger_node::settings! {
         /// How long a primary may answer without serving and without progress, or wait for its
         /// store beside a mirror that could serve, before that mirror is promoted.
         serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
-        /// How long a replica may be unreachable and still rejoin by itself, if its process has not
-        /// exited and its disk works. A cluster without mirrors waits as long for a silent instance
-        /// before it shuts down. With 0, every outage counts as a failure.
+        /// How long a replica may be unreachable, or its disk late, and still rejoin by itself, if
+        /// its process has not exited. A cluster without mirrors waits as long before it shuts
+        /// down. With 0, every outage counts as a failure.
         short_outage: Duration = ms(30_000), in ms(0)..=DAY;
         /// How long the worker threads of a serving instance may make no progress while it answers
         /// heartbeats.

@@ -12,6 +12,7 @@ use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros, ShardId};
 
 use super::connections::Connections;
 use super::event::{Action, AlarmKind, Event};
+use super::outage_clock::OutageClock;
 use super::served_catalog::ServedCatalog;
 use crate::failover::ReplicaView;
 use crate::failover::detect::{self, DetectOptions, Detector, Observation};
@@ -26,6 +27,7 @@ const LINK_ONLY_ANSWERS: u32 = 10;
 #[derive(Debug)]
 pub(super) struct Detection {
     detector: Detector,
+    pub(super) clock: OutageClock,
     watched: BTreeMap<InstanceId, ShardId>,
     /// The shards whose decision may have changed.
     due: BTreeSet<ShardId>,
@@ -49,6 +51,7 @@ impl Detection {
     pub(super) const fn new(cluster: ClusterId, options: DetectOptions, now: Micros) -> Self {
         Self {
             detector: Detector::new(cluster, options, now),
+            clock: OutageClock::new(now),
             watched: BTreeMap::new(),
             due: BTreeSet::new(),
             floors: BTreeMap::new(),
@@ -75,6 +78,13 @@ impl Detection {
             self.due.extend(self.watched.get(instance));
         }
 
+        let heard = match event {
+            detect::DetectorInput::Heartbeat { from: instance, .. }
+            | detect::DetectorInput::ConnectionRefused { instance } => Some(instance),
+            _ => None,
+        };
+        self.clock.advance(heard, now, self.options().timeout());
+
         let mut actions = Vec::new();
         self.detector.step(now, event, &mut actions);
         for action in actions {
@@ -84,6 +94,7 @@ impl Detection {
                 }
                 detect::DetectorAction::HealthChanged { instance, shard, health } => {
                     self.due.insert(shard);
+                    self.clock.record_health(instance, health, now);
                     out.push(Action::Event(Event::HealthChanged { shard, instance, health }));
                 }
                 detect::DetectorAction::IdentityMismatch { instance, answer } => {
@@ -129,7 +140,15 @@ impl Detection {
             .collect();
         for instance in gone {
             self.step(detect::DetectorInput::Unwatch { instance }, catalog, now, out);
+            self.clock.forget(instance);
         }
+
+        catalog.read(|state| {
+            let own_host = state.row_of(catalog.identity().instance).map(|(_, row)| &row.host);
+            let rows = state.instances.values().filter(|row| wanted.contains_key(&row.instance));
+            let remote = rows.filter(|row| Some(&row.host) != own_host);
+            self.clock.set_remote(&Vec::from_iter(remote.map(|row| (row.instance, &*row.host))));
+        });
 
         for (&instance, &shard) in &wanted {
             if self.watched.contains_key(&instance) {
@@ -210,7 +229,7 @@ impl Detection {
         let Some(Observation { health, last_heartbeat, .. }) = self.observation(instance) else {
             return false;
         };
-        matches!(health, detect::Health::Dead { reason: detect::FailureReason::Disk, .. })
+        matches!(health, detect::Health::Dead { reason: detect::FailureReason::DiskError, .. })
             && last_heartbeat.is_some_and(|heartbeat| heartbeat.free_mib == Some(0))
     }
 

@@ -79,6 +79,7 @@ impl Coordinator {
 
         for replica in &mut replicas {
             replica.may_be_rebuilding = self.primary_changes.may_be_rebuilding(replica.instance);
+            replica.outage = self.detection.clock.outage(replica.instance, self.now);
         }
 
         let view = ShardView {
@@ -158,7 +159,9 @@ impl Coordinator {
 
         for mirror in mirrors.iter().filter(|mirror| config.is_member(**mirror)) {
             let health = self.detection.observation(*mirror).map(|observation| observation.health);
-            if let Some(detect::Health::Dead { reason: detect::FailureReason::Disk, .. }) = health {
+            if let Some(detect::Health::Dead { reason, .. }) = health
+                && matches!(reason, detect::FailureReason::Disk | detect::FailureReason::DiskError)
+            {
                 let body = detect::DiskVerdict(*mirror).encode().unwrap_or_default();
                 let verdict = Message::Request { op: 0, service: Service::DiskVerdict, body };
                 self.send(link, verdict, out);

@@ -30,7 +30,8 @@
 //! - `primary_changes`: failover decisions, and the changes of primary that were started
 //! - `pending_records`, `change_batches`: changes on their way through the catalog
 //! - `operations`: what administrators submit: recovery, moves, maintenance, start and stop
-//! - `short_outages`: which excluded replicas have not failed, and rejoin by themselves
+//! - `short_outages`: which excluded replicas have not failed, and rejoin by themselves;
+//!   `outage_clock` measures their outages
 //! - `review`: when all instances are looked at, and not just those that an event concerns
 //! - `recovery_schedule`, `step_down_requests`, `standby`: other changes that take several steps
 //!
@@ -68,6 +69,7 @@ mod messages;
 mod min_in_sync;
 mod mirror_removals;
 mod operations;
+mod outage_clock;
 mod pending_records;
 mod primary_changes;
 mod recovery_schedule;

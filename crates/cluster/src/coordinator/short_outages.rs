@@ -2,9 +2,9 @@
 //!
 //! A shard goes on without a silent replica within a second, long before anybody can know why it is
 //! silent. So every replica that leaves the in-sync set is excluded, and is judged when it answers
-//! again. It rejoins if its process never exited, its disk works, and it was away for less than
-//! `short_outage`. A wrong verdict loses nothing, because a readmitted replica counts only after it
-//! has caught up (S4).
+//! again. It rejoins if its process never exited, its disk was at most late, and it was away for
+//! less than `short_outage`, as [`super::outage_clock`] measures it. A wrong verdict loses nothing,
+//! because a readmitted replica counts only after it has caught up (S4).
 //!
 //! The catalog records none of this, although the same outage may replace the coordinator. Instead,
 //! each heartbeat says when its process last took part in replication. A process that was started
@@ -18,6 +18,7 @@ use outrigger_wal::{InstanceId, Micros};
 
 use super::Coordinator;
 use super::catalog_writes::RETRY_PAUSE;
+use super::outage_clock::OutageClock;
 use super::replica_changes::set_replicas;
 use crate::catalog::tables::Instance;
 use crate::catalog::{CatalogState, Change};
@@ -80,7 +81,9 @@ impl Coordinator {
             let Some(config) = config else { continue };
 
             let before = earlier.get(&instance).copied();
-            let evidence = Evidence { observation, limit, now: self.now };
+            let clock = &self.detection.clock;
+            let evidence = Evidence { instance, observation, clock, limit, now: self.now };
+            let keeps_stalling = evidence.keeps_stalling();
             let verdict = if config.is_member(instance) {
                 evidence.judge_member(before)
             } else if config.is_excluded(instance) {
@@ -109,6 +112,13 @@ impl Coordinator {
                     let text = format!("dbid {dbid} rejoins by itself after a short outage");
                     changes.push(Change::Note { dbid, text });
                 }
+                Verdict::Failed if keeps_stalling && before != Some(Verdict::Failed) => {
+                    let text = format!(
+                        "the disk of dbid {dbid} keeps stalling, so the replica no longer rejoins \
+                         by itself; check the disk"
+                    );
+                    changes.push(Change::Note { dbid, text });
+                }
                 _ => {}
             }
             self.outages.verdicts.insert(instance, verdict);
@@ -129,13 +139,15 @@ impl Coordinator {
 }
 
 /// What is known about a replica at this moment.
-struct Evidence {
+struct Evidence<'a> {
+    instance: InstanceId,
     observation: Observation,
+    clock: &'a OutageClock,
     limit: Duration,
     now: Micros,
 }
 
-impl Evidence {
+impl Evidence<'_> {
     /// A member's failure is remembered, because its exclusion may be recorded much later.
     fn judge_member(&self, before: Option<Verdict>) -> Option<Verdict> {
         let is_still_failed = before == Some(Verdict::Failed) && !self.observation.health.is_up();
@@ -180,16 +192,21 @@ impl Evidence {
     }
 
     fn has_failed(&self) -> bool {
-        use FailureReason::{Refused, Silent, Stuck};
+        use FailureReason::{Disk, Refused, Silent, Stuck};
 
         match self.observation.health {
+            _ if self.keeps_stalling() => true,
             // A firewall refuses connections too. If the process has exited, the next one shows it.
-            Health::Dead { reason: Silent | Refused | Stuck, since } => {
-                self.now.since(since) > self.limit
+            Health::Dead { reason: Silent | Refused | Stuck | Disk, .. } => {
+                self.clock.outage(self.instance, self.now) > self.limit
             }
             Health::Dead { .. } | Health::Recovering { .. } => true,
             Health::Up | Health::Suspect { .. } => false,
         }
+    }
+
+    fn keeps_stalling(&self) -> bool {
+        self.clock.keeps_stalling(self.instance, self.now)
     }
 
     fn is_new_process(&self) -> bool {
@@ -199,7 +216,7 @@ impl Evidence {
     /// Returns for how long the process has taken no part in replication; `None` if it never has.
     fn absence(&self) -> Option<Duration> {
         let millis = self.observation.last_heartbeat?.replication_age_millis?;
-        Some(Duration::from_millis(millis.into()))
+        Some(self.clock.without_gaps(Duration::from_millis(millis.into()), self.now))
     }
 }
 

@@ -257,6 +257,7 @@ impl ResponderState {
                 .probe
                 .as_ref()
                 .map(|age| u64::try_from(age.delay().as_micros()).unwrap_or(u64::MAX)),
+            has_probe_failed: self.probe.as_ref().is_some_and(ProbeAge::has_failed),
             flapping: status
                 .and_then(|status| status.flapping)
                 .map(|(replica, attempts)| FlappingReplica { replica, attempts }),

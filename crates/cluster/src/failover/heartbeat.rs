@@ -31,6 +31,8 @@ const RESPONSE: u8 = 2;
 const NO_PROGRESS: u8 = 0;
 const INTACT: u8 = 1;
 const LOST: u8 = 2;
+/// A flag in the same byte.
+const PROBE_FAILED: u8 = 0x40;
 const CRC_BYTES: usize = 4;
 /// Encodes an unknown value.
 const UNKNOWN: u64 = u64::MAX;
@@ -133,6 +135,8 @@ pub struct Heartbeat {
     pub replication_age_millis: Option<u32>,
     /// Microseconds for which the disk probe is overdue; `None` if there is no probe.
     pub probe_age_micros: Option<u64>,
+    /// Whether the last disk probe ended with an error.
+    pub has_probe_failed: bool,
     /// LSN that log recovery has reached; `None` if no recovery is running, or if unknown.
     pub recovering_at: Option<Lsn>,
     /// On a primary: the replica with the most failed attempts; `None` if there is none.
@@ -258,11 +262,12 @@ impl Heartbeat {
             out.put_u64_le(self.counter);
             out.put_u64_le(self.incarnation);
             out.put_u8(self.phase.code());
-            out.put_u8(match self.progress {
+            let condition = match self.progress {
                 None => NO_PROGRESS,
                 Some(ReplicaProgress { is_lost: false, .. }) => INTACT,
                 Some(ReplicaProgress { is_lost: true, .. }) => LOST,
-            });
+            };
+            out.put_u8(if self.has_probe_failed { condition | PROBE_FAILED } else { condition });
 
             let progress = self.progress.unwrap_or_default();
             out.put_u64_le(progress.epoch.number);
@@ -307,7 +312,8 @@ impl Heartbeat {
         let unknown = HeartbeatError::Malformed { what: "its phase is unknown here" };
         let phase = InstancePhase::from_code(reader.u8()?).ok_or(unknown)?;
 
-        let condition = reader.u8()?;
+        let flags = reader.u8()?;
+        let condition = flags & !PROBE_FAILED;
         if condition > LOST {
             return Err(HeartbeatError::Malformed {
                 what: "its replica's condition is unknown here",
@@ -341,6 +347,7 @@ impl Heartbeat {
             oldest_write_micros: take_optional(&mut reader)?,
             stream_age_micros: take_optional(&mut reader)?,
             probe_age_micros: take_optional(&mut reader)?,
+            has_probe_failed: flags & PROBE_FAILED != 0,
             recovering_at: take_optional(&mut reader)?.map(Lsn),
             flapping: take_flapping(&mut reader)?,
             replication_age_millis: reader.u32()?.checked_sub(1),

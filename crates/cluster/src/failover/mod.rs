@@ -125,9 +125,13 @@ fn replace_primary(
     let is_recent = silence < options.timeout().saturating_mul(2);
     if view.mirrors == Mirrors::Absent {
         // Only an administrator ends a shutdown, whereas a short outage ends by itself.
-        let may_return = is_recent || silence < options.short_outage;
+        let outage = view.replica(primary).map_or(silence, |replica| replica.outage);
+        let is_short = outage < options.short_outage;
         return match reason {
-            FailureReason::Silent if may_return => Decision::WaitFor { replica: primary },
+            FailureReason::Silent if is_recent || is_short => {
+                Decision::WaitFor { replica: primary }
+            }
+            FailureReason::Disk if is_short => Decision::WaitFor { replica: primary },
             _ => Decision::Shutdown { instance: primary, reason },
         };
     }

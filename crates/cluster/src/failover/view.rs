@@ -38,6 +38,8 @@ pub struct ReplicaView {
     pub health: Health,
     /// The time of the last change of its health.
     pub health_since: Micros,
+    /// How long it has been dead, without the time in which the coordinator heard nobody.
+    pub outage: Duration,
     /// Whether this coordinator has ever heard it.
     pub was_heard: bool,
     /// When it last heard its primary; `None` if it has no replication stream, or if this is
@@ -101,7 +103,8 @@ impl ReplicaView {
     /// Returns the views of a shard's replicas, as far as `detector` watches them.
     ///
     /// The caller fills in what heartbeats do not tell: [`Self::attempts`], [`Self::below_floor`],
-    /// [`Self::may_be_rebuilding`], [`Self::idle_for`] and [`Self::isolated_for`].
+    /// [`Self::may_be_rebuilding`], [`Self::outage`], [`Self::idle_for`] and
+    /// [`Self::isolated_for`].
     #[must_use]
     pub fn of_shard(detector: &Detector, config: &ShardConfig) -> Vec<Self> {
         let view = |instance| {
@@ -120,6 +123,7 @@ impl ReplicaView {
             instance,
             health: observation.health,
             health_since: observation.health_since,
+            outage: Duration::ZERO,
             was_heard: observation.last_heard.is_some(),
             primary_last_heard: observation.primary_last_heard,
             durable: progress.map(|progress| progress.durable),

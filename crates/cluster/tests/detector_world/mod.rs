@@ -55,6 +55,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         oldest_write_micros: None,
         stream_age_micros: None,
         probe_age_micros: Some(1_000),
+        has_probe_failed: false,
         replication_age_millis: None,
         recovering_at: None,
         flapping: None,

@@ -40,6 +40,9 @@ pub(crate) struct FakeInstance {
     pub(crate) connects: bool,
     /// Its disk probe has not succeeded for a long time.
     pub(crate) disk_hangs: bool,
+    /// Its disk probe is overdue by three seconds, so its primary goes on without it.
+    pub(crate) disk_is_late: bool,
+    pub(crate) has_probe_failed: bool,
     pub(crate) flapping: Option<outrigger_cluster::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
     /// Whether a rebuild lasts until the test ends it.
@@ -546,6 +549,7 @@ impl Fleet {
         let config = self.config(fake.shard.0);
         let is_held_up = matches!(fake.waits_for, Some(WaitReason::Holdup(_)));
         let is_serving = config.primary == fake.instance && !is_held_up;
+        let probe_age = if fake.disk_is_late { 3_000_000 } else { 0 };
         Some(Heartbeat {
             cluster: CLUSTER,
             shard: fake.shard,
@@ -570,7 +574,8 @@ impl Fleet {
             replication_age_millis: fake
                 .replicated_at
                 .map(|at| self.world.now.since(at).as_millis().try_into().unwrap()),
-            probe_age_micros: Some(if fake.disk_hangs { 60_000_000 } else { 0 }),
+            probe_age_micros: Some(if fake.disk_hangs { 60_000_000 } else { probe_age }),
+            has_probe_failed: fake.has_probe_failed,
             recovering_at: None,
             flapping: fake.flapping,
             liveness_counter: 0,
@@ -629,6 +634,8 @@ impl Fleet {
             quiet: false,
             connects: true,
             disk_hangs: false,
+            disk_is_late: false,
+            has_probe_failed: false,
             free_mib: None,
             store_fault: None,
             waits_for: None,
@@ -759,6 +766,7 @@ impl Fleet {
             fakes.any(|fake| {
                 fake.instance == instance
                     && !fake.silent
+                    && !fake.disk_is_late
                     && matches!(fake.process, ProcessState::Running { .. })
             })
         };

@@ -24,6 +24,14 @@ pub(super) enum StaleStandby {
 }
 
 impl ClusterSim {
+    pub(super) fn hang_disk(&mut self, node: usize, duration: Duration) {
+        self.stats.hanging_disks += 1;
+        self.slow_down_disk(node, HANGING_SYNC_MICROS / 2..HANGING_SYNC_MICROS, duration);
+        self.slow_down_voter(self.nodes[node].host, duration, duration);
+        self.control.instances[node].disk_hangs_since = Some(self.now);
+        self.after(duration, move |world| world.control.instances[node].disk_hangs_since = None);
+    }
+
     pub(super) fn inject_instance_faults(&mut self) {
         let faults = self.control.plan.faults;
         if self.happens(faults.kill_catalog) {
@@ -57,15 +65,9 @@ impl ClusterSim {
         }
 
         if self.happens(faults.disk_hang) {
-            self.stats.hanging_disks += 1;
             let node = self.random_node();
             let duration = self.faults.micros(200_000..4_000_000);
-            self.slow_down_disk(node, HANGING_SYNC_MICROS / 2..HANGING_SYNC_MICROS, duration);
-            self.slow_down_voter(self.nodes[node].host, duration, duration);
-            self.control.instances[node].disk_hangs_since = Some(self.now);
-            self.after(duration, move |world| {
-                world.control.instances[node].disk_hangs_since = None
-            });
+            self.hang_disk(node, duration);
         }
 
         if self.happens(faults.duplicate_process) {

@@ -84,6 +84,7 @@ impl ClusterSim {
             probe_age_micros: Some(
                 own.disk_hangs_since.map_or(1_000, |since| micros_between(since, self.now)),
             ),
+            has_probe_failed: false,
             recovering_at: own.opening_since.map(|since| Lsn(micros_between(since, self.now) / 10)),
             flapping: flapping.map(|(replica, attempts)| FlappingReplica { replica, attempts }),
             liveness_counter: own.liveness_counter(self.now),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::ClusterSim;
 use crate::clock::Pause;
 
+/// A fifth stall of the same disk would count as a failure.
 const OUTAGES: usize = 4;
 /// The time in which redundancy must return after an outage.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +34,7 @@ impl ClusterSim {
         self.stats.short_outages += 1;
         let (host, other) = self.random_host_pair();
 
-        match self.faults.below(7) {
+        match self.faults.below(8) {
             0 => self.isolate(host, duration),
             1 => self.block_incoming(host, duration),
             2 => {
@@ -50,6 +51,11 @@ impl ClusterSim {
                 self.pause(node, Pause::Process, duration);
             }
             5 => self.pause_host(host, Pause::Process, duration),
+            6 => {
+                for node in self.nodes_on(host) {
+                    self.hang_disk(node, duration);
+                }
+            }
             _ => self.pause_host(host, Pause::Machine, duration),
         }
     }

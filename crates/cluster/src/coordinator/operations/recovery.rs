@@ -215,6 +215,7 @@ impl Coordinator {
             self.recovery.forget(dbid);
             self.recovery.mark_requested(row.instance);
             self.outages.leave_to_recovery(row.instance);
+            self.detection.clock.forget_stalls(row.instance);
             self.detection.forget_flapping(&config);
 
             let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;

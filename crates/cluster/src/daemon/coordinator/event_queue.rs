@@ -75,6 +75,7 @@ mod tests {
             oldest_write_micros: None,
             stream_age_micros: None,
             probe_age_micros: Some(0),
+            has_probe_failed: false,
             replication_age_millis: None,
             recovering_at: None,
             flapping: None,

@@ -39,8 +39,10 @@ pub enum FailureReason {
     Refused,
     /// It does not answer. It may still run and serve clients.
     Silent,
-    /// Its disk fails, or takes too long for a write.
+    /// Its disk takes too long for a write. It may only be late, as during a snapshot.
     Disk,
+    /// A write is overdue because its disk returns errors, or is full.
+    DiskError,
     /// Its recovery makes no progress, or starts again and again.
     Stalled,
     /// It answers, but its worker threads make no progress.
@@ -96,6 +98,7 @@ impl FailureReason {
             Self::Refused => "its port refuses connections",
             Self::Silent => "no heartbeat",
             Self::Disk => "its disk does not complete writes",
+            Self::DiskError => "its disk rejects writes",
             Self::Stalled => "its recovery makes no progress",
             Self::Stuck => "its worker threads make no progress",
             Self::Failed => "it reports a failure",

@@ -285,7 +285,9 @@ impl InstanceMonitor {
         asked_at: Micros,
         options: &DetectOptions,
     ) {
-        if heartbeat.progress.is_none() || heartbeat.liveness_counter == 0 {
+        // Threads that wait for a late disk are not stuck, and need a moment when it is back.
+        let waits_for_disk = self.overdue_write(options).is_some();
+        if heartbeat.progress.is_none() || heartbeat.liveness_counter == 0 || waits_for_disk {
             self.stuck = None;
             return;
         }
@@ -413,7 +415,9 @@ impl InstanceMonitor {
         }
 
         if let Some(age) = self.failed_write(options) {
-            return dead(FailureReason::Disk, earlier_by(last_heard, age));
+            let is_rejected = heartbeat.has_probe_failed || heartbeat.free_mib == Some(0);
+            let reason = if is_rejected { FailureReason::DiskError } else { FailureReason::Disk };
+            return dead(reason, earlier_by(last_heard, age));
         }
 
         if let Some(span) = self.stuck
