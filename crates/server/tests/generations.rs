@@ -64,6 +64,29 @@ fn a_lost_catalog_is_replaced_and_no_acknowledged_row_is_lost() {
 
 #[test]
 #[ignore = "slow"]
+fn a_forced_recovery_that_is_overtaken_says_so() {
+    let cluster = Hosts::cluster(3, 3, PATIENT);
+    lose_catalog(&cluster, "lost");
+
+    // The first command waits for its coordinator, which cannot listen.
+    let taken = std::net::TcpListener::bind(cluster.localize("sdw2:7000")).unwrap();
+    let first = cluster.begin(&format!("{FORCE} --host sdw2"));
+    eventually("the agent of sdw2 has tried to start a coordinator", || {
+        let state = cluster.ask("state --cluster cluster.toml").out;
+        let rows = state.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+        rows.into_iter().any(|row| matches!(row[..], ["sdw2", _, "-1", ..]))
+    });
+
+    cluster.ask(&format!("{FORCE} --host sdw1")).ok();
+    let error = first.finish().error(1);
+    assert!(error.contains("another forced recovery has overtaken this one"), "{error}");
+
+    drop(taken);
+    cluster.assert_all_rows();
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_best_log_wins_although_the_standby_and_its_host_are_stale() {
     let mut cluster = with_standby(3);
     let rows_of_sdw1 = "recover -a --content 0";

@@ -106,6 +106,14 @@ impl Standing {
         self.superseded_by.unwrap_or(self.generation)
     }
 
+    /// Returns the latest generation that was started or that the host was fenced for, if that is
+    /// later than `generation`. The host then takes no part in a forced recovery for `generation`.
+    #[must_use]
+    pub fn later_than(&self, generation: ClusterId) -> Option<ClusterId> {
+        let latest = self.last_promised().max(self.latest_started());
+        latest.is_later_than(generation).then_some(latest)
+    }
+
     /// Returns whether the host has entered this generation, or was fenced for it.
     #[must_use]
     pub fn is_of(&self, generation: ClusterId) -> bool {

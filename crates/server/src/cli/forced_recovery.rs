@@ -28,6 +28,7 @@ use crate::wait_progress::WaitProgress;
 use crate::{Error, Verdict};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const OVERTAKE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// An agent that runs answers a survey at once, but reading its control files may take a while.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A fence waits until the instances have exited, which an agent enforces after its `stop_timeout`,
@@ -50,9 +51,13 @@ pub(super) async fn run(
     let (mut recovery, mut action) = ClusterRecovery::begin(options, now, seed, Rules::all());
 
     let mut confirmed: Option<Box<ForcedRecoveryPlan>> = None;
+    let mut survivors = Vec::new();
     loop {
         let input = match (action, &confirmed) {
             (ForcedRecoveryAction::AskAgents { hosts, request }, _) => {
+                if matches!(request, AgentRequest::Fence(_)) {
+                    survivors.clone_from(&hosts);
+                }
                 let cluster = confirmed.as_ref().map(|plan| plan.generation.any_generation());
                 ForcedRecoveryInput::Answers(ask_agents(client, cluster, hosts, &request).await)
             }
@@ -67,8 +72,14 @@ pub(super) async fn run(
             }
             (ForcedRecoveryAction::Restore { request, outcome }, Some(plan)) => {
                 let coordinator = NewCoordinator::of(client, plan);
-                coordinator.restore(&request, &outcome).await?;
-                return coordinator.report(plan, &outcome).await;
+                let finish = async {
+                    coordinator.restore(&request, &outcome).await?;
+                    coordinator.report(plan, &outcome).await
+                };
+                return tokio::select! {
+                    result = finish => result,
+                    error = until_overtaken(client, plan, &survivors) => Err(error),
+                };
             }
             (ForcedRecoveryAction::Restore { .. }, None) => unreachable!("no plan was confirmed"),
         };
@@ -77,7 +88,55 @@ pub(super) async fn run(
         if let Err(ClusterRecoveryError::NeedsConsent(plan)) = &next {
             confirm.show(&plan.name, &plan_page(plan), client.json)?;
         }
-        action = next.map_err(|error| failure(&error, confirmed.is_some()))?;
+        action = match (next, &confirmed) {
+            (Ok(action), _) => action,
+            (Err(error), None) => {
+                return Err(Error::refused(format!("{error}; nothing was changed")));
+            }
+            (Err(error), Some(plan)) => {
+                check_not_overtaken(client, plan, &survivors).await?;
+                return Err(unfinished(error));
+            }
+        };
+    }
+}
+
+/// Fails if a survivor has gone on to a later generation than the plan's. To repeat the command
+/// would then only interrupt the other forced recovery.
+async fn check_not_overtaken(
+    client: &AdminClient,
+    plan: &ForcedRecoveryPlan,
+    survivors: &[Host],
+) -> Result<(), Error> {
+    let cluster = Some(plan.generation.any_generation());
+    let answers = ask_agents(client, cluster, survivors.to_vec(), &AgentRequest::ReadVoter).await;
+
+    for (host, answer) in survivors.iter().zip(answers) {
+        if let Ok(AgentResponse::Voted { standing, .. }) = answer
+            && let Some(later) = standing.later_than(plan.generation)
+        {
+            return Err(Error::Partial(format!(
+                "another forced recovery has overtaken this one: host {} has gone on to \
+                 generation {later}; let that command finish, then see `outrigger state -e`",
+                host.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Watches the survivors, because the coordinator of an overtaken generation is stopped and cannot
+/// say why.
+async fn until_overtaken(
+    client: &AdminClient,
+    plan: &ForcedRecoveryPlan,
+    survivors: &[Host],
+) -> Error {
+    loop {
+        if let Err(error) = check_not_overtaken(client, plan, survivors).await {
+            return error;
+        }
+        sleep(OVERTAKE_CHECK_INTERVAL).await;
     }
 }
 
@@ -130,7 +189,7 @@ async fn ask_agents(
 ) -> Vec<Result<AgentResponse, String>> {
     let is_fence = matches!(request, AgentRequest::Fence(_));
     let max_wait = match request {
-        AgentRequest::Inspect => SURVEY_TIMEOUT,
+        AgentRequest::Inspect | AgentRequest::ReadVoter => SURVEY_TIMEOUT,
         _ if is_fence => FENCE_TIMEOUT,
         _ => client.timeouts.stall(),
     };
@@ -150,14 +209,6 @@ async fn ask_agents(
         });
     }
     answers
-}
-
-fn failure(error: &ClusterRecoveryError, has_begun: bool) -> Error {
-    if has_begun {
-        unfinished(error)
-    } else {
-        Error::refused(format!("{error}; nothing was changed"))
-    }
 }
 
 fn unfinished(cause: impl std::fmt::Display) -> Error {
