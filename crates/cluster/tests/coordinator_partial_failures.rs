@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{RecoverMode, Request, Task};
+use outrigger_cluster::admin::{InstanceCondition, RecoverMode, Request, ShardCondition, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Action, DiskVerdict, FlappingReplica};
 use outrigger_net::Message;
@@ -123,6 +123,52 @@ fn a_primary_that_answers_only_datagrams_is_replaced_once_its_mirror_has_no_stre
 
     fleet.run(Duration::from_millis(600));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
+}
+
+fn is_unlinked(fleet: &mut Fleet) -> bool {
+    let instances = fleet.state().instances;
+    instances.iter().any(|instance| instance.condition == InstanceCondition::Unlinked)
+}
+
+#[test]
+fn a_mirror_without_a_stream_is_not_said_to_catch_up() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.grows = false;
+    fleet.fake(0, Mirror).stream_age = None;
+    remove_mirror(&mut fleet);
+    fleet.run(Duration::from_secs(2));
+    assert_eq!(fleet.note(0), "dbid 11 catching up", "its primary may still be dialling");
+
+    fleet.run(Duration::from_secs(5));
+    assert!(is_unlinked(&mut fleet));
+    assert_eq!(fleet.note(0), "dbid 11 has no link to its primary");
+
+    fleet.fake(0, Mirror).stream_age = Some(0);
+    fleet.run(Duration::from_secs(1));
+    assert_eq!(fleet.note(0), "dbid 11 catching up");
+}
+
+#[test]
+fn the_link_is_not_blamed_while_the_primary_is_down() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.grows = false;
+    fleet.fake(0, Mirror).stream_age = None;
+    remove_mirror(&mut fleet);
+    fleet.run(Duration::from_secs(7));
+    assert!(is_unlinked(&mut fleet));
+
+    fleet.fake(0, Primary).silent = true;
+    fleet.run(Duration::from_secs(1));
+    assert!(!is_unlinked(&mut fleet));
+}
+
+#[test]
+fn writes_are_said_to_wait_for_a_required_mirror_without_a_link() {
+    let mut fleet = Fleet::mirrored(1, 2);
+    fleet.done(&Request::Set { key: "min_in_sync".to_owned(), value: 2 });
+    fleet.fake(0, Mirror).stream_age = None;
+    fleet.run(Duration::from_secs(7));
+    assert_eq!(fleet.state().shards[1].condition, ShardCondition::BelowMinInSync);
 }
 
 #[test]

@@ -163,6 +163,8 @@ pub enum InstanceCondition {
     Suspect,
     /// It failed, or cannot be reached.
     Dead,
+    /// It is a mirror that hears nothing from its primary, although both answer the coordinator.
+    Unlinked,
 }
 
 /// The condition of a shard.

@@ -16,12 +16,17 @@ use super::outage_clock::OutageClock;
 use super::served_catalog::ServedCatalog;
 use crate::failover::ReplicaView;
 use crate::failover::detect::{self, DetectOptions, Detector, Observation};
-use crate::failover::heartbeat::{FlappingReplica, Heartbeat, HeartbeatRequest, StoreFaultSummary};
+use crate::failover::heartbeat::{
+    FlappingReplica, Heartbeat, HeartbeatRequest, InstancePhase, StoreFaultSummary,
+};
 use crate::failover::readiness::{Readiness, WaitReason};
 
 /// After this many answers in a row over the connection alone, the state of the cluster reports
 /// that the network drops datagrams.
 const LINK_ONLY_ANSWERS: u32 = 10;
+/// A primary dials its mirror at least once a second, so no working link is without a stream for
+/// this long.
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The watched instances, and what is known about them.
 #[derive(Debug)]
@@ -43,6 +48,8 @@ pub(super) struct Detection {
     link_only: BTreeMap<InstanceId, u32>,
     /// Since when the primary of a shard has had no connection to the coordinator or its mirrors.
     isolated_since: BTreeMap<ShardId, Micros>,
+    /// Since when a mirror has not heard its primary, although both are up.
+    unlinked_since: BTreeMap<InstanceId, Micros>,
     /// Attempts of a mirror to connect that no longer count, because it was readmitted since.
     forgotten_attempts: BTreeMap<InstanceId, u32>,
 }
@@ -59,6 +66,7 @@ impl Detection {
             unreachable_addresses: BTreeMap::new(),
             link_only: BTreeMap::new(),
             isolated_since: BTreeMap::new(),
+            unlinked_since: BTreeMap::new(),
             forgotten_attempts: BTreeMap::new(),
         }
     }
@@ -141,6 +149,7 @@ impl Detection {
         for instance in gone {
             self.step(detect::DetectorInput::Unwatch { instance }, catalog, now, out);
             self.clock.forget(instance);
+            self.unlinked_since.remove(&instance);
         }
 
         catalog.read(|state| {
@@ -305,10 +314,12 @@ impl Detection {
         replicas
     }
 
-    /// Returns whether too few in-sync mirrors are up to satisfy `min_in_sync`.
+    /// Returns whether too few in-sync mirrors are up and linked to satisfy `min_in_sync`.
     pub(super) fn lacks_min_in_sync(&self, config: &ShardConfig) -> bool {
-        let is_up = |instance: &InstanceId| *instance == config.primary || self.is_up(*instance);
-        config.members().filter(is_up).count() < config.required_copies()
+        let counts = |&instance: &InstanceId| {
+            instance == config.primary || (self.is_up(instance) && !self.is_unlinked(instance))
+        };
+        config.members().filter(counts).count() < config.required_copies()
     }
 
     /// Returns how long the recorded primary has answered without starting to serve. The time
@@ -345,6 +356,43 @@ impl Detection {
     ) -> bool {
         let limit = self.options().serve_within();
         config.primary == instance && self.idle_for(shard, config) >= limit
+    }
+
+    /// Records which mirrors of a shard should have a stream from their primary, and have none.
+    pub(super) fn track_links(&mut self, config: &ShardConfig) {
+        let now = self.detector.awake();
+        let grace = self.options().mirror_grace();
+
+        // A primary dials only the mirrors that its own configuration admits.
+        let is_dialling =
+            self.heartbeat_in(config.primary, InstancePhase::Primary).is_some_and(|heartbeat| {
+                heartbeat.progress.is_some_and(|it| it.version == config.version)
+            });
+
+        for replica in &config.replicas {
+            let heartbeat = self.heartbeat_in(replica.instance, InstancePhase::Mirror);
+            let lacks_stream = heartbeat.is_some_and(|heartbeat| {
+                heartbeat.stream_age_micros.is_none_or(|age| Duration::from_micros(age) >= grace)
+            });
+
+            if is_dialling && lacks_stream && !replica.excluded {
+                self.unlinked_since.entry(replica.instance).or_insert(now);
+            } else {
+                self.unlinked_since.remove(&replica.instance);
+            }
+        }
+    }
+
+    /// Returns the last heartbeat of an instance that is up, and in this phase.
+    fn heartbeat_in(&self, instance: InstanceId, phase: InstancePhase) -> Option<Heartbeat> {
+        let heartbeat = self.observation(instance).filter(|it| it.health.is_up())?.last_heartbeat;
+        heartbeat.filter(|heartbeat| heartbeat.phase == phase)
+    }
+
+    /// Returns whether the link between a mirror and its primary is broken.
+    pub(super) fn is_unlinked(&self, instance: InstanceId) -> bool {
+        let since = self.unlinked_since.get(&instance);
+        since.is_some_and(|since| self.detector.awake().since(*since) >= LINK_TIMEOUT)
     }
 
     /// Begins a new count of the attempts of a mirror to connect.

@@ -71,6 +71,7 @@ impl Coordinator {
         };
         let Some(config) = register.config() else { return Decision::Nothing };
 
+        self.detection.track_links(config);
         let mut replicas = self.detection.replica_views(shard, config, &register);
         let isolated_for = self.detection.isolated_for(shard, self.is_isolated(shard, config));
         for primary in replicas.iter_mut().filter(|replica| replica.instance == config.primary) {

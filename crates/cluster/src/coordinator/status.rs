@@ -119,12 +119,16 @@ impl Coordinator {
             _ if waiting.is_some() => InstanceCondition::Other,
             Some(Health::Suspect { .. }) => InstanceCondition::Suspect,
             Some(Health::Dead { .. }) => InstanceCondition::Dead,
+            _ if self.detection.is_unlinked(row.instance) => InstanceCondition::Unlinked,
             _ => InstanceCondition::Other,
         };
 
         let mut text = waiting.unwrap_or_else(|| health_text(health, process.as_ref()));
         if self.detection.has_failed_on_full_disk(row.instance) {
             text.push_str(", because it is full; free some space");
+        }
+        if condition == InstanceCondition::Unlinked {
+            text.push_str(", but it has no link to its primary");
         }
 
         InstanceState {
@@ -255,11 +259,18 @@ impl Coordinator {
             }
         }
 
-        let waiting = config.replicas.iter().filter(|replica| !replica.is_member);
-        notes.extend(waiting.map(|replica| {
-            let progress = if replica.excluded { "excluded" } else { "catching up" };
-            format!("{} {progress}", name(replica.instance))
-        }));
+        for replica in &config.replicas {
+            let progress = if replica.excluded {
+                "excluded"
+            } else if self.detection.is_unlinked(replica.instance) {
+                "has no link to its primary"
+            } else if !replica.is_member {
+                "catching up"
+            } else {
+                continue;
+            };
+            notes.push(format!("{} {progress}", name(replica.instance)));
+        }
 
         // S10: shown until all replicas have the log of the promoted one.
         if let Some(loss) = config.accepted_loss

@@ -528,6 +528,10 @@ impl Evidence<'_> {
 
     fn instance(&self, replica: &ReplicaEntry<'_>) -> Option<Finding> {
         let host = replica.host();
+        if replica.is_unlinked() {
+            return self.broken_link(replica);
+        }
+
         let is_standby = replica.shard == CATALOG;
         let name = match (is_standby, replica.is_primary()) {
             (true, true) => return None,
@@ -572,6 +576,24 @@ impl Evidence<'_> {
 
         let found = finding(format!("{name} {what}"), replica.place(), replica.symptom(), next);
         Some(self.explain(&Subject::Instance(replica.dbid().unwrap_or_default()), found))
+    }
+
+    fn broken_link(&self, mirror: &ReplicaEntry<'_>) -> Option<Finding> {
+        let primary = self.pairs.iter().find(|pair| pair.shard == mirror.shard)?.primary()?;
+        let from = primary.host();
+        let to = mirror.host();
+
+        let what = format!("the link from a primary on {from} to its mirror on {to} is broken");
+        let next = format!(
+            "check that {from} reaches the mirror's TCP port on {to}; the mirror then catches up \
+             by itself"
+        );
+
+        // The cause that the coordinator remembers may be that of an earlier outage.
+        let why = "both answer the coordinator, but the mirror hears nothing from its primary";
+        let found = finding(what, mirror.place(), why, next);
+        let since = self.explain(&Subject::Instance(mirror.dbid()?), Finding::default()).since;
+        Some(Finding { since, ..found })
     }
 
     fn store(instance: &InstanceState) -> Option<Finding> {

@@ -292,7 +292,11 @@ impl ReplicaEntry<'_> {
     }
 
     pub(in crate::cli) fn is_sound(&self) -> bool {
-        self.is_member() && self.is_alive()
+        self.is_member() && self.is_alive() && !self.is_unlinked()
+    }
+
+    pub(in crate::cli) fn is_unlinked(&self) -> bool {
+        self.condition() == InstanceCondition::Unlinked
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -371,8 +375,9 @@ impl ReplicaEntry<'_> {
     pub(in crate::cli) fn is_recovering(&self) -> bool {
         let rebuilds =
             matches!(self.process(), Some(ProcessState::Rebuilding { .. } | ProcessState::Rebuilt));
+        let is_linked = self.is_alive() && !self.is_unlinked();
         let follows =
-            self.status.is_some() && !self.is_member() && !self.is_excluded() && self.is_alive();
+            self.status.is_some() && !self.is_member() && !self.is_excluded() && is_linked;
         !self.is_primary() && !self.is_being_removed() && (rebuilds || follows)
     }
 
@@ -385,7 +390,7 @@ impl ReplicaEntry<'_> {
         if matches!(self.process(), Some(ProcessState::Rebuilding { .. })) {
             return Some("backup");
         }
-        if !self.is_alive() {
+        if !self.is_alive() || self.is_unlinked() {
             return None;
         }
 

@@ -3,11 +3,13 @@
 use std::time::UNIX_EPOCH;
 
 use outrigger_archive::{Failure, Location, Time};
-use outrigger_cluster::admin::{ClusterState, Diagnostics, ShardCondition, VoteState, VoteStatus};
+use outrigger_cluster::admin::{
+    ClusterState, Diagnostics, InstanceCondition, ShardCondition, VoteState, VoteStatus,
+};
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{ArchiveReport, DesiredState, FollowSettings};
 
-use super::sample_clusters::{healthy, instance, with_replica};
+use super::sample_clusters::{catching_up, healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};
 use crate::cli::state::tables::CheckedPage;
 
@@ -74,6 +76,25 @@ fn a_host_that_is_back_stays_one_finding_until_its_roles_are_restored() {
         });
     }
     assert_eq!(steps(&state), ["`outrigger recover -r`"]);
+}
+
+#[test]
+fn a_broken_link_is_named_with_both_hosts() {
+    let mut out_of_sync = catching_up();
+    instance(&mut out_of_sync, 2).condition = InstanceCondition::Unlinked;
+
+    // With `min_in_sync = 2` the mirror stays in the in-sync set.
+    let mut kept = healthy();
+    instance(&mut kept, 5).condition = InstanceCondition::Unlinked;
+    kept.shards[2].condition = ShardCondition::BelowMinInSync;
+
+    for (state, effect) in [(out_of_sync, "a single copy"), (kept, "takes no writes")] {
+        let found = assess(&state);
+        let [link] = &found.findings[..] else { panic!("{found:#?}") };
+        assert_eq!(link.what, "the link from a primary on sdw2 to its mirror on sdw1 is broken");
+        assert!(link.effects[0].contains(effect), "{link:#?}");
+        assert!(!super::problems::page(&state, &found).text().contains("Segments in recovery"));
+    }
 }
 
 #[test]
