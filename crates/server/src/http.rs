@@ -91,9 +91,7 @@ impl Response {
 pub(crate) async fn bind(address: &str, transport: &Transport) -> io::Result<TcpListener> {
     let found: Vec<SocketAddr> = lookup_host(address).await?.collect();
     match transport {
-        Transport::Tls(file) => {
-            Certificate::read(file)?;
-        }
+        Transport::Tls(file) => check_certificate(file)?,
         Transport::Loopback if !found.iter().all(|address| address.ip().is_loopback()) => {
             let text = "this is not a loopback address; set `metrics_tls` to a certificate file, \
                         or set `metrics_plaintext = true`";
@@ -102,6 +100,11 @@ pub(crate) async fn bind(address: &str, transport: &Transport) -> io::Result<Tcp
         Transport::Loopback | Transport::Plaintext => {}
     }
     TcpListener::bind(&found[..]).await
+}
+
+/// Checks that a file has a certificate and a key for the pages.
+pub(crate) fn check_certificate(file: &Path) -> io::Result<()> {
+    Certificate::read(file).map(drop)
 }
 
 /// Answers requests; never returns.

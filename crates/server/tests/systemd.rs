@@ -32,6 +32,30 @@ fn an_agent_is_ready_when_it_listens_and_its_instances_do_not_speak_for_it() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_reload_does_not_leave_running_instances_with_other_certificates_than_their_agent() {
+    let hosts = Hosts::new(1, 1, "mirroring = 'none'");
+    let mut unit = Unit::start(&hosts);
+    hosts.ask("init cluster.toml -a").ok();
+
+    hosts.ask("cert tls --cluster cluster.toml").ok();
+    let file = fs::read_to_string(hosts.path(FILE)).unwrap();
+    fs::write(hosts.path(FILE), format!("{file}tls = {:?}", hosts.path("tls/host-sdw1"))).unwrap();
+    let error = unit.reload().error(2);
+    assert!(error.contains("has started with another `tls`"), "{error}");
+    assert!(unit.first.is_running());
+}
+
+#[test]
+fn an_agent_warns_if_another_user_could_replace_its_directory() {
+    let hosts = Hosts::new(1, 1, "");
+    hosts.shell("chmod 777 data/sdw1").ok();
+    let _unit = Unit::start(&hosts);
+    let log = fs::read_to_string(hosts.path("agent.log")).unwrap();
+    assert!(log.contains("sdw1 is writable by everybody"), "{log}");
+}
+
+#[test]
 fn a_reload_replaces_the_agent_only_if_its_file_is_good() {
     let hosts = Hosts::new(1, 1, "");
     let mut unit = Unit::start(&hosts);
@@ -39,13 +63,17 @@ fn a_reload_replaces_the_agent_only_if_its_file_is_good() {
     let address = listen_address(&hosts);
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = stranger.local_addr().unwrap().to_string();
+    let neighbour = TcpListener::bind(address.replace(".1:", ".99:")).unwrap();
+    let everywhere = format!("0.0.0.0:{}", neighbour.local_addr().unwrap().port());
 
     for (file, reason) in [
         (format!("{good}metrics_port_ofset = 1"), "metrics_port_ofset"),
         (format!("{good}tls = '/missing'"), "/missing"),
+        (format!("{good}metrics_tls = '/missing.pem'"), "/missing.pem"),
         (format!("{good}log = 'outrigger=loud'"), "log"),
         (good.replace("/agent\"", "/etc\""), "not the directory of the running agent"),
         (good.replace(&address, &taken), "the port is taken"),
+        (good.replace(&address, &everywhere) + "plaintext = true", "the port is taken"),
         (good.replace(&address, "192.0.2.1:7070") + "plaintext = true", "no address of this host"),
     ] {
         fs::write(hosts.path(FILE), file).unwrap();

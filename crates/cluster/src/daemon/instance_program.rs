@@ -36,7 +36,17 @@ pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<PathBuf, Err
 
     let unreadable = |cause| Error::file("cannot be started", program, cause);
     if program.is_absolute() {
-        let resolved = resolve(program)?;
+        let resolved = match resolve(program).map_err(unreadable)? {
+            Resolution::Protected(resolved) => resolved,
+            Resolution::Exposed(exposure) => {
+                return Err(Error::path(
+                    program,
+                    format!("could be replaced by another user: {exposure}"),
+                    "install it where only root or the agent's user can write, or name it as \
+                     `program` in the agent's own file",
+                ));
+            }
+        };
         if has_mark(&resolved).map_err(unreadable)? {
             return Ok(resolved);
         }
@@ -49,18 +59,25 @@ pub(crate) fn check(program: &Path, arguments: &[String]) -> Result<PathBuf, Err
     ))
 }
 
+/// Whether users other than root and the agent's can change what a path leads to.
+pub(crate) enum Resolution {
+    /// They cannot. This is the path without symbolic links.
+    Protected(PathBuf),
+    /// They can, in this way.
+    Exposed(String),
+}
+
 /// Follows an absolute path as the kernel does, and checks every directory, link and file on the
 /// way. Checking only the result would let the owner of a link choose among the host's programs.
-fn resolve(program: &Path) -> Result<PathBuf, Error> {
-    let unreadable = |cause| Error::file("cannot be started", program, cause);
+pub(crate) fn resolve(path: &Path) -> io::Result<Resolution> {
     let agent = Owner { user: geteuid().as_raw(), group: getegid().as_raw() };
     let mut resolved = PathBuf::new();
-    let mut remaining = program.to_owned();
+    let mut remaining = path.to_owned();
     let mut links = 0;
 
     loop {
         let mut components = remaining.components();
-        let Some(component) = components.next() else { return Ok(resolved) };
+        let Some(component) = components.next() else { return Ok(Resolution::Protected(resolved)) };
         let mut rest = components.as_path().to_owned();
         match component {
             Component::CurDir => {}
@@ -68,22 +85,17 @@ fn resolve(program: &Path) -> Result<PathBuf, Error> {
             _ => resolved.push(component),
         }
 
-        let entry = Entry::read(&resolved).map_err(unreadable)?;
+        let entry = Entry::read(&resolved)?;
         if let Some(exposure) = entry.exposure(agent) {
-            return Err(Error::path(
-                program,
-                format!("could be replaced by another user: {} {exposure}", resolved.display()),
-                "install it where only root or the agent's user can write, or name it as `program` \
-                 in the agent's own file",
-            ));
+            return Ok(Resolution::Exposed(format!("{} {exposure}", resolved.display())));
         }
 
         if entry.file_type == FileType::Symlink {
             links += 1;
             if links > MAX_LINKS {
-                return Err(unreadable(Errno::LOOP.into()));
+                return Err(Errno::LOOP.into());
             }
-            rest = fs::read_link(&resolved).map_err(unreadable)?.join(rest);
+            rest = fs::read_link(&resolved)?.join(rest);
             resolved.pop();
         }
         remaining = rest;

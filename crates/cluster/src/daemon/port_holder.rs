@@ -6,6 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+/// The state of a listening socket in the kernel's table.
+const TCP_LISTEN: &str = "0A";
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Protocol {
     Tcp,
@@ -24,9 +27,12 @@ pub(crate) fn explain(error: io::Error, protocol: Protocol, address: SocketAddr)
     }
 }
 
-/// Returns whether this process has a TCP socket that keeps others from listening on the address.
+/// Returns whether this process, and no other, has a TCP socket that keeps others from listening on
+/// the address. Its connections do not count, because they come and go.
 pub(crate) fn is_held_by(pid: u32, address: SocketAddr) -> bool {
-    blockers(Protocol::Tcp, address).iter().any(|socket| socket.belongs_to(pid))
+    let mut listeners = blockers(Protocol::Tcp, address);
+    listeners.retain(|socket| socket.is_listening);
+    !listeners.is_empty() && listeners.iter().all(|socket| socket.belongs_to(pid))
 }
 
 /// Returns whether this process has the file or directory open.
@@ -60,6 +66,7 @@ fn blockers(protocol: Protocol, address: SocketAddr) -> Vec<Socket> {
 /// A line of the kernel's table of sockets.
 struct Socket {
     address: SocketAddr,
+    is_listening: bool,
     user: u32,
     /// 0 for a connection that has closed.
     inode: u64,
@@ -81,6 +88,7 @@ impl Socket {
 
         Some(Self {
             address: SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?),
+            is_listening: *fields.get(3)? == TCP_LISTEN,
             user: fields.get(7)?.parse().ok()?,
             inode: fields.get(9)?.parse().ok()?,
         })

@@ -15,7 +15,7 @@ use rustix::io::retry_on_intr;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use sd_notify::NotifyState;
 
-use crate::{Error, Verdict};
+use crate::{Error, Verdict, http};
 
 /// Prints its process id, and becomes the given command when a line arrives.
 const WAITING_SHELL: &str = r#"echo $$ && read -r line && exec "$@" </dev/null"#;
@@ -30,6 +30,10 @@ pub(super) fn replace(running: u32, path: &Path, config: &AgentConfig) -> Result
     // ORDER: the handle is opened first, so it belongs to the process that the check looks at.
     let old = open_process(running).map_err(failed)?;
     outrigger_cluster::check_reload(config, running)?;
+    if let Some(file) = &config.metrics_tls {
+        http::check_certificate(file)
+            .map_err(|cause| Error::Option { option: "metrics_tls", cause: cause.to_string() })?;
+    }
 
     // ORDER: systemd watches the new process before the old one exits. If the new agent fails or
     // this command is killed, systemd then sees a failed agent, and starts another.

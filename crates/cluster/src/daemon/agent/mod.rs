@@ -45,6 +45,7 @@ use crate::catalog::tables::DesiredState;
 use crate::client::agent_rpc::VoterAnswer;
 use crate::client::machine_rpc::{MachineReport, MachineRequest};
 use crate::config::AgentConfig;
+use crate::daemon::instance_program::{self, Resolution};
 use crate::daemon::known_addresses::KnownAddresses;
 use crate::daemon::monitoring::report_agent;
 use crate::daemon::signals::{Signals, Stop};
@@ -69,6 +70,18 @@ pub(crate) enum AgentEvent {
     Examined(Option<admission::Evidence>),
 }
 
+/// Whoever can replace the agent's directory can forge its PID files and its orders. That is no
+/// reason to refuse, because the volumes of containers are often writable by everybody.
+fn warn_if_exposed(dir: &Path) {
+    let resolution = std::path::absolute(dir).and_then(|dir| instance_program::resolve(&dir));
+    if let Ok(Resolution::Exposed(exposure)) = resolution {
+        tracing::warn!(
+            "another user could replace the agent's directory, and so control its instances: \
+             {exposure}"
+        );
+    }
+}
+
 /// Runs an agent until it is told to stop. With `die_with_agent` its instances are killed when it
 /// exits, however it exits.
 ///
@@ -90,6 +103,7 @@ pub fn run_agent(
     check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     let certificates = Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
     create_dir(dir)?;
+    warn_if_exposed(dir);
 
     let _lock = DirLock::acquire(dir)?;
     outrigger_node::check_release(dir)?;
