@@ -9,7 +9,9 @@ use outrigger_cluster::{Locator, Primary, ShardId};
 use serde_json::{Value, from_value, json};
 
 use crate::connection::{CREATE_WRITES, Committed};
+use crate::error::Refusal;
 use crate::quotes::CheckedQuotes;
+use crate::schema::{SELECT_SCHEMA, Schema, find_differing, part_that_uses_rows};
 use crate::{Connection, Error, WriteError, server};
 
 /// How many rows of a file are distributed at a time. Each content commits its share as one batch.
@@ -45,11 +47,17 @@ impl Warehouse {
     /// commit, and a second call with the same `id` skips those.
     ///
     /// # Errors
-    /// Always a [`WriteError`].
+    /// A [`WriteError`], or another error if nothing was sent: a content does not answer, or the
+    /// statement uses the rows of a table that differs between the contents.
     pub async fn execute(&self, id: &str, sql: &str) -> Result<(), Error> {
-        let request = json!([sql]);
-        let writes = self.contents.iter().map(|content| self.write(*content, id, &request));
-        self.check_all("the statement".to_owned(), join_all(writes).await)
+        if let Some(part) = part_that_uses_rows(sql) {
+            self.check_schemas(&part).await?;
+        }
+
+        let what = "the statement";
+        let requests = vec![json!([sql]); self.contents.len()];
+        let outcomes = self.write_everywhere(what, id, &requests).await?;
+        self.check_all(what.to_owned(), outcomes)
     }
 
     /// Inserts each row of a CSV file into the content that the hash of its column `key` selects, and
@@ -57,7 +65,8 @@ impl Warehouse {
     /// arguments adds only what is missing.
     ///
     /// # Errors
-    /// A fault of the file, or a [`WriteError`]. The earlier chunks stay committed.
+    /// A fault of the file, a table that differs between the contents, a content that does not
+    /// answer, or a [`WriteError`]. The earlier chunks stay committed.
     pub async fn load(
         &self,
         id: &str,
@@ -71,6 +80,7 @@ impl Warehouse {
         let key_index = header.iter().position(|column| column == key);
         let key_index = key_index.ok_or_else(|| format!("the file has no column {key:?}"))?;
         let insert = insert_statement(table, header)?;
+        self.check_schemas(table).await?;
 
         let mut records = csv.records().peekable();
         let mut loaded = Loaded::default();
@@ -85,13 +95,14 @@ impl Warehouse {
             // An empty batch is recorded too. If the file were changed and loaded again, that batch
             // could otherwise receive rows that a later one has already inserted.
             let first = loaded.added + loaded.skipped;
-            let batch_id = format!("{id}/{first}");
-            let writes = self.contents.iter().zip(&batches).map(async |(content, batch)| {
-                // The rows travel as text, because the server would take an empty array for a blob.
-                let request = json!([insert, json!(batch).to_string()]);
-                self.write(*content, &batch_id, &request).await
-            });
-            let outcomes = join_all(writes).await;
+            let last = first + batches.iter().map(Vec::len).sum::<usize>();
+            let what = format!("rows {} to {last}", first + 1);
+
+            // The rows travel as text, because the server would take an empty array for a blob.
+            let requests: Vec<_> =
+                batches.iter().map(|batch| json!([insert, json!(batch).to_string()])).collect();
+            let outcomes =
+                self.write_everywhere(&what, &format!("{id}/{first}"), &requests).await?;
 
             for (outcome, batch) in outcomes.iter().zip(&batches) {
                 match outcome {
@@ -101,15 +112,15 @@ impl Warehouse {
                 }
             }
             progress(loaded);
-
-            let last = first + batches.iter().map(Vec::len).sum::<usize>();
-            self.check_all(format!("rows {} to {last}", first + 1), outcomes)?;
+            self.check_all(what, outcomes)?;
         }
         Ok(loaded)
     }
 
     /// Runs a query on every content, and returns the rows of all.
     pub async fn query(&self, sql: &str) -> Result<Table, Error> {
+        self.check_schemas(sql).await?;
+
         // A subquery cannot write, so it is safe to repeat.
         let select = format!("SELECT * FROM ({}\n)", sql.trim_end().trim_end_matches(';'));
         Table::from_answers(self.run_everywhere(&select).await?)
@@ -123,6 +134,51 @@ impl Warehouse {
 
     async fn run_everywhere(&self, sql: &str) -> Result<Vec<Value>, Error> {
         try_join_all(self.contents.iter().map(|content| self.run(*content, sql))).await
+    }
+
+    /// Fails if `sql` may use a table that differs between the contents. The same statement would
+    /// mean different things there: `*` has another order, and a missing `"column"` is a string.
+    async fn check_schemas(&self, sql: &str) -> Result<(), Error> {
+        let answers = self.run_everywhere(SELECT_SCHEMA).await?;
+        let schemas = answers.into_iter().map(|mut answer| from_value(answer["rows"].take()));
+        let schemas: Vec<Schema> = schemas.collect::<Result<_, _>>()?;
+
+        let Some(table) = find_differing(&schemas, sql) else { return Ok(()) };
+        let advice = "look at sqlite_schema, and make them equal with ALTER, CREATE or DROP";
+        Err(format!("the contents have different definitions for {table:?}; {advice}").into())
+    }
+
+    /// Sends each content its request, unless one of them has committed another under this id.
+    async fn write_everywhere(
+        &self,
+        what: &str,
+        id: &str,
+        requests: &[Value],
+    ) -> Result<Vec<Result<Committed, Error>>, Error> {
+        // A content on which the earlier write has failed does not know the id. It would commit its
+        // part of this one, and then neither of the two could be completed.
+        let shares = || self.contents.iter().copied().zip(requests);
+        let lookups = shares().map(async |(content, request)| {
+            let found =
+                self.on_primary(content, async |primary| primary.has_committed(id, request).await);
+            found.await.map_err(|error| format!("content {content}: {error}"))
+        });
+        let found = try_join_all(lookups).await?;
+
+        let mut error =
+            WriteError { what: what.to_owned(), committed: Vec::new(), failures: Vec::new() };
+        for (content, found) in self.contents.iter().zip(found) {
+            match found {
+                Some(true) => error.committed.push(*content),
+                Some(false) => error.failures.push((*content, Refusal::IdInUse.into())),
+                None => {}
+            }
+        }
+        if !error.failures.is_empty() {
+            return Err(error.into());
+        }
+
+        Ok(join_all(shares().map(|(content, request)| self.write(content, id, request))).await)
     }
 
     async fn write(&self, content: ShardId, id: &str, request: &Value) -> Result<Committed, Error> {
@@ -241,7 +297,7 @@ impl Table {
             let columns: Vec<String> = from_value(columns.take())?;
             if !table.columns.is_empty() && columns != table.columns {
                 let [one, other] = [&table.columns, &columns].map(quote);
-                let advice = "name the columns in the query, or make the tables equal";
+                let advice = "the schema has changed during the query";
                 return Err(format!(
                     "one content has the columns {one}, and another {other}; {advice}"
                 )

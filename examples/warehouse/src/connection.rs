@@ -45,7 +45,7 @@ impl Connection {
         caller: u32,
         request: &Value,
     ) -> Result<Committed, Error> {
-        let hash = crc32fast::hash(request.to_string().as_bytes());
+        let hash = hash_request(request);
         let record = json!(["INSERT INTO warehouse_writes VALUES (?, ?, ?)", id, hash, caller]);
 
         self.run(&json!(["BEGIN"])).await?;
@@ -68,6 +68,17 @@ impl Connection {
         Ok(if found[1] == caller { Committed::Now } else { Committed::Earlier })
     }
 
+    /// Returns whether this request has committed under this id, or `None` if the id is unused.
+    pub(crate) async fn has_committed(
+        &mut self,
+        id: &str,
+        request: &Value,
+    ) -> Result<Option<bool>, Error> {
+        let select = json!(["SELECT hash FROM warehouse_writes WHERE id = ?", id]);
+        let found = self.run(&select).await?;
+        Ok(found["rows"].get(0).map(|row| row[0] == hash_request(request)))
+    }
+
     async fn ask(&mut self, request: &Value) -> io::Result<Value> {
         self.0.write_all(format!("{request}\n").as_bytes()).await?;
         let mut line = String::new();
@@ -81,6 +92,10 @@ impl Connection {
             None => Ok(answer),
         }
     }
+}
+
+fn hash_request(request: &Value) -> u32 {
+    crc32fast::hash(request.to_string().as_bytes())
 }
 
 fn unless_refused(answer: Value) -> Result<Value, Error> {

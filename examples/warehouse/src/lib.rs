@@ -15,6 +15,7 @@ mod connection;
 mod demo;
 mod error;
 mod quotes;
+mod schema;
 
 use std::io;
 use std::net::TcpListener;

@@ -52,11 +52,15 @@ async fn an_id_completes_its_own_load_and_is_refused_for_other_rows() {
     let committed = usize::try_from(count(&warehouse, "t").await).unwrap();
     assert_eq!(progress, [1000, committed]);
 
+    // The content that has failed would accept any rows under this id.
+    let shifted = bad.replace("1500,NA\n", "");
+    assert!(is_id_in_use(load(&warehouse, "id", "t", &shifted).await.unwrap_err()));
+    assert_eq!(count(&warehouse, "t").await, committed as u64);
+
     let corrected = bad.replace("NA", "0");
     let loaded = load(&warehouse, "id", "t", &corrected).await.unwrap();
     assert_eq!(loaded, Loaded { added: 3000 - committed, skipped: committed });
 
-    let shifted = bad.replace("1500,NA\n", "");
     assert!(is_id_in_use(load(&warehouse, "id", "t", &shifted).await.unwrap_err()));
     assert!(is_id_in_use(load(&warehouse, "id", "u", &corrected).await.unwrap_err()));
     assert_eq!(count(&warehouse, "t").await, 3000);
@@ -94,7 +98,7 @@ async fn a_file_that_would_lose_rows_or_columns_is_refused() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_statement_that_fails_on_one_content_names_the_others_and_mixes_up_no_columns() {
+async fn a_statement_that_fails_on_one_content_names_the_others_and_keeps_its_id() {
     let (cluster, warehouse) = prepare(&["CREATE TABLE t (k)"]).await;
     warehouse.run(ShardId(1), "INSERT INTO t VALUES (-1)").await.unwrap();
 
@@ -106,11 +110,43 @@ async fn a_statement_that_fails_on_one_content_names_the_others_and_mixes_up_no_
     let error = run(&mut cluster.command(&["execute", "DELETE FROM missing"])).err;
     assert!(error.contains("committed on no content") && !error.contains("--id"), "{error}");
 
-    warehouse.execute("tax", "ALTER TABLE t ADD COLUMN tax").await.unwrap();
-    warehouse.execute("fix", "UPDATE t SET k = 1").await.unwrap();
-    warehouse.execute("add", add).await.unwrap();
-    warehouse.query("SELECT * FROM t").await.unwrap_err();
-    warehouse.query("SELECT k, price, tax FROM t").await.unwrap();
+    warehouse.execute("add", "ALTER TABLE t ADD COLUMN tax").await.unwrap_err();
+    assert_eq!(count(&warehouse, "sqlite_schema WHERE sql LIKE '%tax%'").await, 0);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_rows_of_a_table_that_differs_between_contents_are_refused_until_it_is_repaired() {
+    let (_cluster, warehouse) = prepare(&[
+        "CREATE TABLE s (k)",
+        "CREATE TABLE t (k, price, tax)",
+        "CREATE VIEW indirect AS SELECT * FROM s",
+    ])
+    .await;
+    let execute = async |sql| warehouse.execute(sql, sql).await;
+    let assert_refused = |error: Error| {
+        assert!(error.to_string().contains("different definitions for \"s\""), "{error}");
+    };
+
+    let add = "ALTER TABLE s ADD COLUMN price";
+    warehouse.run(ShardId(0), add).await.unwrap();
+    assert_refused(warehouse.query("SELECT sum(\"price\") AS n FROM S").await.unwrap_err());
+    assert_refused(warehouse.query("SELECT sum(\"price\") AS n FROM indirect").await.unwrap_err());
+
+    execute("ALTER TABLE s ADD COLUMN tax").await.unwrap();
+    warehouse.run(ShardId(1), add).await.unwrap();
+    let copy = "INSERT INTO t SELECT * FROM s";
+    for sql in [copy, "CREATE TABLE u AS SELECT * FROM s", "/* drop */ DELETE FROM s"] {
+        assert_refused(execute(sql).await.unwrap_err());
+    }
+    assert_refused(load(&warehouse, "id", "s", "k\n1\n").await.unwrap_err());
+    assert_eq!(count(&warehouse, "t").await, 0);
+
+    execute("ALTER TABLE s DROP COLUMN price").await.unwrap();
+    execute(add).await.unwrap();
+    load(&warehouse, "id", "s", "k\n1\n").await.unwrap();
+    execute(copy).await.unwrap();
+    assert_eq!(count(&warehouse, "t").await, 1);
 }
 
 #[tokio::test]
