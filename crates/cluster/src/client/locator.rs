@@ -202,6 +202,11 @@ impl Locator {
     /// Returns the time since a coordinator last sent or confirmed the latest routes, or `None` if
     /// none ever has. The acting coordinator does so every second, so an age of more than a few
     /// seconds means that the locator may be missing failovers.
+    ///
+    /// A small age proves only that the locator hears a coordinator that takes itself for the acting
+    /// one, and has heard of no later one. If the two are cut off together while the standby is
+    /// activated, the age stays small although the routes are out of date. Epochs still keep a deposed
+    /// primary from committing and from confirming a read.
     #[must_use]
     pub fn routes_age(&self) -> Option<Duration> {
         self.known.borrow().confirmed.as_ref().map(|last| last.at.elapsed())

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::{Call, Service, Services};
-use outrigger_net::{RefusalReason, derive_encoding};
+use outrigger_net::rpc::{Call, ClientHandle, Service, Services};
+use outrigger_net::{ConnectionId, RefusalReason, derive_encoding};
 use outrigger_wal::{ClusterId, ShardId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 
@@ -106,7 +107,8 @@ pub(crate) struct WatchRoutes {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum RoutesNews {
     Changed(Routes),
-    /// The version in the request is the one that the acting coordinator publishes.
+    /// The version in the request is the one that this coordinator publishes. It takes itself for the
+    /// acting one, but may not have heard of its successor.
     Unchanged,
 }
 
@@ -149,13 +151,18 @@ impl RoutesPublisher {
 
     pub(crate) fn services(&self, max_clients: usize) -> Services {
         let published = self.0.subscribe();
-        let places = Arc::new(Semaphore::new(max_clients));
+        let places = Places::default();
         Services::default().serve(move |WatchRoutes { known }, reply| {
             // LIMIT: without TLS the listener takes locators for administrators, and they must not
             // use up the connections that it keeps for instances.
-            let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
+            let Some(place) = places.find_or_take(reply.caller(), max_clients) else {
+                // `Denied` would make the locator withhold the routes that it has.
                 let text = format!("{max_clients} clients wait for routes already");
-                return reply.caller().refuse(RefusalReason::Denied, text);
+                return reply.caller().refuse(RefusalReason::NotReady, text);
+            };
+            let Ok(waiting) = place.try_acquire_owned() else {
+                let text = "this connection has asked for routes already".to_owned();
+                return reply.caller().refuse(RefusalReason::UnexpectedMessage, text);
             };
 
             let published = published.clone();
@@ -163,13 +170,41 @@ impl RoutesPublisher {
                 let caller = reply.caller().clone();
                 tokio::select! {
                     Some(news) = wait_for_news(published, known) => {
-                        drop(place);
+                        drop(waiting);
                         reply.send(&news);
                     }
                     () = caller.closed() => {}
                 }
             });
         })
+    }
+}
+
+/// The connections that may wait for routes, each with one request at a time. A connection keeps its
+/// place until it closes, so that a newcomer cannot take it between two requests.
+#[derive(Clone, Default)]
+struct Places(Arc<Mutex<BTreeMap<ConnectionId, Arc<Semaphore>>>>);
+
+impl Places {
+    fn find_or_take(&self, caller: &ClientHandle, limit: usize) -> Option<Arc<Semaphore>> {
+        let mut taken = self.0.lock();
+        if let Some(place) = taken.get(&caller.id()) {
+            return Some(Arc::clone(place));
+        }
+        if taken.len() >= limit {
+            return None;
+        }
+
+        let place = Arc::new(Semaphore::new(1));
+        taken.insert(caller.id(), Arc::clone(&place));
+
+        let places = self.clone();
+        let caller = caller.clone();
+        tokio::spawn(async move {
+            caller.closed().await;
+            places.0.lock().remove(&caller.id());
+        });
+        Some(place)
     }
 }
 

@@ -5,6 +5,7 @@ mod answers;
 mod faults;
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use outrigger_cluster::{Locator, ShardId};
 use outrigger_testkit::{Cluster, ClusterSpec, Namespaces, TIMEOUT, eventually_async};
@@ -167,6 +168,38 @@ async fn a_statement_is_interrupted_when_its_client_or_its_epoch_has_gone() {
 
     eventually_async("the roles are switched back", async || cluster.run(&switch_over).await).await;
     assert_serves(&warehouse).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn surplus_locators_neither_displace_an_established_one_nor_count_as_refused() {
+    const FULL: &str = "wait for routes already";
+
+    let cluster = small_cluster(None).await;
+    let locator = |connections| Locator::new(vec![&cluster.coordinators[0]; connections], None);
+    let established = locator(1).unwrap();
+    let routes = established.with_timeout(TIMEOUT).routes().await.unwrap();
+
+    let _crowd = locator(300).unwrap();
+    let error = eventually_async("the coordinator is full", async || {
+        let surplus = locator(1).unwrap().with_timeout(Duration::from_millis(200));
+        surplus.routes().await.err().filter(|error| error.to_string().contains(FULL))
+    })
+    .await;
+    assert!(error.to_string().contains("no acting coordinator answers"), "{error}");
+
+    // The error of a wait names each address that has no connection.
+    let established = established.with_timeout(Duration::ZERO);
+    for _ in 0..3 {
+        let start = Instant::now();
+        eventually_async("the routes are confirmed", async || {
+            if let Err(error) = established.changed(&routes).await {
+                assert!(!error.to_string().contains(FULL), "{error}");
+            }
+            start.elapsed() > established.routes_age().unwrap()
+        })
+        .await;
+    }
 }
 
 #[tokio::test]
