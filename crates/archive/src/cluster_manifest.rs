@@ -123,7 +123,7 @@ impl Period {
         generations: &Range<ClusterId>,
     ) -> Position {
         if let Some(&first) = self.first.positions.get(&shard)
-            && compare(wanted, generations, first, self.first_generation).is_lt()
+            && self.is_ahead_of(shard, wanted, generations)
         {
             return first;
         }
@@ -137,10 +137,30 @@ impl Period {
         wanted
     }
 
+    /// Returns whether a position of one of `generations` is before the first cut.
+    pub(crate) fn is_ahead_of(
+        &self,
+        shard: i32,
+        position: Position,
+        generations: &Range<ClusterId>,
+    ) -> bool {
+        let first = self.first.positions.get(&shard);
+        first.is_some_and(|at| compare(position, generations, *at, self.first_generation).is_lt())
+    }
+
     /// Returns whether a shard of the cut is before this period. That happens when an earlier
     /// generation has begun the period with commits that no survivor has.
     fn begins_after(&self, cut: &Cut) -> bool {
         cut.positions.iter().any(|(shard, at)| self.first.positions.get(shard) > Some(at))
+    }
+
+    /// Returns whether the end of this period may stand in for the times until `next` begins.
+    fn bridges_to(&self, next: &Self) -> bool {
+        // A forced recovery shows new shards to an embedder's clients without waiting for a cut.
+        let may_lack_shards = !next.layout.is_key_value
+            && next.first_generation != self.last_generation
+            && !next.layout.shards.is_subset(&self.layout.shards);
+        !may_lack_shards && next.first.ended.since(self.last.ended) <= MAX_BRIDGED_GAP
     }
 
     /// Returns whether retention has removed all states that a shard had in this closed period.
@@ -178,6 +198,9 @@ pub(crate) struct ClusterManifest {
     pub(crate) points: Vec<RestorePoint>,
     /// How often the deletion of a point has begun.
     pub(crate) deletions: u64,
+    /// The shards that an embedder's program has had in use since the last cut. After a forced
+    /// recovery, its clients may write to some that no period lists yet.
+    pub(crate) uncut_shards: BTreeSet<i32>,
 }
 
 impl Checked for ClusterManifest {
@@ -192,6 +215,12 @@ impl Checked for ClusterManifest {
 
 impl ClusterManifest {
     fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&Cut>) {
+        if cut.is_some() {
+            self.uncut_shards.clear();
+        } else if !layout.is_key_value {
+            self.uncut_shards.extend(&layout.shards);
+        }
+
         if let Some(period) = self.periods.last_mut() {
             let is_same = period.layout.fingerprint() == layout.fingerprint();
             if is_same && let Some(cut) = cut {
@@ -241,10 +270,9 @@ impl ClusterManifest {
         &self,
     ) -> impl DoubleEndedIterator<Item = (&Period, RangeInclusive<Time>)> {
         self.periods.iter().enumerate().map(|(index, period)| {
-            let next_start = self.periods.get(index + 1).map(|next| next.first.ended);
-            let until = match next_start {
+            let until = match self.periods.get(index + 1) {
                 _ if period.is_open => Time::MAX,
-                Some(start) if start.since(period.last.ended) <= MAX_BRIDGED_GAP => start,
+                Some(next) if period.bridges_to(next) => next.first.ended,
                 _ => period.last.ended,
             };
             (period, period.first.ended..=until)
@@ -391,6 +419,27 @@ mod tests {
         observe(&mut manifest, 1, OPEN, Some(30));
         observe(&mut manifest, 1, OPEN, Some(10));
         assert_eq!(manifest.periods.last().unwrap().clamp(0, at(15), &GENERATIONS), at(15));
+    }
+
+    #[test]
+    fn no_time_after_a_forced_recovery_restores_an_embedder_without_its_new_shards() {
+        let end_of_old_layout = |generation, is_key_value| {
+            let mut manifest = ClusterManifest::default();
+            observe(&mut manifest, 1, CLOSED, Some(10));
+
+            let old = manifest.periods[0].layout.clone();
+            let layout = Layout { shards: [0, 1].into(), is_key_value, ..old };
+            let cut = Cut { began: Time(20), ended: Time(20), ..Cut::default() };
+            manifest.cluster = ClusterId(generation);
+            manifest.observe(&layout, OPEN, Some(&cut));
+
+            let (_, times) = manifest.timed_periods().next().unwrap();
+            *times.end()
+        };
+
+        assert_eq!(end_of_old_layout(1, false), Time(10));
+        assert_eq!(end_of_old_layout(0, false), Time(20), "the archive has listed them first");
+        assert_eq!(end_of_old_layout(1, true), Time(20), "the old shards have all rows");
     }
 
     #[test]

@@ -224,9 +224,21 @@ impl Inventory {
         all.copied().filter(|shard| !self.shards.contains_key(shard))
     }
 
+    /// Returns whether a shard has yet to upload the log up to the first cut of the newest layout.
+    /// Until it has, no state of that layout can be restored.
+    #[must_use]
+    pub fn awaits_first_cut(&self) -> bool {
+        let Some(period) = self.cluster.periods.last() else { return false };
+        self.present_shards().any(|manifest| {
+            let end = manifest.current.end();
+            period.is_ahead_of(manifest.shard, end, &manifest.generations_of(end))
+        })
+    }
+
     /// Limits all plans to one shard, so that the loss of others does not matter.
     pub fn retain_shard(&mut self, shard: i32) {
-        let ClusterManifest { periods, points, .. } = &mut self.cluster;
+        let ClusterManifest { periods, points, uncut_shards, .. } = &mut self.cluster;
+        uncut_shards.retain(|other| *other == shard);
         for period in periods {
             period.layout.shards.retain(|other| *other == shard);
         }
@@ -345,8 +357,8 @@ impl Inventory {
         }
     }
 
-    /// Returns a shard of the newest layout whose data a plan of the latest state would leave out,
-    /// preferably one that is lost.
+    /// Returns a shard in use whose data a plan of the latest state would leave out, preferably one
+    /// that is lost.
     fn left_out_by(&self, plan: &Plan) -> Option<i32> {
         let newest = &self.cluster.periods.last()?.layout;
 
@@ -354,7 +366,8 @@ impl Inventory {
         // complete, and serves until the uploads reach the new layout. Rows move only to a shard
         // that has a snapshot, so a shard without one is lost rather than late.
         let is_only_late = |shard: &i32| newest.is_key_value && self.has_snapshot(*shard);
-        let added = newest.shards.difference(&plan.layout.shards).copied();
+        let in_use = &newest.shards | &self.cluster.uncut_shards;
+        let added = in_use.difference(&plan.layout.shards).copied();
         added.filter(|shard| !is_only_late(shard)).min_by_key(|shard| self.has_snapshot(*shard))
     }
 

@@ -378,6 +378,35 @@ fn a_shard_that_an_embedder_has_added_is_restored_although_its_map_is_the_same()
 }
 
 #[test]
+fn the_latest_state_never_lacks_a_shard_that_an_embedder_uses_without_a_cut() {
+    let mut site = expanded_site(false);
+    site.round(1020).unwrap();
+
+    let mut layout = site.inventory().plan(&Target::Latest).unwrap().layout;
+    site.archive.record_layout(CLUSTER, 1, &layout, OPEN, None).unwrap();
+    assert_eq!(site.inventory().plan(&Target::Latest).unwrap().shards.len(), 2);
+
+    layout.shards.insert(2);
+    site.archive.record_layout(CLUSTER, 1, &layout, OPEN, None).unwrap();
+    let mut inventory = site.inventory();
+    let refusal = inventory.plan(&Target::Latest).unwrap_err().to_string();
+    assert!(refusal.contains("since content 2 was added"), "{refusal}");
+    assert_eq!(inventory.plan_nearest(&Target::Latest).unwrap().shards.len(), 2);
+
+    inventory.retain_shard(0);
+    assert_eq!(inventory.plan(&Target::Latest).unwrap().shards.len(), 1);
+}
+
+#[test]
+fn a_new_layout_awaits_the_upload_of_its_first_cut() {
+    let mut site = expanded_site(false);
+    assert!(site.inventory().awaits_first_cut());
+
+    site.round(1020).unwrap();
+    assert!(!site.inventory().awaits_first_cut());
+}
+
+#[test]
 fn only_the_key_value_store_has_all_its_data_in_the_layout_before_an_expansion() {
     let plan = expanded_site(true).inventory().plan(&Target::Latest).unwrap();
     assert_eq!((plan.shards.len(), plan.time), (1, time(1005)));

@@ -316,7 +316,7 @@ impl Term {
             let order =
                 Order { coordinator_epoch: self.epoch, settings: Some(settings), is_claimed };
             let survey = surveyor.ask(&self.catalog, &order).await;
-            self.report.lock().shards.clone_from(&survey.shards);
+            self.report.lock().note_survey(&survey);
             surveys.send_replace(survey);
             sleep(pause).await;
         }
@@ -351,6 +351,8 @@ impl Term {
         let mut handle: Option<Archive> = None;
         // When the open period was recorded, and the fingerprint of its layout.
         let mut open_period: Option<(Instant, u64)> = None;
+        // The fingerprint of the settled layout, once the shards have uploaded its first cut.
+        let mut uploaded: Option<u64> = None;
         let mut admitted = BTreeSet::new();
 
         while latest.changed().await.is_ok() {
@@ -368,9 +370,11 @@ impl Term {
                 && open_period.is_some_and(|(recorded_at, recorded)| {
                     recorded == fingerprint && recorded_at.elapsed() < REFRESH_INTERVAL
                 });
+            uploaded = uploaded.filter(|uploaded| is_settled && *uploaded == fingerprint);
 
             if !is_current && let Some(location) = self.settings.location.clone() {
-                let until = cut.as_ref().map(|cut| if is_settled { OPEN_ENDED } else { cut.began });
+                let until =
+                    cut.as_ref().map(|cut| if uploaded.is_some() { OPEN_ENDED } else { cut.began });
                 let shards = layout.shards.clone();
                 let known = handle.take();
                 let record = move || {
@@ -403,7 +407,34 @@ impl Term {
             // ORDER: the archive has closed its period before rows may move to new shards, and lists
             // those of an embedder's program before its clients are shown them.
             *self.recorded_shards.lock() = Some(ready);
+
+            if uploaded.is_none()
+                && open_period.is_some()
+                && let Some(archive) = &handle
+                && self.upload_first_cut(archive.clone()).await
+            {
+                uploaded = Some(fingerprint);
+                self.report.lock().layout_until = Some(OPEN_ENDED);
+            }
         }
+    }
+
+    /// Returns whether the archive has the log up to the first cut of its newest layout. If not, the
+    /// primaries upload it now, because their next regular upload may be an hour away.
+    async fn upload_first_cut(&self, archive: Archive) -> bool {
+        let awaits = detached(move || Ok(Inventory::read(&archive)?.awaits_first_cut())).await;
+        let error = awaits.as_ref().err();
+        Failure::record(&mut self.report.lock().failure, "archiving the layout", error);
+
+        let Ok(awaits) = awaits else { return false };
+        if awaits {
+            Surveyor::new(&self.client).ask(&self.catalog, &self.upload_order()).await;
+        }
+        !awaits
+    }
+
+    const fn upload_order(&self) -> Order {
+        Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false }
     }
 
     /// Returns how many shards may receive rows. A new shard needs an archived position before its
@@ -424,7 +455,7 @@ impl Term {
 
     /// Waits for a cut, and has the primaries upload it.
     async fn cut(&self, name: String) -> RestorePoint {
-        let order = Order { coordinator_epoch: self.epoch, settings: None, is_claimed: false };
+        let order = self.upload_order();
         let mut surveyor = Surveyor::new(&self.client);
         let _waiting = self.cuts.subscribe();
         loop {

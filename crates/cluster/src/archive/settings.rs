@@ -15,7 +15,7 @@ use crate::admin::{Diagnostics, Request};
 use crate::catalog::CatalogState;
 use crate::catalog::record::CODEC;
 
-/// The end of a layout that stays valid until rows move.
+/// The end of a layout whose first cut is uploaded, and that stays valid until rows move.
 pub(super) const OPEN_ENDED: Time = Time(u64::MAX);
 
 /// Where a cluster writes its archive, and which one it follows.
@@ -119,7 +119,8 @@ pub struct ArchiveReport {
     pub now: Time,
     /// The time up to which the archive knows the distribution of the rows.
     pub layout_until: Option<Time>,
-    /// The shards of that distribution, which the archive must have.
+    /// The shards that the archive must have: those of that distribution, and all that the clients
+    /// of an embedder's program are shown.
     pub layout_shards: BTreeSet<i32>,
     /// The coordinator's own last error.
     pub failure: Option<Failure>,
@@ -155,8 +156,8 @@ impl ArchiveReport {
         slowest.min(self.layout_until)
     }
 
-    /// Returns whether the archive knows that all shards are in use and no rows move, so that the
-    /// uploads of the shards alone decide how far it can be restored.
+    /// Returns whether the archive knows that all shards are in use and no rows move, and has the
+    /// log up to that moment, so that further uploads alone decide how far it can be restored.
     #[must_use]
     pub fn is_layout_settled(&self) -> bool {
         self.layout_until == Some(OPEN_ENDED) && self.layout_shards.len() == self.shards.len()

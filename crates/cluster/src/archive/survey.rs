@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::instance::{Order, Outcome};
-use super::settings::{ArchiveSettings, ShardReport};
+use super::settings::{ArchiveReport, ArchiveSettings, ShardReport};
 use crate::catalog::{Catalog, CatalogState};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,6 +48,18 @@ impl Survey {
         }
         self.layout.shards.extend(&*admitted);
         self.is_settled = self.layout.shards == all;
+    }
+}
+
+impl ArchiveReport {
+    pub(super) fn note_survey(&mut self, survey: &Survey) {
+        self.shards.clone_from(&survey.shards);
+
+        // No other shard has what an embedder's clients write to one that they are shown, so the
+        // archive must have it even if no cut could be recorded.
+        if !survey.layout.is_key_value {
+            self.layout_shards.extend(&survey.layout.shards);
+        }
     }
 }
 
@@ -211,6 +223,14 @@ mod tests {
         assert_eq!(after(false, &[2, 3]), (3, true));
         assert_eq!(after(false, &[3, 2]), (3, true));
         assert_eq!(after(true, &[3]), (1, false), "rows are about to move");
+    }
+
+    #[test]
+    fn the_shards_of_an_embedder_are_expected_in_the_archive_without_a_cut() {
+        let layout = Layout { shards: [0, 1].into(), ..Layout::default() };
+        let mut report = ArchiveReport::default();
+        report.note_survey(&Survey { layout, ..Survey::default() });
+        assert_eq!(report.layout_shards, [0, 1].into());
     }
 
     #[test]

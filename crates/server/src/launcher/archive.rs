@@ -84,8 +84,8 @@ pub(crate) async fn wait_restorable(
     }
 }
 
-/// Waits until the archive, if there is one, knows that an expansion is over. Until then a restore
-/// ends before the last rows have moved, and lacks the commits since.
+/// Waits until the archive, if there is one, can restore the result of an expansion. Until then a
+/// restore refuses, or ends before the last rows have moved and lacks the commits since.
 pub(crate) async fn wait_settled(
     cluster: &RpcClient,
     address: &str,
@@ -101,7 +101,7 @@ pub(crate) async fn wait_settled(
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let text = "the cluster is expanded, but its archive has not recorded that yet, so \
+            let text = "the cluster is expanded, but its archive has not caught up with that, so \
                         later commits cannot be restored; see `outrigger state -e`";
             return Err(Error::Partial(text.to_owned()));
         }

@@ -11,6 +11,8 @@ scenarios! {
     #[ignore = "slow"]
     a_stop_right_after_an_expansion_archives_every_row,
     #[ignore = "slow"]
+    an_expansion_is_restorable_when_it_ends_however_rare_the_uploads_are,
+    #[ignore = "slow"]
     an_archive_that_lacks_a_content_is_reported_and_not_restored,
 }
 
@@ -56,6 +58,22 @@ fn a_stop_right_after_an_expansion_archives_every_row(workload: Workload) {
 
     cluster.write_cluster_file("cluster.toml", 4, TOLERANT);
     cluster.ask(&restore("latest")).ok();
+    cluster.assert_all_rows();
+}
+
+fn an_expansion_is_restorable_when_it_ends_however_rare_the_uploads_are(workload: Workload) {
+    let keys = format!("{TOLERANT}\narchive = '{ARCHIVE}'\narchive_interval = '1h'");
+    let mut cluster = Hosts::running(workload, 4, 2, &keys);
+    cluster.write(200);
+    cluster.write_cluster_file("cluster.toml", 4, TOLERANT);
+    cluster.ask("expand cluster.toml -a").ok();
+
+    // A stop uploads the rest of the log, so the archive is copied before it.
+    cluster.shell("cp -r /data/archive /data/copy").ok();
+    wipe(&cluster);
+
+    cluster.ask("backup restore --from file:///data/copy --to latest cluster.toml -a").ok();
+    cluster.write(50);
     cluster.assert_all_rows();
 }
 
