@@ -364,8 +364,11 @@ impl Inventory {
 
         // The key-value store had the rows of a new shard in the old ones, so its earlier state is
         // complete, and serves until the uploads reach the new layout. Rows move only to a shard
-        // that has a snapshot, so a shard without one is lost rather than late.
-        let is_only_late = |shard: &i32| newest.is_key_value && self.has_snapshot(*shard);
+        // that has a snapshot, so once any have moved, a shard without one may be lost.
+        let moves = newest.map.as_ref().and_then(|map| map.moves);
+        let is_before_moves = moves.is_some_and(|(moved, _)| moved == 0);
+        let is_only_late =
+            |shard: &i32| newest.is_key_value && (is_before_moves || self.has_snapshot(*shard));
         let in_use = &newest.shards | &self.cluster.uncut_shards;
         let added = in_use.difference(&plan.layout.shards).copied();
         added.filter(|shard| !is_only_late(shard)).min_by_key(|shard| self.has_snapshot(*shard))

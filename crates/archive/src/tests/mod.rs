@@ -341,6 +341,20 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     }
 }
 
+#[test]
+fn the_latest_state_does_not_need_a_new_shard_to_which_no_rows_have_moved() {
+    let mut site = Site::new();
+    let map = Some(RowMap { version: 2, moves: Some((0, 8)), value: vec![2] });
+    let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
+    let record =
+        |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();
+    record(Layout::default());
+    record(Layout { shards: [0, 1].into(), map, is_key_value: true });
+
+    site.round(1006).unwrap();
+    assert_eq!(site.inventory().plan(&Target::Latest).unwrap().time, time(1004));
+}
+
 /// Returns a site whose second shard was added at second 1,010, right after a commit of the first
 /// one that is not uploaded yet. The second shard is archived up to second 1,020.
 fn expanded_site(is_key_value: bool) -> Site {
