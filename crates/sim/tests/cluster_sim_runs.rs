@@ -96,10 +96,11 @@ fn an_agent_that_restarts_instances_by_itself_is_detected() {
 #[test]
 fn a_shard_that_is_called_healthy_because_of_a_role_is_detected() {
     let plans = (0..).map(ClusterPlan::swarm).filter(|plan| Bug::TrustRole.may_show_in(plan));
-    let violation = plans
-        .take(10)
-        .find_map(|plan| run_cluster(ClusterPlan { bug: Some(Bug::TrustRole), ..plan }).violation);
-    assert!(violation.as_ref().unwrap().contains("is called healthy, but"), "{violation:?}");
+    let run = |plan| run_cluster(ClusterPlan { bug: Some(Bug::TrustRole), ..plan }).violation;
+
+    // Where the held replica is not promoted, only the convergence at the end fails.
+    let mut violations = plans.take(10).filter_map(run);
+    assert!(violations.any(|violation| violation.contains("is called healthy, but")));
 }
 
 #[test]
