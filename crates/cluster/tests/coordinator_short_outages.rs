@@ -168,6 +168,17 @@ fn without_mirrors_neither_a_late_disk_nor_a_coordinator_that_is_cut_off_shuts_t
 }
 
 #[test]
+fn without_mirrors_silent_instances_shut_the_cluster_down_while_their_agents_answer() {
+    let mut fleet = Fleet::unmirrored(2, 2);
+    for second in 1..=32 {
+        assert!(second > 30 || fleet.run_state().is_running(), "{second} s");
+        run_without(&mut fleet, &["sdw1", "sdw2"], 1);
+        fleet.status("sdw2");
+    }
+    assert!(!fleet.run_state().is_running());
+}
+
+#[test]
 fn a_write_that_is_overdue_after_a_pause_is_no_failed_disk() {
     for mut fleet in [Fleet::mirrored(1, 2), Fleet::unmirrored(1, 2)] {
         silence(&mut fleet, Primary, 10);

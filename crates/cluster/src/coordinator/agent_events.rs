@@ -39,6 +39,12 @@ impl Coordinator {
         response: AgentResponse,
         out: &mut Vec<Action>,
     ) {
+        let own = self.catalog.identity().instance;
+        if self.catalog.read(|state| state.row_of(own).is_some_and(|(_, row)| row.host != host)) {
+            let min_gap = self.detection.options().timeout();
+            self.detection.clock.record_agent(self.now, min_gap);
+        }
+
         match response {
             AgentResponse::Accepted { number } => self.agents.specs_accepted(host, number),
             AgentResponse::Denied(denial) => {

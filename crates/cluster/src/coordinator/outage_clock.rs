@@ -13,6 +13,8 @@ use crate::failover::detect::{FailureReason, Health};
 
 /// Older gaps are forgotten, which can only make an outage seem longer.
 const MAX_GAPS: usize = 64;
+/// An idle agent answers once a second, so a shorter silence of the agents means nothing.
+const MIN_GAP_OF_AGENTS: Duration = Duration::from_secs(2);
 /// Each stall of a disk holds up commits, so only this many in a series count as short outages.
 const MAX_STALLS: u32 = 4;
 /// A disk that has worked for this long begins a new series, so regular snapshots never add up.
@@ -63,7 +65,16 @@ impl OutageClock {
         if !self.remote.is_empty() && !heard.is_some_and(|it| self.remote.contains(&it)) {
             return;
         }
+        self.end_silence(now, min_gap);
+    }
 
+    /// Records that the agent of another host has answered. The coordinator is not cut off then,
+    /// even if every instance hangs.
+    pub(super) fn record_agent(&mut self, now: Micros, min_gap: Duration) {
+        self.end_silence(now, min_gap.max(MIN_GAP_OF_AGENTS));
+    }
+
+    fn end_silence(&mut self, now: Micros, min_gap: Duration) {
         if now.since(self.last_heard) >= min_gap {
             if self.gaps.len() == MAX_GAPS {
                 self.gaps.pop_front();

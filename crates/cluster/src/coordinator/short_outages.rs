@@ -83,7 +83,7 @@ impl Coordinator {
             let before = earlier.get(&instance).copied();
             let clock = &self.detection.clock;
             let evidence = Evidence { instance, observation, clock, limit, now: self.now };
-            let keeps_stalling = evidence.keeps_stalling();
+            let keeps_stalling = evidence.keeps_stalling() && config.replicas.len() > 1;
             let verdict = if config.is_member(instance) {
                 evidence.judge_member(before)
             } else if config.is_excluded(instance) {

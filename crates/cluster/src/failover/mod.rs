@@ -128,10 +128,9 @@ fn replace_primary(
         let outage = view.replica(primary).map_or(silence, |replica| replica.outage);
         let is_short = outage < options.short_outage;
         return match reason {
-            FailureReason::Silent if is_recent || is_short => {
+            FailureReason::Silent | FailureReason::Disk if is_recent || is_short => {
                 Decision::WaitFor { replica: primary }
             }
-            FailureReason::Disk if is_short => Decision::WaitFor { replica: primary },
             _ => Decision::Shutdown { instance: primary, reason },
         };
     }
