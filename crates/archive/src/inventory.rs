@@ -224,6 +224,13 @@ impl Inventory {
         all.copied().filter(|shard| !self.shards.contains_key(shard))
     }
 
+    /// Returns the shards that an embedder's program uses, although no layout lists them yet.
+    pub fn unlisted_shards(&self) -> impl Iterator<Item = i32> {
+        let listed = self.cluster.periods.last().map(|period| &period.layout.shards);
+        let uncut = self.cluster.uncut_shards.iter().copied();
+        uncut.filter(move |shard| listed.is_some_and(|listed| !listed.contains(shard)))
+    }
+
     /// Returns whether a shard has yet to upload the log up to the first cut of the newest layout.
     /// Until it has, no state of that layout can be restored.
     #[must_use]

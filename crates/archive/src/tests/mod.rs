@@ -405,6 +405,7 @@ fn the_latest_state_never_lacks_a_shard_that_an_embedder_uses_without_a_cut() {
     let mut inventory = site.inventory();
     let refusal = inventory.plan(&Target::Latest).unwrap_err().to_string();
     assert!(refusal.contains("since content 2 was added"), "{refusal}");
+    assert!(inventory.unlisted_shards().eq([2]));
     assert_eq!(inventory.plan_nearest(&Target::Latest).unwrap().shards.len(), 2);
 
     inventory.retain_shard(0);

@@ -130,7 +130,8 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
     let lost: Vec<_> = found.lost().take(MAX_SUSPECTS).collect();
     let archived: BTreeSet<_> = found.sound.shards().map(|summary| summary.shard).collect();
-    let missing = &expected - &archived;
+    let mut missing = &expected - &archived;
+    missing.extend(found.sound.unlisted_shards());
     let is_repairable = missing.is_empty() && found.sound.missing_shards().next().is_none();
     found.findings.extend(missing.iter().map(|shard| ArchiveError::Corrupt {
         object: format!("content {shard}"),
