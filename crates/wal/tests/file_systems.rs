@@ -48,6 +48,16 @@ fn create_and_copy(dir: &Path, copy: &Path) {
     put_records(&wal, 0..45);
     wal.close().unwrap();
 
+    // A copy does not share space that is only allocated, and the log may or may not have written
+    // the rest of its last segment by now.
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.extension().is_some_and(|extension| extension == "seg") {
+            let mut segment = File::options().write(true).open(&path).unwrap();
+            segment.write_all(&fs::read(&path).unwrap()).unwrap();
+            segment.sync_all().unwrap();
+        }
+    }
+
     // btrfs shares space only between files that agree about copy-on-write.
     fs::create_dir(copy).unwrap();
     drop(Command::new("chattr").arg("+C").arg(copy).output());
@@ -102,7 +112,7 @@ fn a_copied_log_without_room_opens_paused() {
         let wal = Wal::open(&dir, &options()).unwrap();
         let waiting = wal.append(record(45, RECORD_BYTES)).unwrap();
         eventually("the log is paused", || wal.disk_full().unwrap().is_some());
-        assert!(wal.durable() < waiting.end);
+        assert!(wal.durable() < waiting.end, "{mkfs}: {:?}", wal.disk_full());
         assert_eq!(all(&wal).len(), 45, "{mkfs}");
 
         fs::remove_file(filler).unwrap();
