@@ -337,6 +337,17 @@ impl Inventory {
         }
         let plan = self.plan_listed(target)?.ok_or_else(|| self.lacks(target))?;
 
+        if !matches!(target, Target::Name(_))
+            && let Some(known_until) = self.layout_known_until()
+            && plan.time > known_until
+        {
+            return Err(ArchiveError::NotRestorable(format!(
+                "the coordinator has not written to the archive since a forced recovery, so the \
+                 cluster may have had more contents after {known_until}; give a time up to then, \
+                 or ask for the nearest restorable state"
+            )));
+        }
+
         // Only the latest state may come from an earlier period than its target, or depend on what
         // the copy of a manifest lacks.
         if *target != Target::Latest {
@@ -362,6 +373,21 @@ impl Inventory {
             ))),
             None => Ok(plan),
         }
+    }
+
+    /// Returns the time after which an embedder's program may have used shards that the archive does
+    /// not list, if there is one.
+    ///
+    /// A forced recovery shows the shards of an unfinished expansion to clients at once, and the
+    /// other shards resume their uploads whether or not the new coordinator reaches the archive.
+    fn layout_known_until(&self) -> Option<Time> {
+        let period = self.cluster.periods.last()?;
+        let is_embedders_cluster = period.layout.map.is_some() && !period.layout.is_key_value;
+        let is_outdated = self
+            .present_shards()
+            .any(|manifest| manifest.cluster.is_later_than(self.cluster.cluster));
+
+        (is_embedders_cluster && is_outdated).then_some(period.last.ended)
     }
 
     /// Returns a shard in use whose data a plan of the latest state would leave out, preferably one

@@ -29,6 +29,29 @@ fn a_generation_that_has_every_commit_continues_the_timeline() {
 }
 
 #[test]
+fn an_embedders_cluster_is_not_restored_past_a_forced_recovery_that_may_have_added_shards() {
+    let old = Site::new();
+    let map = Some(RowMap { version: 1, moves: None, value: Vec::new() });
+    let layout = Layout { shards: [0].into(), map, is_key_value: false };
+    let positions = [(0, old.replica.end())].into();
+    let cut = Cut { began: time(1005), ended: time(1005), positions };
+    old.archive.record_layout(CLUSTER, 1, &layout, OPEN, Some(&cut)).unwrap();
+
+    // The shard uploads before the new coordinator has said which shards there are.
+    let mut new = survivor(&old);
+    new.round(1012).unwrap();
+    for target in [Target::Latest, Target::Time(time(1011))] {
+        let refusal = new.inventory().plan(&target).unwrap_err().to_string();
+        assert!(refusal.contains("may have had more contents"), "{refusal}");
+        new.inventory().plan_nearest(&target).unwrap();
+    }
+    new.inventory().plan(&Target::Time(time(1005))).unwrap();
+
+    new.archive.record_layout(second_generation(), 1, &layout, OPEN, None).unwrap();
+    assert_eq!(new.latest(), new.replica.end());
+}
+
+#[test]
 fn a_new_generation_takes_the_archive_from_one_that_is_ahead_in_log_and_epoch() {
     let mut old = Site::new();
     let mut new = survivor(&old);
