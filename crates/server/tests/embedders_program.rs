@@ -85,10 +85,15 @@ fn an_instance_that_its_old_store_holds_is_reported_passed_over_and_restarted() 
     for request in ["hold a read", "hold the lock"] {
         let (cluster, client) = cluster(2, 2, keys, "");
         client.add(0, 5);
-        client.ask(&client.primary(0).addresses, request).unwrap();
+        let first = client.primary(0).addresses;
+        eventually("the instance calls itself healthy", || client.ask(&first, "health"));
+        client.ask(&first, request).unwrap();
 
         cluster.ask("switchover --content 0 -a").ok();
         cluster.wait_for_state("-e", "the mirror of content 0 could not take over");
+        eventually("its own health check has the reason", || {
+            client.ask(&first, "health").is_err_and(|reason| reason.contains("still uses it"))
+        });
         cluster.expect_refusal("switchover --content 0 -a", "still uses it");
         assert_eq!(client.add(0, 1), 6);
 

@@ -102,6 +102,7 @@ fn execute(handle: &StateHandle<Engine<Store>>, request: &str) -> Answer {
     match request {
         "read" => return read(ReadLevel::Local),
         "linearizable" => return read(ReadLevel::Linearizable),
+        "health" => return Ok(outrigger_cluster::process_health().map(|()| 0)?),
         // Neither is ever released, as by a query that does not end.
         "hold a read" | "hold the lock" => {
             let store = handle.try_primary().ok_or("not the primary")?.store()?;

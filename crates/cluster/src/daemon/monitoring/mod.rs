@@ -80,7 +80,10 @@ struct Report {
     cluster: Option<Arc<ClusterReport>>,
 }
 
-/// Checks that this process does its work.
+/// Checks that this process does its work, from a report that is renewed once a second.
+///
+/// # Errors
+/// The reason why a readiness probe should fail.
 pub fn process_health() -> Result<(), Unhealthy> {
     current(LATEST.lock().clone(), Instant::now())?.health
 }
