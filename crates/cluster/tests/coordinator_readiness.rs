@@ -115,9 +115,17 @@ fn recover_does_not_shut_down_a_cluster_without_mirrors_for_a_held_instance() {
 fn a_full_recovery_only_restarts_a_held_mirror_that_is_in_sync() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.fake(0, Mirror).waits_for = HELD;
+    fleet.fake(0, Mirror).restarts_slowly = true;
     fleet.run(SECOND);
-
     let id = fleet.submit(Task::Recover(RecoverMode::Full));
+
+    // The primary drops the mirror before the coordinator hears of the restart.
+    let mut config = fleet.config(0);
+    config.replicas[1].is_member = false;
+    config.replicas[1].excluded = true;
+    fleet.force_config(0, config);
+    fleet.kill(dbid_of(0, Mirror));
+
     assert_eq!(fleet.finish(id).replicas[0].mode, RecoverMode::Auto);
     assert!(is_healthy(&mut fleet));
 }

@@ -47,6 +47,8 @@ pub(crate) struct FakeInstance {
     pub(crate) free_mib: Option<u32>,
     /// Whether a rebuild lasts until the test ends it.
     pub(crate) rebuilds_slowly: bool,
+    /// Whether a request to restart leaves the process running until the test kills it.
+    pub(crate) restarts_slowly: bool,
     pub(crate) store_fault: Option<outrigger_cluster::StoreFaultSummary>,
     /// What it waits for without progress. A restart ends the wait.
     pub(crate) waits_for: Option<WaitReason>,
@@ -604,6 +606,7 @@ impl Fleet {
                 }
                 self.status(host);
             }
+            AgentRequest::Restart { dbid, .. } if self.fakes[&dbid].restarts_slowly => {}
             AgentRequest::Restart { dbid, pid, .. } if self.fakes[&dbid].starts == pid => {
                 self.kill(dbid);
                 self.fakes.get_mut(&dbid).unwrap().start();
@@ -646,6 +649,7 @@ impl Fleet {
             fails: None,
             fails_once: None,
             rebuilds_slowly: false,
+            restarts_slowly: false,
             link: None,
         });
         if order.run < fake.run {
