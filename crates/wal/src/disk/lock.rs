@@ -48,7 +48,7 @@ pub enum LockError {
     InUse {
         /// The directory.
         dir: String,
-        /// Process id in the lock file; `None` if the file holds no number.
+        /// The id of the process that holds the lock, if it is known.
         holder: Option<u32>,
     },
     /// The lock file could not be created, opened or locked.
@@ -89,14 +89,16 @@ impl DirLock {
             .map_err(failed)?;
 
         let began = Instant::now();
-        for locked in [&directory, &file] {
+        // ORDER: the file comes first, because its process id is current only while it is locked.
+        // Another program, such as `flock`, may have locked the directory alone.
+        for (locked, has_process_id) in [(&file, true), (&directory, false)] {
             while let Err(error) = locked.try_lock() {
                 match error {
                     TryLockError::WouldBlock if began.elapsed() < MAX_WAIT => {
                         std::thread::sleep(RETRY_INTERVAL);
                     }
                     TryLockError::WouldBlock => {
-                        let holder = holder(&file);
+                        let holder = if has_process_id { holder(&file) } else { None };
                         return Err(LockError::InUse { dir: dir.display().to_string(), holder });
                     }
                     TryLockError::Error(cause) => return Err(failed(cause)),
@@ -167,6 +169,17 @@ mod tests {
         assert!(matches!(&error, LockError::InUse { holder: None, .. }));
         drop(lock);
         DirLock::acquire(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn an_earlier_holder_is_not_blamed_for_the_lock_of_another_program() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DirLock::acquire(dir.path()).unwrap());
+
+        let foreign = File::open(dir.path()).unwrap();
+        foreign.lock().unwrap();
+        let error = DirLock::acquire(dir.path()).unwrap_err();
+        assert!(matches!(error, LockError::InUse { holder: None, .. }), "{error}");
     }
 
     #[test]
