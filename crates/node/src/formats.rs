@@ -8,7 +8,7 @@ use outrigger_wal::format::Record;
 use crate::engine::parts::{Assembly, PART_BYTES, split};
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
-use crate::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
+use crate::host::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
 use crate::state_machine::formats::{command_record, record};

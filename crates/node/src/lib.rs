@@ -19,15 +19,11 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod backup_service;
-mod data_dir;
-mod disk_probe;
 mod engine;
 mod error;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod formats;
-mod generation;
 mod group;
 mod handle;
 mod host;
@@ -35,26 +31,18 @@ mod identity;
 // Public only for the simulator.
 #[doc(hidden)]
 pub mod node_core;
-mod ownership;
 mod primary_silence;
 mod process;
-mod rebuild;
 mod release;
-mod repair_worker;
 mod sessions;
-mod set_aside;
 pub mod settings;
 mod shortage;
 mod state_machine;
-mod store_check;
-mod suspended_rebuild;
 mod voter_client;
 mod voter_host;
 
-pub use data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
 pub use engine::{Engine, EngineStore, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
-pub use generation::{admit_replica, fence_replica, primary_history, set_generation_aside};
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]
@@ -63,6 +51,17 @@ pub use group::admin::group_state::{GroupState, NodeReport};
 pub use group::conformance::check_engine;
 pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};
 pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
+pub use host::data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
+pub use host::generation::{admit_replica, fence_replica, primary_history, set_generation_aside};
+pub use host::ownership::{
+    OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
+    remove_owned, write_owner_marker,
+};
+pub use host::rebuild::{
+    OnProgress, OpenStore, RebuildOptions, RebuildProgress, claim_directory, rebuild,
+    settle_interrupted_rebuild,
+};
+pub use host::set_aside::remove_when_in_sync;
 pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};
@@ -73,19 +72,10 @@ pub use node_core::{
     Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness, StateMismatch,
     Waiting, WaitingFor,
 };
-pub use ownership::{
-    OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
-    remove_owned, write_owner_marker,
-};
 pub use primary_silence::PrimarySilence;
 pub use process::{build_runtime, replica_error, spawn_thread};
-pub use rebuild::{
-    OnProgress, OpenStore, RebuildOptions, RebuildProgress, claim_directory, rebuild,
-    settle_interrupted_rebuild,
-};
 pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};
 pub use sessions::{Known, SessionLimits, Sessions, WriteName};
-pub use set_aside::remove_when_in_sync;
 pub use state_machine::{
     ApplyContext, MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore,
     ReplicatedState, Replies, Seen, StateMachine, copy_through_snapshot, large_map,

@@ -12,8 +12,8 @@ use outrigger_replica::StateStore;
 
 use super::{PATIENCE, Subject, Verdict, expect_equal, wait_for};
 use crate::group::replica::running::Running;
+use crate::host::store_check::is_marked_corrupt;
 use crate::node_core::{Failure, Request};
-use crate::store_check::is_marked_corrupt;
 use crate::{Engine, Node, NodeConfig, PrimaryGuard, StoreRef};
 
 const TAKEOVER: Duration = Duration::from_secs(2);

@@ -25,11 +25,11 @@ use crate::group::control::inbox::Message;
 use crate::group::rpc::requests::NodeRequests;
 use crate::group::storage::{archive, directory, import};
 use crate::group::{Shared, blocking_task};
+use crate::host::rebuild::{self, OpenStore, RebuildProgress};
+use crate::host::{data_dir, generation};
 use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
 use crate::process::{build_runtime, replica_error};
-use crate::rebuild::{self, OpenStore, RebuildProgress};
 use crate::state_machine::ReplicatedState;
-use crate::{data_dir, generation};
 
 /// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
 /// this, because a new epoch cancels the fetch.

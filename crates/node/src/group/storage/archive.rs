@@ -19,8 +19,8 @@ use crate::error::Error;
 use crate::group::Node;
 use crate::group::config::NodeConfig;
 use crate::group::local_node::LocalNode;
+use crate::host::rebuild::OpenStore;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use crate::rebuild::OpenStore;
 use crate::settings::archive::archive_options;
 use crate::state_machine::ReplicatedState;
 

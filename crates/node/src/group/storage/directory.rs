@@ -21,11 +21,12 @@ use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use crate::error::Error;
 use crate::group::config::NodeConfig;
+use crate::host::rebuild::{self, OpenStore};
+use crate::host::{data_dir, ownership};
 use crate::node_core::{SHARD, standing_at_start};
 use crate::process::replica_error;
-use crate::rebuild::{self, OpenStore};
+use crate::release;
 use crate::voter_host::{VoterHost, vote_slots};
-use crate::{data_dir, ownership, release};
 
 pub(crate) const VOTE_DIR: &str = "vote";
 /// The directory that holds an imported or restored state until the group is bootstrapped. Until

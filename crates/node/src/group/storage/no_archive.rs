@@ -8,9 +8,9 @@ use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::group::NodeConfig;
 use crate::group::local_node::LocalNode;
+use crate::host::ownership::RESTORED_DIR;
+use crate::host::rebuild::OpenStore;
 use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
-use crate::ownership::RESTORED_DIR;
-use crate::rebuild::OpenStore;
 
 pub(crate) fn open_host(
     _: &NodeConfig,

@@ -16,9 +16,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{Counters, Group, add, bootstrap_config, wait_for_ready, wait_for_status};
 use crate::Engine;
-use crate::disk_probe::DiskProbe;
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
 use crate::group::{Node, NodeConfig, NodeStatus, Restore};
+use crate::host::disk_probe::DiskProbe;
 
 /// While this exists, the process can open nothing.
 struct NoDescriptors(Rlimit);

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{Counters, Group, add, bootstrap_config};
 use crate::group::replica::lifecycle::store_opener;
 use crate::group::{Node, NodeConfig, NodeRole};
-use crate::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions, rebuild};
+use crate::host::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions, rebuild};
 use crate::state_machine::StateMachine;
 
 const TIME_LIMIT: Duration = Duration::from_secs(60);

@@ -155,7 +155,7 @@ pub fn remove_owned(dir: &Path, instance: InstanceId) -> Result<Removal, Error> 
     if directory_owner(dir) == Some(instance) {
         let _lock = DirLock::acquire(dir)?;
         DataPart::store(dir).check_replaceable().map_err(io::Error::other).map_err(failed)?;
-        crate::set_aside::preserve_kept(dir)?;
+        super::set_aside::preserve_kept(dir)?;
         remove_parts(dir).map_err(failed)?;
 
         for name in ENTRIES {

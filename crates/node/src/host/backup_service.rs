@@ -25,8 +25,8 @@ use outrigger_replica::{
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
 
+use super::repair_worker::RepairQueue;
 use crate::error::Error;
-use crate::repair_worker::RepairQueue;
 
 /// Limit of queued requests. Further ones are refused for the moment.
 const MAX_QUEUED_REQUESTS: usize = 128;
@@ -109,7 +109,7 @@ impl RequestDispatcher {
     ) -> Result<BackupThread, Error> {
         let identity = replica.identity();
         let source = ReplicaSource::new(replica.clone(), store);
-        let seed = crate::data_dir::random()?;
+        let seed = super::data_dir::random()?;
         let seed = u64::try_from(seed >> 64).unwrap_or_default();
         let server = TransferServer::new(identity, seed, bytes_per_second);
         let (sender, queue) = sync_channel(MAX_QUEUED_REQUESTS);

@@ -5,6 +5,17 @@
 //! differ in their store, in the [`ConfigStore`] that decides who is the primary, and in the
 //! requests that they answer.
 
+mod backup_service;
+pub(crate) mod data_dir;
+pub(crate) mod disk_probe;
+pub(crate) mod generation;
+pub(crate) mod ownership;
+pub(crate) mod rebuild;
+mod repair_worker;
+pub(crate) mod set_aside;
+pub(crate) mod store_check;
+mod suspended_rebuild;
+
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -20,20 +31,20 @@ use outrigger_wal::Micros;
 use outrigger_wal::disk::{DirLock, DiskError};
 use parking_lot::Mutex;
 
-use crate::backup_service::{BackupThread, RequestDispatcher};
-use crate::disk_probe::DiskProbe;
+use self::backup_service::{BackupThread, RequestDispatcher};
+use self::disk_probe::DiskProbe;
+use self::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
+use self::store_check::StoreCheck;
+use self::suspended_rebuild::SuspendedRebuild;
 use crate::error::{Error, ErrorKind};
 use crate::process::{build_runtime, replica_error};
 use crate::release;
-use crate::repair_worker::{RepairWorker, is_sole_in_sync, repair_offline};
 use crate::settings::ReplicaSettings;
-use crate::store_check::{self, StoreCheck};
-use crate::suspended_rebuild::SuspendedRebuild;
 
 #[cfg(feature = "archive")]
 use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver, Claimant};
 
-pub use crate::disk_probe::ProbeAge;
+pub use self::disk_probe::ProbeAge;
 
 /// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use outrigger_replica::{ControlError, DataPart, Identity, Replica, ReplicaError,
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::{DirLock, DiskError, make_dir, remove_all};
 
+use super::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::error::Error;
-use crate::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use crate::process::replica_error;
 
 /// The beginning of the name under which the files of an earlier generation are kept.

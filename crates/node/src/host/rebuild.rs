@@ -23,12 +23,12 @@ use outrigger_replica::{
 use outrigger_wal::disk::{DirLock, FileId};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use crate::data_dir;
+use super::data_dir;
+use super::ownership::{self, OWNER_MARKER};
+use super::repair_worker::{OfflineRepair, repair_offline};
+use super::store_check::is_marked_corrupt;
 use crate::error::Error;
-use crate::ownership::{self, OWNER_MARKER};
 use crate::process::TaskThread;
-use crate::repair_worker::{OfflineRepair, repair_offline};
-use crate::store_check::is_marked_corrupt;
 
 /// Time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -160,7 +160,7 @@ pub(crate) async fn fetch_replica(
 ) -> Result<(), Error> {
     claim_volumes(dir)?;
     set_other_generation_aside(dir, options)?;
-    crate::set_aside::preserve_kept(dir)?;
+    super::set_aside::preserve_kept(dir)?;
     ownership::move_other_files_out_of_log(dir)?;
     let failed = |error: RebuildError| rebuild_error(dir, &error);
     let open_store = Arc::clone(&options.open_store);
@@ -185,7 +185,7 @@ pub(crate) async fn fetch_replica(
         match target.next(now(), &mut staging).map_err(failed)? {
             RebuildAction::Ready => {
                 if options.keep_until_in_sync {
-                    crate::set_aside::keep_until_in_sync(dir);
+                    super::set_aside::keep_until_in_sync(dir);
                 }
                 reporter.finish(&target);
                 return Ok(());
@@ -220,7 +220,7 @@ fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<()
                 && found.cluster != wanted.cluster
                 && found.cluster.is_same_cluster(wanted.cluster) =>
         {
-            crate::generation::set_generation_aside(dir, found.cluster)
+            super::generation::set_generation_aside(dir, found.cluster)
         }
         _ => Ok(()),
     }

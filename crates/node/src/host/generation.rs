@@ -17,7 +17,7 @@ use outrigger_replica::{
 use outrigger_wal::disk::{DirLock, move_to};
 use outrigger_wal::{ClusterId, InstanceId, Lsn};
 
-use crate::data_dir::{SET_ASIDE_PREFIX, create_dir};
+use super::data_dir::{SET_ASIDE_PREFIX, create_dir};
 use crate::error::{Error, ErrorKind};
 use crate::process::replica_error;
 
