@@ -99,6 +99,26 @@ jobs:
           $mirror promote $host:7402 $host:7400
           reports 8402 'primary; 5000 records'
 
+  # The library on another processor, whose ordering of memory accesses is weaker.
+  aarch64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --no-fail-fast --package=outrigger{,-wal,-net,-replica,-archive,-node}
+
+  # Examples are built too, because only linking shows that musl has every function we call.
+  musl:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+      - run: sudo apt-get update && sudo apt-get install -y musl-tools
+      - run: rustup target add x86_64-unknown-linux-musl
+      - run: cargo build --locked -p outrigger --examples --target x86_64-unknown-linux-musl
+
   # Licences, advisories and sources, as deny.toml allows them.
   dependencies:
     runs-on: ubuntu-24.04
