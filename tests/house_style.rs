@@ -176,6 +176,20 @@ fn arrows_between_crates_run_one_way() {
     assert_none(&violations);
 }
 
+/// A second provider would make rustls panic in a program that relies on its default one.
+#[test]
+fn the_library_links_rustls_only_for_tls_and_cloud() {
+    let links_rustls = |features: &str| {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["tree", "--offline", "--package=outrigger", "--edges=normal", "--prefix=none"]);
+        cargo.args(["--features", features]).current_dir(root());
+        outrigger_testkit::run(&mut cargo).ok().lines().any(|line| line.starts_with("rustls"))
+    };
+
+    assert!(!links_rustls("archive,clap,conformance"));
+    assert!(links_rustls("tls"));
+}
+
 /// Returns, for each top module of a crate, the other names that it takes from the crate's root.
 fn module_uses(sources: &[File], crate_name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

@@ -38,9 +38,13 @@
 //! They pass blocks exactly as they are on disk. To stream a log to a mirror, start with the crate
 //! `outrigger-replica`, which drives them for you.
 //!
+//! Connections are plaintext unless they are given a [`Tls`], which needs the feature `tls`.
+//! Without that feature, the crate does not link rustls.
+//!
 //! [`RpcClient`]: crate::rpc::RpcClient
 //! [`Services`]: crate::rpc::Services
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod codec;
 mod error;
@@ -81,7 +85,9 @@ pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-pub use transport::tls::{Credentials, SecureStream, Tls, certificate_uri};
+pub use transport::tls::Tls;
+#[cfg(feature = "tls")]
+pub use transport::tls::{Credentials, SecureStream, certificate_uri};
 pub use transport::{
     Backoff, Connection, ConnectionId, Dialer, ExpectedPeers, LastReceived, Listener, OnEvent,
     Outbox, OutboxFull, PathFailover, PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions,

@@ -214,6 +214,7 @@ impl PeerIdentity {
     }
 
     /// Returns the group or cluster to which the certificate is confined, if it is.
+    #[cfg(feature = "tls")]
     fn group(&self) -> Option<&str> {
         let (Self::Host(name)
         | Self::Instance { host: name, .. }
@@ -225,6 +226,7 @@ impl PeerIdentity {
 
     /// Checks that this party and `peer` belong to the same group. Only an administrator without a
     /// group works in all groups of its authority.
+    #[cfg(feature = "tls")]
     pub(crate) fn check_same_group(&self, peer: &Self) -> Result<(), IdentityError> {
         let is_for_all =
             |party: &Self| matches!(party, Self::Operator(_)) && party.group().is_none();

@@ -27,6 +27,7 @@ mod outbox;
 mod path_failover;
 mod resolver;
 mod tcp;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 pub(crate) mod tls;
 
 use std::sync::Arc;
