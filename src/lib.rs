@@ -9,7 +9,7 @@
 //! | to | read | main types |
 //! |---|---|---|
 //! | write, retry, read and watch | [`guide::serving`] | [`Node`], [`WriteError`], [`ReadLevel`] |
-//! | test, store and upgrade a state | [`guide::state`] | [`StateMachine`], [`OnDisk`] |
+//! | test, store and upgrade a state | [`guide::state`] | [`StateMachine`], [`External`], [`OnDisk`] |
 //! | replicate a database's redo | [`guide::engine`] | [`Engine`], [`store::StateStore`] |
 //! | deploy and operate a group | [`guide::groups`] | [`NodeConfig`], [`NodeStatus`] |
 //!
@@ -34,10 +34,11 @@ pub use outrigger_net::TcpOptions;
 pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, Blocking, ChangeFeed, Engine, Error, ErrorKind, Failure, MemberKind,
-    MemberStatus, NewGeneration, NoCommand, Node, NodeConfig, NodeRole, NodeStatus, NotCompared,
-    OnDisk, OnDiskStateMachine, PrimaryGuard, Readiness, ReplicatedState, Staleness, StateHandle,
-    StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
+    ApplyContext, Blocking, ChangeFeed, Engine, Error, ErrorKind, External, ExternalStateMachine,
+    Failure, MemberKind, MemberStatus, NewGeneration, NoCommand, Node, NodeConfig, NodeRole,
+    NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard, Readiness, ReplicatedState,
+    Staleness, StateHandle, StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError,
+    WriteOptions, Written,
 };
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,

@@ -129,6 +129,14 @@ impl Error {
         self.shortage().is_some_and(|shortage| shortage != Shortage::DiskSpace)
     }
 
+    /// Returns whether the application's own value could not be brought to the replica's state.
+    pub(crate) fn is_of_value(&self) -> bool {
+        matches!(
+            self.downcast_ref(),
+            Some(StoreError::ForeignValue | StoreError::RestoreFailed { .. })
+        )
+    }
+
     /// Returns whether the files of a replica have lost data, so that only another one can help.
     pub(crate) const fn is_corruption(&self) -> bool {
         matches!(self.kind, ErrorKind::CorruptState | ErrorKind::CorruptLog)
@@ -260,7 +268,7 @@ const fn is_newer(error: &ConfigError) -> bool {
 
 const fn store_kind(error: &StoreError) -> ErrorKind {
     match error {
-        StoreError::DiskFull { .. } => ErrorKind::System,
+        StoreError::DiskFull { .. } | StoreError::RestoreFailed { .. } => ErrorKind::System,
         StoreError::Corrupt { .. } => ErrorKind::CorruptState,
         StoreError::NewerFormat { .. } | StoreError::NewerState { .. } => ErrorKind::NewerFormat,
         StoreError::UnreadableSnapshot { .. } => ErrorKind::UnreadableSnapshot,

@@ -77,8 +77,9 @@ pub use process::{build_runtime, replica_error, spawn_thread};
 pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};
 pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use state_machine::{
-    ApplyContext, MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore,
-    ReplicatedState, Replies, Seen, StateMachine, copy_through_snapshot, large_map,
+    ApplyContext, External, ExternalStateMachine, MachineStore, NodeEntries, OnDisk,
+    OnDiskStateMachine, OnDiskStore, ReplicatedState, Replies, Seen, StateMachine,
+    copy_through_snapshot, large_map,
 };
 pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

@@ -153,7 +153,8 @@ impl<S: ReplicatedState> Node<S> {
         Self::open_with(config, S::Options::default()).await
     }
 
-    /// As [`Node::open`], with an [`Engine`](crate::Engine), or with the options for
+    /// As [`Node::open`], with the value of an [`ExternalStateMachine`](crate::ExternalStateMachine),
+    /// with an [`Engine`](crate::Engine), or with the options for
     /// [`OnDiskStateMachine::open`](crate::state_machine::OnDiskStateMachine::open).
     ///
     /// # Errors
@@ -185,6 +186,12 @@ impl<S: ReplicatedState> Node<S> {
                 "`sync_level` does not apply to an engine, which waits for its own commits";
             let advice = "remove the setting, and pass the level to `PendingCommit::with_level`";
             return Err(Error::new(ErrorKind::Config, message).with_advice(advice));
+        }
+
+        // ORDER: before the directory is opened, which creates a store that would bar an import.
+        if !config.imports_value_here() {
+            let data_dir = &config.data_dir;
+            S::check_value(&options, data_dir).map_err(|error| Error::at(data_dir, error))?;
         }
 
         let options = Arc::new(options);

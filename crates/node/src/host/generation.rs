@@ -20,14 +20,22 @@ use outrigger_wal::{ClusterId, InstanceId, Lsn};
 use super::data_dir::{SET_ASIDE_PREFIX, create_dir};
 use crate::error::{Error, ErrorKind};
 use crate::process::replica_error;
+use crate::state_machine::external::markers::SNAPSHOT_TAKEN;
 
 /// How long a primary may take to tell its history.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The files of a replica besides its store and log, in the order in which they are set aside.
 // ORDER: those with the identity come last, so that an interrupted move can be repeated.
-const REPLICA_ENTRIES: [&str; 6] =
-    ["rebuilding", "rebuild-new", "control-new", "control-0", "control-1", "rebuild"];
+const REPLICA_ENTRIES: [&str; 7] = [
+    SNAPSHOT_TAKEN,
+    "rebuilding",
+    "rebuild-new",
+    "control-new",
+    "control-0",
+    "control-1",
+    "rebuild",
+];
 
 /// Gives the stopped replica in `dir` the id that the last fence of `standing` has for it, and
 /// reads its log.

@@ -18,6 +18,7 @@ use outrigger_wal::disk::{
 use rustix::fs::CWD;
 
 use crate::error::Error;
+use crate::state_machine::external::markers::{SNAPSHOT_TAKEN, VALUE_OWNED};
 
 /// The directory in which a restore from an archive assembles a replica.
 pub(crate) const RESTORED_DIR: &str = "restore";
@@ -30,7 +31,9 @@ pub const OWNER_MARKER: &str = "owned-by";
 const MAX_MARKER_BYTES: u64 = 64;
 /// What an instance keeps in its directory besides `wal/` and `store/`, in the order of removal.
 // ORDER: the proofs come last, so that an interrupted removal can be repeated.
-pub(crate) const ENTRIES: [&str; 16] = [
+pub(crate) const ENTRIES: [&str; 18] = [
+    VALUE_OWNED,
+    SNAPSHOT_TAKEN,
     "rebuilding",
     "set-aside",
     RESTORED_DIR,

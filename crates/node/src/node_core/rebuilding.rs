@@ -100,7 +100,7 @@ impl NodeCore {
             self.heal(error);
         } else if error.kind() == ErrorKind::OtherGeneration {
             self.begin_rebuild(Cause::OtherGeneration, None);
-        } else if attempt == Attempt::First && !error.is_refusal() {
+        } else if error.is_of_value() || (attempt == Attempt::First && !error.is_refusal()) {
             self.fail(Failure::of_files(error));
         } else {
             let reason = format!("its replica cannot be opened: {error}");

@@ -1,5 +1,5 @@
-//! File handling for on-disk state machines: snapshot directories, imports, and the marker of a
-//! newly created database.
+//! File handling for state machines: snapshot directories, imports, and the marker of a newly
+//! created database.
 
 use std::fs::{self, File};
 use std::io;
@@ -62,6 +62,21 @@ impl SnapshotDir {
         &self.0
     }
 
+    /// Gives a file a second name in this directory, and returns its path. The name is not synced,
+    /// because it is deleted after a crash.
+    pub(super) fn link(&self, original: &Path, name: &str) -> Result<PathBuf, StoreError> {
+        let path = self.0.join(name);
+
+        // Some file systems have no hard links. NFS may report an error for a link that it has
+        // made, and copying to that would truncate the original.
+        if fs::hard_link(original, &path).is_err() {
+            remove_all(&path)?;
+            fs::copy(original, &path)
+                .map_err(|cause| StoreError::io(original, "copying the snapshot", &cause))?;
+        }
+        Ok(path)
+    }
+
     pub(super) fn into_files(self, at: Lsn) -> Result<Snapshot, StoreError> {
         let file = |name: PathBuf| match name.to_str().filter(|name| is_safe_name(name)) {
             Some(name) => {
@@ -73,7 +88,8 @@ impl SnapshotDir {
                  letters, digits, `.`, `_` and `-`"
             ))),
         };
-        let files = file_names(&self.0)?.into_iter().map(file).collect::<Result<Vec<_>, _>>()?;
+        let names = Listing::of(&self.0)?.files;
+        let files = names.into_iter().map(file).collect::<Result<Vec<_>, _>>()?;
         if files.is_empty() {
             return Err(StoreError::other("`copy_to` has written no files into its directory"));
         }
@@ -93,17 +109,20 @@ impl Drop for SnapshotDir {
 
 /// Copies the embedder's files from one directory into another, durably.
 pub(crate) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
-    let names = file_names(from)?;
-    if names.is_empty() {
+    let Listing { files, directories } = Listing::of(from)?;
+    if files.is_empty() {
         return Err(StoreError::other("the directory has no files"));
     }
 
-    for name in names {
+    make_dir(to)?;
+    for name in directories {
+        make_dir(&to.join(name))?;
+    }
+
+    for name in files {
         let source = from.join(&name);
         let target = to.join(&name);
         let parent = target.parent().unwrap_or(to);
-        make_dir(parent)?;
-
         let copied = create_private(&target).and_then(|mut file| {
             io::copy(&mut File::open(&source)?, &mut file)?;
             file.sync_all()?;
@@ -114,30 +133,40 @@ pub(crate) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns the relative paths of the embedder's files below `root`, in order.
-fn file_names(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    let mut files = Vec::new();
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
-        let path = root.join(&directory);
-        for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
-            let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
-            if OWN_NAMES.iter().any(|own| name == Path::new(own))
-                || is_volume_entry(name.as_os_str())
-            {
-                continue;
-            }
+/// The relative paths of the embedder's files and directories below a root, in order.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) files: Vec<PathBuf>,
+    pub(super) directories: Vec<PathBuf>,
+}
 
-            if root.join(&name).is_dir() {
-                directories.push(name);
-            } else {
-                files.push(name);
+impl Listing {
+    pub(super) fn of(root: &Path) -> Result<Self, StoreError> {
+        let mut listing = Self::default();
+        let mut unlisted = vec![PathBuf::new()];
+        while let Some(directory) = unlisted.pop() {
+            let path = root.join(&directory);
+            for entry in fs::read_dir(&path).map_err(cannot("list", &path))? {
+                let name = directory.join(entry.map_err(cannot("list", &path))?.file_name());
+                if OWN_NAMES.iter().any(|own| name == Path::new(own))
+                    || is_volume_entry(name.as_os_str())
+                {
+                    continue;
+                }
+
+                if root.join(&name).is_dir() {
+                    listing.directories.push(name.clone());
+                    unlisted.push(name);
+                } else {
+                    listing.files.push(name);
+                }
             }
         }
-    }
 
-    files.sort();
-    Ok(files)
+        listing.files.sort();
+        listing.directories.sort();
+        Ok(listing)
+    }
 }
 
 fn cannot(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
@@ -157,6 +186,6 @@ mod tests {
         for name in OWN_NAMES.into_iter().chain(["outrigger-app.db"]) {
             fs::write(dir.path().join(name), "").unwrap();
         }
-        assert_eq!(file_names(dir.path()).unwrap(), [Path::new("outrigger-app.db")]);
+        assert_eq!(Listing::of(dir.path()).unwrap().files, [Path::new("outrigger-app.db")]);
     }
 }

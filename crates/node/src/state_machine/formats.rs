@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::encoding::encode_message;
 use super::entry::{self, Head};
 use super::history::History;
+use super::in_memory::State;
 use super::on_disk::{MARK, NodeEntries, applied_mark, history_of, mark_of};
 use super::snapshot_file::SnapshotFile;
-use super::store::State;
 
 /// Stands for the state of an embedder, and for a command.
 #[derive(Clone, Serialize, Deserialize)]

@@ -1,4 +1,5 @@
-//! State machines in memory or on disk, with replies, exactly-once writes, and snapshots.
+//! State machines in memory, on disk or owned by the application, with replies, exactly-once
+//! writes, and snapshots.
 
 #[cfg(test)]
 mod clone_tests;
@@ -6,6 +7,7 @@ mod clone_thread;
 mod context;
 pub(crate) mod encoding;
 pub(crate) mod entry;
+pub(crate) mod external;
 mod file_snapshot;
 #[cfg(test)]
 pub(crate) mod file_snapshot_tests;
@@ -15,6 +17,7 @@ pub(crate) mod formats;
 mod history;
 #[cfg(test)]
 mod history_tests;
+mod in_memory;
 pub mod large_map;
 mod on_disk;
 #[cfg(test)]
@@ -42,12 +45,13 @@ use serde::de::DeserializeOwned;
 pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
+pub use external::{External, ExternalStateMachine};
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::copy_files;
+pub use in_memory::MachineStore;
 pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
 pub use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
-pub use store::MachineStore;
 
 /// A state in memory that changes only by commands.
 ///
@@ -97,14 +101,16 @@ pub trait StateMachine:
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 }
 
-/// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], or
-/// any [`StateStore`] as an [`Engine`](crate::Engine). Embedders do not implement it.
+/// A state that a node replicates: a [`StateMachine`], an [`OnDiskStateMachine`] as [`OnDisk`], an
+/// [`ExternalStateMachine`] as [`External`], or any [`StateStore`] as an [`Engine`](crate::Engine).
+/// Embedders do not implement it.
 pub trait ReplicatedState: 'static {
     /// A change.
     type Command: Serialize + DeserializeOwned + Send + 'static;
     /// The result of a command.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
-    /// What the state is opened with: [`OnDiskStateMachine::Options`], the `Engine`, or `()`.
+    /// What the state is opened with: [`OnDiskStateMachine::Options`], the application's own value,
+    /// the `Engine`, or `()`.
     type Options: Send + Sync + 'static;
     /// What readers see.
     type View;
@@ -119,12 +125,33 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     const HAS_COMMANDS: bool = true;
 
-    /// Opens the store in a directory, and creates the directory if it does not exist.
+    /// Opens the store in a directory, and creates the directory if it does not exist. The
+    /// directory may hold a copy, so nothing outside it changes.
     ///
     /// # Errors
     /// The state cannot be opened or read.
     #[doc(hidden)]
     fn open_store(dir: &Path, options: &Arc<Self::Options>) -> Result<Self::Store, StoreError>;
+
+    /// Restores the application's value from the store that the replica in `data_dir` is about to
+    /// run on. The caller holds the lock of that directory, and has dropped every earlier store.
+    #[doc(hidden)]
+    fn attach(_: &Self::Store, _data_dir: &Path) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Refuses an application's value that [`attach`](Self::attach) would refuse to overwrite.
+    #[doc(hidden)]
+    fn check_value(_: &Self::Options, _data_dir: &Path) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Creates a durable store in `staging/store` that has the application's value as its state at
+    /// `at`.
+    #[doc(hidden)]
+    fn import_value(_staging: &Path, _at: Lsn, _: &Self::Options) -> Result<(), StoreError> {
+        Err(StoreError::other("only an `ExternalStateMachine` has a value; use `import` instead"))
+    }
 
     /// Creates a durable store in `dir` that has the data in `from` as its state at `at`.
     #[doc(hidden)]

@@ -1,4 +1,5 @@
 //! The snapshot file of an in-memory state, which is used for restarts, base backups and archiving.
+//! For a state that the application owns, such a file holds the manifest of the other files.
 //!
 //! The file is written and read as a stream, so the encoded state is never held in memory. The
 //! current snapshot is never modified in place, but is replaced atomically.
@@ -35,7 +36,7 @@ use super::encoding::{
 };
 use super::file_snapshot::SnapshotDir;
 
-const FILE: &str = "snapshot";
+pub(super) const FILE: &str = "snapshot";
 /// The snapshot that is being written, or the spare file into which the next one will be.
 const NEW_FILE: &str = "snapshot-new";
 /// A second name of the snapshot, which keeps its file while it is replaced.
@@ -64,7 +65,7 @@ pub(super) struct Checked {
     pub(super) at: Lsn,
     pub(super) bytes: u64,
     /// XXH3-128 of the whole file.
-    hash: u128,
+    pub(super) hash: u128,
     state_version: u32,
 }
 
@@ -147,15 +148,7 @@ impl SnapshotFile {
         let _reading = self.readers.read();
         let Some(original) = self.existing()? else { return Ok(None) };
         let dir = SnapshotDir::create(&self.dir)?;
-        let path = dir.path().join(FILE);
-
-        // Some file systems have no hard links.
-        if link(&original, &path).is_err() {
-            // If only the sync of the link has failed, copying to it would truncate the original.
-            remove_all(&path)?;
-            fs::copy(&original, &path)
-                .map_err(|cause| StoreError::io(&self.dir, "copying the snapshot", &cause))?;
-        }
+        let path = dir.link(&original, FILE)?;
 
         let Checked { at, hash, .. } = match Reader::open(&path).and_then(Reader::finish) {
             Err(StoreError::Corrupt { what, .. }) => {
@@ -378,7 +371,7 @@ impl Read for Contents {
     }
 }
 
-fn read_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+pub(super) fn read_error(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let operation = "reading the snapshot";
     move |cause| match DiskError::of_open(path, operation, &cause) {
         refused @ DiskError::Refused { .. } => refused.into(),

@@ -120,6 +120,20 @@ pub enum StoreError {
         /// Directory of the store.
         path: PathBuf,
     },
+    /// The value of an external state machine has data that this node has not put there. The value
+    /// is unchanged.
+    #[error(
+        "the state machine is not empty, and this node has no record of having filled it; if its \
+         data is a copy that the other replicas have too, as after this node's directory was \
+         wiped, empty it; otherwise bootstrap a new group from it with `import_value`"
+    )]
+    ForeignValue,
+    /// An external state machine could not be restored or reset. It may hold a part of the state.
+    #[error("the state machine cannot be restored: {cause}")]
+    RestoreFailed {
+        /// The message of its error or panic.
+        cause: String,
+    },
     /// A command cannot be decoded, or applying it has panicked. It will do so again after a restart.
     #[error("cannot apply the record at LSN {lsn}: {cause}")]
     Command {

@@ -60,11 +60,17 @@ pub struct NodeConfig {
     #[serde(default)]
     pub init: bool,
     /// Existing data that a new group begins with: the directory of a closed database for a state
-    /// on disk, or a file with a state in memory as CBOR. All nodes need the same value, but only
-    /// the first peer needs the data. It is copied when the group is bootstrapped, and ignored from
-    /// then on. Default: the empty state.
+    /// on disk, one that an external state machine can restore, or a file with a state in memory as
+    /// CBOR. All nodes need the same value, but only the first peer needs the data. It is copied
+    /// when the group is bootstrapped, and ignored from then on. Default: the empty state.
     #[serde(default)]
     pub import: Option<PathBuf>,
+    /// Whether a new group begins with the data that is in the first peer's
+    /// [`ExternalStateMachine`](crate::ExternalStateMachine). That value is saved when the group is
+    /// bootstrapped, and belongs to the node from then on. All nodes need the same setting, and the
+    /// values of the others must be empty. Default `false`.
+    #[serde(default)]
+    pub import_value: bool,
     /// The address to listen on. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
@@ -245,6 +251,7 @@ impl NodeConfig {
             peers: peers.into_iter().map(Into::into).collect(),
             init: false,
             import: None,
+            import_value: false,
             listen: None,
             replicas: None,
             min_in_sync: None,
@@ -280,6 +287,7 @@ impl NodeConfig {
     builders! {
         with_init(init: bool) => init;
         with_import(import: impl Into<PathBuf>) => Some(import.into());
+        with_import_value(import_value: bool) => import_value;
         with_listen(listen: impl Into<String>) => Some(listen.into());
         with_client_address(client_address: impl Into<String>) => Some(client_address.into());
         with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
@@ -320,7 +328,10 @@ impl NodeConfig {
         self.check_peers()?;
         self.check_replication()?;
         self.check_limits()?;
-        if self.import.is_some() && archive::restore_hash(self).is_some() {
+        if self.import.is_some() && self.import_value {
+            return Err(self.invalid("a group begins with `import` or `import_value`, not both"));
+        }
+        if self.import_hash().is_some() && archive::restore_hash(self).is_some() {
             return Err(self.invalid("a group begins with `import` or `restore`, not both"));
         }
 
@@ -398,9 +409,21 @@ impl NodeConfig {
         self.listen.as_ref().unwrap_or(&self.address)
     }
 
+    /// Returns whether this node's value would be the first state of a new group.
+    pub(super) fn imports_value_here(&self) -> bool {
+        self.import_value && self.peers.first() == Some(&self.address)
+    }
+
+    /// Returns a hash of what is imported, with which the peers check that they agree on it.
+    fn import_hash(&self) -> Option<u64> {
+        match &self.import {
+            Some(path) => Some(xxh3_64(path.as_os_str().as_encoded_bytes())),
+            None => self.import_value.then_some(0),
+        }
+    }
+
     pub(super) fn bootstrap_terms(&self) -> BootstrapTerms {
-        let import = self.import.as_ref().map(|path| xxh3_64(path.as_os_str().as_encoded_bytes()));
-        let restore = archive::restore_hash(self).or(import);
+        let restore = archive::restore_hash(self).or(self.import_hash());
         BootstrapTerms {
             peers: self.peers.clone(),
             replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),

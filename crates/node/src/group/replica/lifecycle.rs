@@ -177,6 +177,7 @@ impl<S: ReplicatedState> Shared<S> {
         let import = self.local.import.clone();
         blocking_task(move || match &import {
             Some(from) => import::stage::<S>(from, &config.data_dir, &options),
+            None if config.import_value => import::stage_value::<S>(&config.data_dir, &options),
             None => archive::stage(&config, &store_opener::<S>(&options)),
         })
         .await

@@ -1,7 +1,8 @@
 //! Bootstraps a group from existing data.
 //!
 //! As with a restore, only the first peer reads the data, and the other nodes fetch the state from
-//! it. The import works on a copy, so the original is never modified.
+//! it. The import works on a copy, so the original is never modified. The exception is a value that
+//! the application owns: it becomes the node's, but only once its copy is the state of a group.
 
 use std::path::{Path, PathBuf};
 
@@ -13,6 +14,7 @@ use super::directory::bootstrap_dir;
 use crate::error::Error;
 use crate::process::replica_error;
 use crate::state_machine::ReplicatedState;
+use crate::state_machine::external::markers::Markers;
 
 /// The LSN of an imported state.
 const START: Lsn = seeded_log_start(Lsn::ZERO);
@@ -29,15 +31,27 @@ pub(crate) fn stage<S: ReplicatedState>(
     dir: &Path,
     options: &S::Options,
 ) -> Result<(), Error> {
+    clear_staging(dir)?;
+    S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
+        Error::path(from, format_args!("cannot be imported: {error}"), "").with_inner(error)
+    })
+}
+
+/// As [`stage`], with the application's value as the initial state.
+pub(crate) fn stage_value<S: ReplicatedState>(dir: &Path, value: &S::Options) -> Result<(), Error> {
+    clear_staging(dir)?;
+    S::import_value(&staging(dir), START, value).map_err(|error| {
+        Error::path(dir, format_args!("the value cannot be imported: {error}"), "")
+            .with_inner(error)
+    })
+}
+
+fn clear_staging(dir: &Path) -> Result<(), Error> {
     if !DataPart::store(dir).is_vacant() {
         let advice = "an import overwrites nothing, so choose an empty directory";
         return Err(Error::path(dir, "has a store from a start without `import`", advice));
     }
-
-    remove_all(&staging(dir)).map_err(disk_error)?;
-    S::import(from, &staging(dir).join("store"), START, options).map_err(|error| {
-        Error::path(from, format_args!("cannot be imported: {error}"), "").with_inner(error)
-    })
+    remove_all(&staging(dir)).map_err(disk_error)
 }
 
 /// Creates the replica of the first primary from what [`stage`] has copied. Returns `false` if
@@ -54,6 +68,9 @@ pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Err
     if store.exists() {
         DataPart::store(dir).move_in(&store).map_err(disk_error)?;
     }
+
+    // ORDER: once the log exists, nobody looks at the staging directory again.
+    Markers::new(dir).adopt(&Markers::new(&staging(dir)))?;
 
     create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
         .map_err(|error| replica_error(dir, error))?;

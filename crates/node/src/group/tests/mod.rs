@@ -7,6 +7,7 @@ mod closing;
 mod corruption;
 #[cfg(feature = "tls")]
 mod distance;
+mod external;
 mod footprint;
 mod healing;
 mod health;

@@ -1,0 +1,205 @@
+//! Tests of groups whose state the application owns.
+
+use std::fs;
+use std::sync::mpsc;
+
+use outrigger_archive::{Location, Target};
+use outrigger_replica::{ReadLevel, StoreError};
+use outrigger_testkit::eventually_async;
+
+use super::state::{config, open_all, without_failover};
+use super::{Group, wait_for_ready, wait_for_status};
+use crate::group::{Node, NodeConfig, NodeRole, Restore};
+use crate::state_machine::external::markers::VALUE_OWNED;
+use crate::state_machine::external::tests::{Tables, Trap};
+use crate::state_machine::on_disk_tests::Command::Add;
+use crate::{Error, ErrorKind, External, Failure};
+
+type TableNode = Node<External<Tables>>;
+
+async fn open(config: NodeConfig, tables: &Tables) -> Result<TableNode, Error> {
+    Node::open_with(config, tables.clone()).await
+}
+
+async fn open_three(config: impl Fn(usize) -> NodeConfig, tables: &[Tables; 3]) -> Vec<TableNode> {
+    open_all(|at| (config(at), tables[at].clone())).await
+}
+
+fn empty_values() -> [Tables; 3] {
+    std::array::from_fn(|_| Tables::new())
+}
+
+async fn balance(node: &TableNode) -> Result<u64, Error> {
+    node.read(ReadLevel::Linearizable, |tables| tables.balance(1)).await
+}
+
+fn is_foreign(error: &Error) -> bool {
+    error.downcast_ref() == Some(&StoreError::ForeignValue)
+}
+
+fn is_waiting_for(reason: &str) -> impl FnMut(&crate::NodeStatus) -> bool {
+    move |status| status.waiting.as_ref().is_some_and(|it| it.reason.contains(reason))
+}
+
+#[tokio::test]
+async fn the_value_survives_a_failover_and_a_witness_never_touches_it() {
+    let group = Group::new(3);
+    let tables = empty_values();
+    let config = |at| config(&group, at).with_replicas(2);
+    let mut nodes = open_three(config, &tables).await;
+    assert_eq!(nodes[2].write_once(1, 1, Add(1, 5)).await, Ok(5));
+
+    nodes.remove(0).shutdown().await.unwrap();
+    assert_eq!(nodes[1].write_once(1, 1, Add(1, 5)).await, Ok(5));
+    assert_eq!(nodes[1].write_once(1, 2, Add(1, 1)).await, Ok(6));
+    let first = open(config(0), &tables[0]).await.unwrap();
+    assert_eq!(balance(&first).await, Ok(6));
+
+    let witness = nodes.remove(1);
+    witness.take_snapshot().await.unwrap();
+    witness.shutdown().await.unwrap();
+    let witness = open(config(2), &tables[2]).await.unwrap();
+    wait_for_status(&witness, |it| it.role == NodeRole::Witness).await;
+    assert_eq!(tables[2].take_calls(), [""; 0]);
+    assert!(!config(2).data_dir.join(VALUE_OWNED).exists());
+}
+
+#[tokio::test]
+async fn a_rebuild_restores_the_same_value_between_its_readers_and_a_failed_one_fails_the_node() {
+    let group = Group::new(3);
+    let tables = empty_values();
+    let nodes = open_three(|at| without_failover(&group, at), &tables).await;
+    let mirror = &nodes[2];
+    assert_eq!(mirror.write(Add(1, 5)).await, Ok(5));
+    nodes[0].take_snapshot().await.unwrap();
+
+    let (began, has_begun) = tokio::sync::oneshot::channel();
+    let (release, released) = mpsc::channel::<()>();
+    let early_read = mirror.spawn_read(ReadLevel::Linearizable, move |tables| {
+        began.send(()).unwrap();
+        released.recv().ok();
+        tables.balance(1)
+    });
+
+    let held_restore = tables[2].hold("restore");
+    let begin_rebuild = async {
+        has_begun.await.unwrap();
+        tables[2].set(2, 99);
+        mirror.handle().report_corruption("a test");
+        wait_for_status(mirror, is_waiting_for("waits for all readers")).await;
+        assert_eq!(nodes[0].write(Add(1, 0)).await, Ok(5));
+        assert!(!tables[2].has_called("restore"));
+        drop(release);
+    };
+    assert_eq!(tokio::join!(early_read, begin_rebuild).0, Ok(5));
+
+    // The value is empty now. Its node still forwards writes.
+    eventually_async("the restore has begun", async || tables[2].has_called("restore")).await;
+    let end_restore = async {
+        assert_eq!(mirror.write(Add(3, 1)).await, Ok(1));
+        drop(held_restore);
+    };
+    let late_read = mirror.read(ReadLevel::Local, |it| [it.balance(1), it.balance(2)]);
+    assert_eq!(tokio::join!(late_read, end_restore).0, Ok([5, 0]));
+
+    // Not even this error causes another rebuild, which would fetch the same files.
+    let corrupt = StoreError::Corrupt { place: "a table".to_owned(), what: "a test".to_owned() };
+    tables[2].set_trap("restore", Trap::Fail(corrupt));
+    mirror.handle().report_corruption("a test");
+    wait_for_status(mirror, |it| it.failed.is_some()).await;
+    assert!(mirror.failed().await.to_string().contains("cannot be restored"));
+    assert_eq!(balance(mirror).await.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn a_missing_snapshot_is_fetched_again_and_the_value_stays_until_then() {
+    let group = Group::new(3);
+    let tables = empty_values();
+    let nodes = open_three(|at| config(&group, at), &tables).await;
+    assert_eq!(nodes[0].write_once(1, 1, Add(1, 5)).await, Ok(5));
+    assert_eq!(balance(&nodes[0]).await, Ok(5));
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+
+    fs::remove_dir_all(config(&group, 0).data_dir.join("store")).unwrap();
+    tables[0].take_calls();
+    let open = async |at| open(config(&group, at), &tables[at]).await.unwrap();
+    let first = open(0).await;
+    wait_for_status(&first, is_waiting_for("it is missing")).await;
+    assert_eq!((tables[0].balance(1), tables[0].take_calls()), (5, vec![]));
+
+    let _others = tokio::join!(open(1), open(2));
+    wait_for_ready(&first).await;
+    assert_eq!(balance(&first).await, Ok(5));
+}
+
+#[tokio::test]
+async fn only_the_value_that_a_group_begins_with_may_have_data() {
+    let group = Group::new(3);
+    let tables = [Tables::with_balance(1, 40), Tables::new(), Tables::new()];
+    assert!(is_foreign(&open(config(&group, 0), &tables[0]).await.unwrap_err()));
+
+    let config = |at| config(&group, at).with_import_value(true);
+    assert!(is_foreign(&open(config(1), &tables[0]).await.unwrap_err()));
+    let mut nodes = open_three(config, &tables).await;
+    assert_eq!(nodes[1].write_once(1, 1, Add(1, 2)).await, Ok(42));
+    for node in &nodes {
+        assert_eq!(balance(node).await, Ok(42));
+    }
+
+    // The setting stays, but a node that joins an existing group imports nothing.
+    nodes.remove(0).shutdown().await.unwrap();
+    fs::remove_dir_all(config(0).data_dir).unwrap();
+    tables[0].take_calls();
+    let wiped = open(config(0), &tables[0]).await.unwrap();
+    wait_for_status(&wiped, |it| it.failed.is_some()).await;
+    assert!(matches!(wiped.failed().await, Failure::Unusable(error) if is_foreign(&error)));
+    assert_eq!((tables[0].balance(1), tables[0].take_calls()), (42, vec![]));
+    wiped.shutdown().await.unwrap();
+
+    let emptied = open(config(0), &Tables::new()).await.unwrap();
+    assert_eq!(balance(&emptied).await, Ok(42));
+}
+
+#[tokio::test]
+async fn imported_files_and_later_commands_pass_through_an_archive_up_to_a_restore_point() {
+    let old = Group::new(1);
+    let existing = old.dir.path().join("existing");
+    fs::create_dir_all(existing.join("tables")).unwrap();
+    fs::write(existing.join("tables/1"), "40").unwrap();
+
+    let url = format!("file://{}/archive", old.dir.path().display());
+    let source = config(&old, 0).with_import(existing).with_archive(&url);
+    let source = open(source, &Tables::new()).await.unwrap();
+    assert_eq!(balance(&source).await, Ok(40));
+    source.create_restore_point("imported").await.unwrap();
+    assert_eq!(source.write_once(1, 1, Add(1, 2)).await, Ok(42));
+    source.create_restore_point("answer").await.unwrap();
+    assert_eq!(source.write(Add(1, 100)).await, Ok(142));
+    source.shutdown().await.unwrap();
+
+    let new = Group::new(3);
+    let restore = Restore::new(Location::new(url), Target::Name("answer".to_owned()));
+    let config = |at| config(&new, at).with_restore(restore.clone());
+    for node in &open_three(config, &empty_values()).await {
+        assert_eq!(node.write_once(1, 1, Add(1, 2)).await, Ok(42));
+        assert_eq!(balance(node).await, Ok(42));
+    }
+}
+
+#[tokio::test]
+async fn the_value_goes_on_after_a_forced_recovery() {
+    let group = Group::new(3);
+    let tables = empty_values();
+    let mut nodes = open_three(|at| config(&group, at), &tables).await;
+    assert_eq!(nodes[2].write_once(1, 1, Add(1, 5)).await, Ok(5));
+    assert_eq!(balance(&nodes[2]).await, Ok(5));
+
+    let survivor = nodes.remove(2);
+    for node in nodes.into_iter().rev() {
+        node.shutdown().await.unwrap();
+    }
+    survivor.force_primary(&group.peers[..2]).await.unwrap();
+    assert_eq!(survivor.write_once(1, 2, Add(1, 1)).await, Ok(6));
+}

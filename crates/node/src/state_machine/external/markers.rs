@@ -1,0 +1,52 @@
+//! The two empty files in a data directory that record what its node has done with the value.
+//!
+//! They lie outside `store/`, because a rebuild replaces that directory while the value stays, and
+//! because one of them has to outlast the loss of the snapshot.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use outrigger_replica::StoreError;
+use outrigger_wal::disk::private_options;
+
+/// Written while the value is empty, or once it is imported. It is the only proof that whatever
+/// the value holds can be had again from the log and the snapshots.
+pub(crate) const VALUE_OWNED: &str = "value-owned";
+/// Written before any log is recycled for a snapshot. From then on, an empty store is damage.
+pub(crate) const SNAPSHOT_TAKEN: &str = "snapshot-taken";
+
+#[derive(Clone)]
+pub struct Markers(PathBuf);
+
+impl Markers {
+    pub(crate) fn new(data_dir: &Path) -> Self {
+        Self(data_dir.to_owned())
+    }
+
+    pub(super) fn has(&self, marker: &str) -> Result<bool, StoreError> {
+        let path = self.0.join(marker);
+        path.try_exists().map_err(|cause| StoreError::io(&path, "looking for a marker", &cause))
+    }
+
+    /// Writes a marker durably. One that exists is synced again, because the process that created it
+    /// may have been killed before its own sync.
+    pub(super) fn write(&self, marker: &str) -> Result<(), StoreError> {
+        let path = self.0.join(marker);
+        let written = private_options().open(&path).and_then(|file| {
+            file.sync_all()?;
+            File::open(&self.0)?.sync_all()
+        });
+        written.map_err(|cause| StoreError::io(&path, "writing a marker", &cause))
+    }
+
+    /// Takes over the markers of a staged import, whose snapshot is now in the data directory.
+    pub(crate) fn adopt(&self, staged: &Self) -> Result<(), StoreError> {
+        // ORDER: a value that is owned but has no snapshot would be reset.
+        for marker in [SNAPSHOT_TAKEN, VALUE_OWNED] {
+            if staged.has(marker)? {
+                self.write(marker)?;
+            }
+        }
+        Ok(())
+    }
+}
