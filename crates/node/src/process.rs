@@ -1,6 +1,7 @@
 //! Helpers that start threads and Tokio runtimes, and convert a replica's startup errors.
 
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::thread::JoinHandle;
 
 use outrigger_replica::ReplicaError;
@@ -89,6 +90,24 @@ impl TaskThread {
     pub(crate) const fn handle(&self) -> &Handle {
         &self.handle
     }
+}
+
+/// Lets `work` use the clock, the timers and the sockets of `runtime`, while the calling task still
+/// polls it.
+///
+/// The clock of an embedder's runtime may be paused. It then jumps to the next deadline whenever
+/// that runtime is idle, as it is while our threads do the work, so every time limit would expire
+/// at once. Spawning `work` instead would cost an allocation and two thread switches.
+///
+/// `work` is pinned by the caller, so that its state is not stored twice.
+pub(crate) fn on_runtime<F: Future + Unpin>(
+    runtime: &Handle,
+    mut work: F,
+) -> impl Future<Output = F::Output> {
+    std::future::poll_fn(move |context| {
+        let _within = runtime.enter();
+        Pin::new(&mut work).poll(context)
+    })
 }
 
 /// Runs blocking work on a thread for it, and passes on its panic.

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 use super::replica::running::Running;
 use super::{Node, blocking_task};
 use crate::node_core::Timeouts;
+use crate::process::on_runtime;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
 
@@ -138,10 +139,11 @@ async fn next_batch<S: ReplicatedState>(
     from: Position,
 ) -> Result<Batch<S::Command>, Error> {
     loop {
+        let stale = pin!(staleness(&node));
         tokio::select! {
             biased;
             changed = node.changed(from.seen) => changed?,
-            error = staleness(&node) => return Err(error),
+            error = on_runtime(node.shared.control.handle(), stale) => return Err(error),
         };
         let Some(running) = node.shared.running() else { continue };
 

@@ -38,6 +38,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use outrigger_replica::{ReadLevel, RequestPort};
@@ -58,7 +59,7 @@ use crate::handle::{
     Owner, PrimaryGuard, StateHandle, WriteOptions, Written, no_replica, write_with_retries,
 };
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
-use crate::process::{TaskThread, blocking_task};
+use crate::process::{TaskThread, blocking_task, on_runtime};
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::write::{Write, encode_command};
 
@@ -198,8 +199,12 @@ impl<S: ReplicatedState> Node<S> {
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         let standing = files.standing.clone();
         let (inbox, messages) = Inbox::new();
-        let local = Arc::new(LocalNode::new(config, files, inbox)?);
         let control = TaskThread::start("node")?;
+
+        // The node's deadlines count from now, and the caller's clock may be paused.
+        let runtime = control.handle().clone();
+        let _within = runtime.enter();
+        let local = Arc::new(LocalNode::new(config, files, inbox)?);
 
         let shared = Arc::new(Shared {
             options,
@@ -277,7 +282,7 @@ impl<S: ReplicatedState> Node<S> {
         command: S::Command,
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
-        self.shared.write(command, options, None).await
+        on_runtime(self.shared.runtime(), pin!(self.shared.write(command, options, None))).await
     }
 
     /// Returns the handle for reads and transactions. An instance of a cluster provides the same

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use outrigger_replica::{ReadLevel, Replica, Role, Status, SyncLevel};
 use outrigger_wal::Epoch;
@@ -103,7 +103,7 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
                     return Err(WriteError::EpochEnded);
                 }
                 let wait = Wait { level: SyncLevel::Durable, deadline, execution };
-                Ok(write::<S>(replica, store, epoch, own, wait).await)
+                Ok(write::<S>(replica, store, epoch, SystemTime::now(), own, wait).await)
             };
             write_with_retries(name, deadline, attempt).await
         })

@@ -55,7 +55,8 @@ pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 ///
 /// # Time limit
 /// Reads and commands wait for at most [`write_timeout`](crate::NodeConfig::write_timeout) in a
-/// group, and for 10 s in a cluster. Async methods need a Tokio runtime with timers.
+/// group, and for 10 s in a cluster. These limits run in real time, even if the caller's runtime
+/// has paused its clock.
 pub struct StateHandle<S: ReplicatedState> {
     owner: Arc<dyn Owner<S>>,
     /// Dropped with the last handle. The owner itself is also held by its own tasks.
@@ -134,7 +135,7 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
 
     fn timeout(&self) -> Duration;
 
-    /// Returns the runtime whose timers serve the blocking calls.
+    /// Returns the runtime whose clock and timers serve all calls.
     fn runtime(&self) -> &Handle;
 }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use outrigger_wal::{ClusterId, Epoch};
 
 use super::{OpenState, StateHandle, WriteOptions, Written};
+use crate::process::on_runtime;
 use crate::state_machine::ReplicatedState;
 use crate::{Error, WriteError};
 
@@ -144,6 +145,7 @@ impl<S: ReplicatedState> PrimaryGuard<S> {
         command: S::Command,
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
-        self.handle.owner.write_in(self.epoch, command, options).await
+        let owner = &self.handle.owner;
+        on_runtime(owner.runtime(), owner.write_in(self.epoch, command, options)).await
     }
 }

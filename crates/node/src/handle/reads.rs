@@ -4,6 +4,7 @@
 //! Right after a replica opens, its state may be arbitrarily stale, partly replayed or even empty.
 //! The replica therefore catches up with its primary once before it serves any read.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,7 +13,7 @@ use outrigger_wal::Lsn;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Owner, PATIENT_INTERVAL, RETRY_INTERVAL, StateHandle};
-use crate::process::blocking_task;
+use crate::process::{blocking_task, on_runtime};
 use crate::state_machine::{ReplicatedState, Seen};
 use crate::{Error, ErrorKind};
 
@@ -42,7 +43,7 @@ impl<S: ReplicatedState> StateHandle<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let (found, seen) = self.owner.readable(level).await?.look(look)?;
+        let (found, seen) = self.readable(level).await?.look(look)?;
         self.owner.settle(seen).await?;
         Ok(found)
     }
@@ -60,7 +61,7 @@ impl<S: ReplicatedState> StateHandle<S> {
         level: ReadLevel,
         look: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let readable = self.owner.readable(level).await?;
+        let readable = self.readable(level).await?;
         let (found, seen) = blocking_task(move || readable.look(look)).await?;
         self.owner.settle(seen).await?;
         Ok(found)
@@ -91,7 +92,16 @@ impl<S: ReplicatedState> StateHandle<S> {
                 sleep(PATIENT_INTERVAL).await;
             }
         };
-        self.owner.while_readable(ReadLevel::Local, applied).await
+        let applied = pin!(self.owner.while_readable(ReadLevel::Local, applied));
+        on_runtime(self.owner.runtime(), applied).await
+    }
+
+    /// Only the wait uses the owner's runtime. The reader's closure stays within the caller's.
+    async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
+        let owner = &self.owner;
+        let readable =
+            pin!(async { owner.readable(level, Instant::now() + owner.timeout()).await });
+        on_runtime(owner.runtime(), readable).await
     }
 }
 
@@ -129,8 +139,11 @@ impl<S: ReplicatedState> dyn Owner<S> {
     }
 
     /// Returns the state once it is as recent as `level` requires.
-    async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
-        let deadline = Instant::now() + self.timeout();
+    pub(crate) async fn readable(
+        &self,
+        level: ReadLevel,
+        deadline: Instant,
+    ) -> Result<Readable<S>, Error> {
         let attempts = async {
             loop {
                 match self.try_readable(level, deadline).await {
@@ -191,7 +204,8 @@ impl<S: ReplicatedState> dyn Owner<S> {
             Seen::Committed => true,
             Seen::InDoubt => false,
             Seen::Pending(pending) => {
-                let outcome = timeout(self.timeout(), pending.committed()).await;
+                let commit = pin!(async { timeout(self.timeout(), pending.committed()).await });
+                let outcome = on_runtime(self.runtime(), commit).await;
                 let message = "the changes that this read has seen were not committed in time";
                 outcome.map_err(|_| Error::new(ErrorKind::Timeout, message))?.is_committed()
             }

@@ -160,15 +160,16 @@ pub(crate) struct Wait {
     pub(crate) execution: Execution,
 }
 
-/// Writes an encoded command, if this replica is the primary of `epoch`.
+/// Writes an encoded command with the stamp `time`, if this replica is the primary of `epoch`.
 pub(crate) async fn write<S: ReplicatedState>(
     replica: &Replica,
     store: &S::Store,
     epoch: Epoch,
+    time: SystemTime,
     Write { command, name, forwarded }: Write<'_>,
     Wait { level, deadline, execution }: Wait,
 ) -> Attempt<S::Reply> {
-    let stamp = Stamp::new(epoch.number, SystemTime::now());
+    let stamp = Stamp::new(epoch.number, time);
     let ticket = S::replies(store).reserve(forwarded);
     let record = match ticket.record::<S::Command>(name, stamp, command) {
         Ok(record) => record,

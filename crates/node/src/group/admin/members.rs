@@ -1,5 +1,6 @@
 //! Administration of a group through one of its nodes.
 
+use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use outrigger_replica::voters::MemberKind;
@@ -9,8 +10,9 @@ use super::report::reports;
 use crate::error::{Error, ErrorKind};
 use crate::group::rpc::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use crate::group::{Node, NodeRole, Shared, WriteError, no_replica};
-use crate::handle::RETRY_INTERVAL;
+use crate::handle::{Owner, RETRY_INTERVAL};
 use crate::node_core::{ForceRequest, MemberChange, NewGeneration, Readiness, Request, target};
+use crate::process::on_runtime;
 use crate::state_machine::ReplicatedState;
 
 /// How much longer than the primary a forwarding node waits for a membership change.
@@ -49,7 +51,8 @@ impl<S: ReplicatedState> Node<S> {
         let group = local.group().map(|group| group.0);
 
         // A node of another group may have taken over a member's address.
-        let mut nodes = reports(local.tls(), members.clone()).await;
+        let asked = pin!(reports(local.tls(), members.clone()));
+        let mut nodes = on_runtime(self.shared.runtime(), asked).await;
         nodes.retain(|_, node| node.as_ref().is_ok_and(|node| node.group == group));
 
         let newest = nodes.values().flatten().max_by_key(|node| node.recency());
@@ -93,7 +96,8 @@ impl<S: ReplicatedState> Node<S> {
         address: impl Into<String>,
         kind: MemberKind,
     ) -> Result<(), WriteError> {
-        self.shared.change(MemberChange::Add { address: address.into(), kind }).await
+        let change = MemberChange::Add { address: address.into(), kind };
+        on_runtime(self.shared.runtime(), pin!(self.shared.change(change))).await
     }
 
     /// Removes a node, whether it runs or not. A primary switches over to a mirror first. The node
@@ -106,7 +110,8 @@ impl<S: ReplicatedState> Node<S> {
     /// # Cancel safety
     /// As [`Node::add_node`].
     pub async fn remove_node(&self, address: impl Into<String>) -> Result<(), WriteError> {
-        self.shared.change(MemberChange::Remove { address: address.into() }).await
+        let change = MemberChange::Remove { address: address.into() };
+        on_runtime(self.shared.runtime(), pin!(self.shared.change(change))).await
     }
 
     /// Makes the mirror at `address` the primary. Writes wait during the switchover. Only those of
@@ -137,7 +142,8 @@ impl<S: ReplicatedState> Node<S> {
         // With TLS, `TakeOver` needs an administrator's certificate, and `Succeed` the primary's.
         let request =
             if member.is_primary() { NodeRequest::Succeed } else { NodeRequest::TakeOver };
-        outcome(&node, ask_within(local.tls(), &node, &request, local.config.write_timeout).await)
+        let answer = pin!(ask_within(local.tls(), &node, &request, local.config.write_timeout));
+        outcome(&node, on_runtime(self.shared.runtime(), answer).await)
     }
 
     /// Forces a recovery, which starts a new generation of the group without the nodes at the

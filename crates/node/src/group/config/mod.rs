@@ -2,6 +2,7 @@
 
 #[cfg(feature = "clap")]
 mod arguments;
+mod clock;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -14,6 +15,7 @@ use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::clock::Clock;
 use super::storage::archive;
 use crate::error::Error;
 use crate::node_core::BootstrapTerms;
@@ -153,6 +155,8 @@ pub struct NodeConfig {
     /// The options of the sockets that carry the log.
     #[serde(default)]
     pub tcp: TcpOptions,
+    #[serde(skip)]
+    pub(super) clock: Clock,
     /// The URL of the group's archive, the same on each node. Object stores need the feature
     /// `cloud`. Default: none.
     ///
@@ -269,6 +273,7 @@ impl NodeConfig {
             sync_level: SyncLevel::Durable,
             segment_bytes: segment_bytes(),
             tcp: TcpOptions::default(),
+            clock: Clock::default(),
             #[cfg(feature = "archive")]
             archive: None,
             #[cfg(feature = "archive")]

@@ -104,9 +104,11 @@ impl<S: ReplicatedState> Running<S> {
 
         let level = self.member.local.config.sync_level;
         let wait = Wait { level, deadline, execution };
+        let time = self.member.local.config.clock.now();
 
         let began = Instant::now();
-        let attempt = write::<S>(self.member.replica(), &self.store, epoch, command, wait).await;
+        let attempt =
+            write::<S>(self.member.replica(), &self.store, epoch, time, command, wait).await;
         if let Attempt::Replied(..) = attempt {
             self.commit_seconds.record(began.elapsed());
         }

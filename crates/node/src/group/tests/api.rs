@@ -20,11 +20,11 @@ use crate::{Error, ErrorKind};
 
 const LONG: Duration = Duration::from_secs(120);
 const INLINE: WriteOptions = WriteOptions::new().inline();
-const EMPTY: Bytes = Bytes::new();
+pub(super) const EMPTY: Bytes = Bytes::new();
 
 /// The contexts of all commands.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Journal(Vec<(u64, u64, SystemTime)>);
+pub(super) struct Journal(pub(super) Vec<(u64, u64, SystemTime)>);
 
 impl StateMachine for Journal {
     type Command = Bytes;
@@ -37,19 +37,22 @@ impl StateMachine for Journal {
     }
 }
 
-fn config(group: &Group, at: usize) -> NodeConfig {
+pub(super) fn config(group: &Group, at: usize) -> NodeConfig {
     bootstrap_config(group.dir.path().join(at.to_string()), &group.peers[at], &group.peers)
         .with_replicas(group.peers.len())
         .with_takeover(LONG)
         .with_write_timeout(LONG)
 }
 
-async fn open(config: NodeConfig) -> Node<Journal> {
+pub(super) async fn open(config: NodeConfig) -> Node<Journal> {
     Node::open(config).await.unwrap()
 }
 
 /// Returns three nodes that are in sync, the primary first.
-async fn start(group: &Group, change: impl Fn(NodeConfig) -> NodeConfig) -> [Node<Journal>; 3] {
+pub(super) async fn start(
+    group: &Group,
+    change: impl Fn(NodeConfig) -> NodeConfig,
+) -> [Node<Journal>; 3] {
     let open = |at| open(change(config(group, at)));
     let nodes = [open(0).await, open(1).await, open(2).await];
     for node in &nodes {
@@ -59,15 +62,15 @@ async fn start(group: &Group, change: impl Fn(NodeConfig) -> NodeConfig) -> [Nod
     nodes
 }
 
-fn replica(node: &Node<Journal>) -> Replica {
+pub(super) fn replica(node: &Node<Journal>) -> Replica {
     node.shared.running().unwrap().member.replica().clone()
 }
 
-async fn count(node: &Node<Journal>, level: ReadLevel) -> Result<usize, ErrorKind> {
+pub(super) async fn count(node: &Node<Journal>, level: ReadLevel) -> Result<usize, ErrorKind> {
     node.read(level, |journal| journal.0.len()).await.map_err(|error| error.kind())
 }
 
-async fn is_pending(mut future: Pin<&mut impl Future>) -> bool {
+pub(super) async fn is_pending(mut future: Pin<&mut impl Future>) -> bool {
     std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
 }
 

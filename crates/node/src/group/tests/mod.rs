@@ -15,6 +15,7 @@ mod host;
 mod identity;
 mod majority;
 mod no_descriptors;
+mod paused_time;
 mod rebuild;
 mod redo;
 mod state;
