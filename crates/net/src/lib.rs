@@ -90,7 +90,8 @@ pub use transport::tls::Tls;
 pub use transport::tls::{Credentials, SecureStream, certificate_uri};
 pub use transport::{
     Backoff, Connection, ConnectionId, Dialer, ExpectedPeers, LastReceived, Listener, OnEvent,
-    Outbox, OutboxFull, PathFailover, PeerEvent, Reader, ReceivePermit, Resolver, Side, TcpOptions,
-    TransportConfig, TransportCounters, Writer, connect_to_any, connect_to_any_with, dial,
-    first_success, join_address, redial_delay, run_connection, run_tcp_connection, split_address,
+    Outbox, OutboxFull, PathFailover, PeerEvent, Port, Reader, ReceivePermit, Resolver, Side,
+    TcpOptions, TransportConfig, TransportCounters, Writer, connect_to_any, connect_to_any_with,
+    dial, first_success, join_address, redial_delay, run_connection, run_tcp_connection,
+    split_address,
 };

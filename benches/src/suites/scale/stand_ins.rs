@@ -15,7 +15,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::rpc::{Reply, Services};
 use outrigger_net::{
-    Capabilities, ConfigVersion, Envelope, FrameLimits, History, Message, Outbox, PeerEvent,
+    Capabilities, ConfigVersion, Envelope, FrameLimits, History, Message, Outbox, PeerEvent, Port,
     SessionId, ShardConfig, TransportConfig, agent_id, dial, encode_frame,
 };
 use outrigger_node::build_runtime;
@@ -43,7 +43,7 @@ pub(super) struct StandIns {
     pub(super) rows: Vec<(Dbid, Instance)>,
     instances: Vec<Arc<StandIn>>,
     first_host: Loss,
-    /// The thread of the instances exits when this is dropped.
+    /// The thread of the instances and agents exits when this is dropped.
     _stop: oneshot::Sender<()>,
     _agents: Vec<RequestPort>,
     _network: LoopbackNetwork,
@@ -77,9 +77,11 @@ impl StandIns {
             }
         }
 
+        let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel();
         std::thread::spawn(move || runtime.block_on(stopped));
 
+        let _within = handle.enter();
         let agents = hosts.iter().zip(&losses).map(|(host, loss)| open_agent(host, &rows, loss));
         Ok(Self {
             _agents: agents.collect::<Result<_, _>>()?,
@@ -182,7 +184,9 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
     let instance = agent_id(&host.name);
     let identity = Identity { cluster: CLUSTER, shard: CATALOG, instance, ..Identity::default() };
     let services = Services::default().serve(serve);
-    Ok(RequestPort::open(&host.agent_addresses[0], TransportConfig::default(), identity, services)?)
+    let settings = TransportConfig::default();
+    let port = Port::bind(&host.agent_addresses[0], &settings.tcp)?;
+    Ok(RequestPort::open(&port, settings, move || Some(identity), services))
 }
 
 struct StandIn {

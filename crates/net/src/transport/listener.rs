@@ -10,21 +10,20 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::{Shutdown, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use outrigger_wal::disk::Shortage;
 use parking_lot::Mutex;
-use socket2::SockRef;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpStream, lookup_host};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::admission::{AdmissionControl, AdmissionError, PeerClass};
 use super::connection_task::{ConnectionObserver, Side, new_shared};
 use super::establish::establish_and_run;
-use super::tcp::listen;
+use super::port::{Accepted, Place, Port};
 use super::{ConnectionId, OnEvent, TransportConfig};
 use crate::error::Error;
 
@@ -114,9 +113,11 @@ impl Drop for TrackedConnection {
     }
 }
 
-/// Listening sockets and their connections; dropping it closes all of them.
+/// Listening sockets and their connections; dropping it closes all of them. A [`Port`] that has
+/// another listener stays open.
 pub struct Listener {
     local: SocketAddr,
+    places: Vec<Place>,
     counts: Arc<Counts>,
     task: AbortHandle,
 }
@@ -145,21 +146,38 @@ impl Listener {
         on_event: OnEvent,
     ) -> Result<Self, Error> {
         let failed = |cause| Error::Io { doing: "listening", cause };
-        let mut sockets = Vec::new();
+        let mut ports = Vec::new();
         for address in addresses {
-            sockets.push(Port(listen(address.as_ref(), &settings.tcp).await.map_err(failed)?));
+            let resolved = lookup_host(address.as_ref()).await.map_err(failed)?;
+            ports.push(Port::bind_any(resolved, &settings.tcp).map_err(failed)?);
         }
 
-        let Some(Port(first)) = sockets.first() else {
+        let Some(first) = ports.first() else {
             return Err(failed(io::Error::other("there is no address to listen on")));
         };
-        let local = first.local_addr().map_err(failed)?;
+        Ok(Self::start(first.local_addr(), &ports, settings, on_event))
+    }
 
+    /// Serves the connections of `port` whenever no newer listener does. The listener that has
+    /// served them so far closes its connections. Must be called within a tokio runtime.
+    #[must_use]
+    pub fn on_port(port: &Port, settings: TransportConfig, on_event: OnEvent) -> Self {
+        Self::start(port.local_addr(), std::slice::from_ref(port), settings, on_event)
+    }
+
+    fn start(
+        local: SocketAddr,
+        ports: &[Port],
+        settings: TransportConfig,
+        on_event: OnEvent,
+    ) -> Self {
+        let places: Vec<_> = ports.iter().map(Port::add_listener).collect();
         let counts = Arc::new(Counts::default());
         let admission = Arc::new(AdmissionControl::new(&settings));
+
         let accept = AcceptLoop { settings, on_event, counts: Arc::clone(&counts), admission };
-        let task = tokio::spawn(accept.run(sockets)).abort_handle();
-        Ok(Self { local, counts, task })
+        let task = tokio::spawn(accept.run(places.clone())).abort_handle();
+        Self { local, places, counts, task }
     }
 
     /// Returns the first address on which it listens.
@@ -199,35 +217,25 @@ impl std::fmt::Debug for Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
+        self.places.iter().for_each(Place::leave);
+
         // The accepting task owns the connections' tasks, which end with it.
         self.task.abort();
     }
 }
 
-/// A listening socket whose address is free as soon as it is dropped.
-struct Port(TcpListener);
-
-impl Drop for Port {
-    fn drop(&mut self) {
-        // Closing is not enough, because a child process that the embedder is spawning holds a
-        // duplicate of the socket until its `exec`, and a node binds its address again at once. If
-        // this fails, closing is all that can be done.
-        SockRef::from(&self.0).shutdown(Shutdown::Both).ok();
-    }
-}
-
-/// Returns the next connection on any of these sockets, and the socket's index. Polls the sockets
-/// in turn, starting at `first`.
+/// Returns what has arrived on any of these ports, and the port's index. Polls the ports in turn,
+/// starting at `first`.
 fn poll_accept_any(
-    sockets: &[Port],
+    places: &[Place],
     first: usize,
     context: &mut Context<'_>,
-) -> Poll<io::Result<(usize, TcpStream, SocketAddr)>> {
-    for step in 0..sockets.len() {
-        let at = first.wrapping_add(step) % sockets.len();
-        let Some(Port(socket)) = sockets.get(at) else { continue };
-        if let Poll::Ready(accepted) = socket.poll_accept(context) {
-            return Poll::Ready(accepted.map(|(stream, remote)| (at, stream, remote)));
+) -> Poll<io::Result<(usize, Accepted)>> {
+    for step in 0..places.len() {
+        let at = first.wrapping_add(step) % places.len();
+        let Some(place) = places.get(at) else { continue };
+        if let Poll::Ready(accepted) = place.poll_accept(context) {
+            return Poll::Ready(accepted.map(|accepted| (at, accepted)));
         }
     }
     Poll::Pending
@@ -241,12 +249,12 @@ struct AcceptLoop {
 }
 
 impl AcceptLoop {
-    async fn run(self, sockets: Vec<Port>) {
+    async fn run(self, places: Vec<Place>) {
         let mut tasks = JoinSet::new();
         let mut first = 0;
         loop {
             let accept = poll_fn(|context| {
-                let polled = poll_accept_any(&sockets, first, context);
+                let polled = poll_accept_any(&places, first, context);
                 *self.counts.shortage.lock() = match &polled {
                     Poll::Ready(Err(error)) => Shortage::of(error),
                     _ => None,
@@ -256,7 +264,8 @@ impl AcceptLoop {
 
             tokio::select! {
                 accepted = accept => match accepted {
-                    Ok((at, stream, remote)) => {
+                    Ok((_, Accepted::Displaced)) => tasks.abort_all(),
+                    Ok((at, Accepted::Connection(stream, remote))) => {
                         // A busy address must not starve the others.
                         first = at.wrapping_add(1);
                         self.admit(stream, remote, &mut tasks);
@@ -300,22 +309,5 @@ impl AcceptLoop {
                 connection.on_closed(Some(&error));
             }
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::transport::TcpOptions;
-
-    #[tokio::test]
-    async fn child_processes_being_spawned_do_not_hold_the_port() {
-        // No other test draws ports on this address.
-        let options = TcpOptions::default();
-        let port = Port(listen("127.0.11.1:0", &options).await.unwrap());
-        let address = port.0.local_addr().unwrap().to_string();
-        let _inherited = SockRef::from(&port.0).try_clone().unwrap();
-        drop(port);
-        listen(&address, &options).await.unwrap();
     }
 }

@@ -25,6 +25,7 @@ mod happy_eyeballs;
 mod listener;
 mod outbox;
 mod path_failover;
+mod port;
 mod resolver;
 mod tcp;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
@@ -45,6 +46,7 @@ pub use listener::{Listener, TransportCounters};
 pub use outbox::{Outbox, OutboxFull};
 pub(crate) use path_failover::wait_for_path_failover;
 pub use path_failover::{LastReceived, PathFailover};
+pub use port::Port;
 pub use resolver::{Resolver, join_address, split_address};
 pub use tcp::{TcpOptions, run_tcp_connection};
 

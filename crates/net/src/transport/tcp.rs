@@ -9,8 +9,8 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use socket2::{Domain, SockRef, Socket, TcpKeepalive};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::connection_task::{Side, new_shared};
 use super::establish::establish_and_run;
@@ -155,22 +155,32 @@ pub(super) async fn connect_to(to: SocketAddr, options: &TcpOptions) -> io::Resu
     TcpStream::connect(to).await
 }
 
-/// Listens on `host:port`; an MPTCP socket also accepts plain TCP.
-pub(super) async fn listen(address: &str, options: &TcpOptions) -> io::Result<TcpListener> {
-    if !options.multipath {
-        return TcpListener::bind(address).await;
-    }
-
+/// Listens on the first address that can be used. An MPTCP socket also accepts plain TCP.
+pub(super) fn listen(
+    addresses: impl Iterator<Item = SocketAddr>,
+    options: &TcpOptions,
+) -> io::Result<TcpListener> {
     let mut last_error = no_address();
-    for at in lookup_host(address).await? {
-        let Some(socket) = multipath(at) else { return TcpListener::bind(address).await };
-        let bound = socket.set_reuse_address(true).and_then(|()| socket.bind(&at.into()));
-        match bound.and_then(|()| socket.listen(BACKLOG)) {
-            Ok(()) => return TcpListener::from_std(socket.into()),
+    for at in addresses {
+        match listen_at(at, options) {
+            Ok(listener) => return Ok(listener),
             Err(error) => last_error = error,
         }
     }
     Err(last_error)
+}
+
+fn listen_at(at: SocketAddr, options: &TcpOptions) -> io::Result<TcpListener> {
+    let socket = match options.multipath.then(|| multipath(at)).flatten() {
+        Some(socket) => socket,
+        None => Socket::new(Domain::for_address(at), Type::STREAM, None)?,
+    };
+
+    socket.set_nonblocking(true)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&at.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
 }
 
 #[cfg(test)]
@@ -179,7 +189,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     async fn pair(ours: &TcpOptions, theirs: &TcpOptions) -> (TcpStream, TcpStream) {
-        let listener = listen("127.0.0.1:0", theirs).await.unwrap();
+        let listener = listen_at(([127, 0, 0, 1], 0).into(), theirs).unwrap();
         let at = listener.local_addr().unwrap();
         let (here, there) = tokio::join!(connect_to(at, ours), listener.accept());
         (here.unwrap(), there.unwrap().0)

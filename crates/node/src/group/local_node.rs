@@ -1,5 +1,5 @@
-//! The part of a node that outlives its replica: its identity, its vote, and the state that its
-//! core has published.
+//! The part of a node that outlives its replica: its identity, its port, its vote, and the state
+//! that its core has published.
 //!
 //! A node has no replica before it joins a group, or during a rebuild. At those times the group may
 //! still need the node to vote, and an administrator may ask for its status. So neither voting nor
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use outrigger_net::rpc::RpcTarget;
-use outrigger_net::{ShardConfig, Tls};
+use outrigger_net::{Port, ShardConfig, Tls};
 use outrigger_replica::voters::RegisterValue;
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
@@ -32,6 +32,7 @@ pub(crate) struct LocalNode {
     /// The absolute path of `config.import`. That field stays as it was given, because the peers
     /// compare it.
     pub(crate) import: Option<PathBuf>,
+    pub(crate) port: Port,
     pub(crate) instance: InstanceId,
     pub(crate) build: BuildId,
     pub(crate) inbox: Inbox,
@@ -53,7 +54,12 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    pub(crate) fn new(config: NodeConfig, files: NodeFiles, inbox: Inbox) -> Result<Self, Error> {
+    pub(crate) fn new(
+        config: NodeConfig,
+        files: NodeFiles,
+        port: Port,
+        inbox: Inbox,
+    ) -> Result<Self, Error> {
         let NodeFiles { lock, instance, replica_group, vote, .. } = files;
         let lock = Arc::new(lock);
         let kind = ProcessKind::Instance(instance);
@@ -65,6 +71,7 @@ impl LocalNode {
             build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,
             config,
+            port,
             instance,
             vote: LocalVote::new(vote, inbox.clone()),
             inbox,

@@ -32,6 +32,7 @@ mod feed;
 mod local_node;
 mod metrics;
 mod owner;
+mod port;
 pub(crate) mod replica;
 pub(crate) mod rpc;
 mod storage;
@@ -116,8 +117,8 @@ struct Shared<S: ReplicatedState> {
     /// `None` while the node is empty, is being rebuilt, or is closed. A replica is taken out
     /// before it is closed, so that a feed can tell a closed log from a corrupt one.
     running: RwLock<Option<Arc<Running<S>>>>,
-    /// Listens at the node's address while the replica is closed.
-    port: Mutex<Option<RequestPort>>,
+    /// Serves the node's port whenever the replica is closed. `None` once the node has withdrawn.
+    requests: Mutex<Option<RequestPort>>,
     /// Interrupts whatever would keep the node from closing.
     closing: watch::Sender<bool>,
     forwarder: Forwarder,
@@ -204,12 +205,13 @@ impl<S: ReplicatedState> Node<S> {
         // The node's deadlines count from now, and the caller's clock may be paused.
         let runtime = control.handle().clone();
         let _within = runtime.enter();
-        let local = Arc::new(LocalNode::new(config, files, inbox)?);
+        let port = port::bind(&mut config)?;
+        let local = Arc::new(LocalNode::new(config, files, port, inbox)?);
 
         let shared = Arc::new(Shared {
             options,
             running: RwLock::default(),
-            port: Mutex::default(),
+            requests: Mutex::default(),
             closing: watch::Sender::new(false),
             forwarder: Forwarder::new(control.handle().clone(), local.tls().cloned()),
             local,
@@ -283,6 +285,13 @@ impl<S: ReplicatedState> Node<S> {
         options: WriteOptions,
     ) -> Result<Written<S::Reply>, WriteError> {
         on_runtime(self.shared.runtime(), pin!(self.shared.write(command, options, None))).await
+    }
+
+    /// Returns the address by which the group knows this node: [`NodeConfig::address`], with the
+    /// real port in place of port 0.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.shared.local.config.address
     }
 
     /// Returns the handle for reads and transactions. An instance of a cluster provides the same

@@ -16,7 +16,6 @@ pub(crate) mod set_aside;
 pub(crate) mod store_check;
 mod suspended_rebuild;
 
-use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -60,8 +59,6 @@ pub struct LockedReplica {
     identity: Identity,
     settings: ReplicaSettings,
     probe: DiskProbe,
-    /// What the check of the store has found, once it has run.
-    store_corruption: OnceCell<Option<String>>,
 }
 
 /// What distinguishes one replica's process from another's.
@@ -97,14 +94,7 @@ impl LockedReplica {
         }
 
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
-        Ok(Self {
-            dir: dir.to_owned(),
-            lock: Arc::new(lock),
-            identity,
-            settings,
-            probe,
-            store_corruption: OnceCell::new(),
-        })
+        Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock), identity, settings, probe })
     }
 
     /// Returns the identity in the control file.
@@ -131,14 +121,6 @@ impl LockedReplica {
         self.probe.age()
     }
 
-    /// Checks the store of a mirror briefly. [`Self::open`] does it otherwise, so this is only for
-    /// a caller that wants it done before it gives up the port.
-    pub fn check_store(&self, store: &dyn StateStore) -> Option<String> {
-        self.store_corruption
-            .get_or_init(|| store_check::check_before_open(&self.dir, store))
-            .clone()
-    }
-
     /// Returns the options that follow from the settings.
     #[must_use]
     pub fn options(&self, listen: &[String], tls: Option<&Tls>, tcp: TcpOptions) -> ReplicaOptions {
@@ -158,7 +140,7 @@ impl LockedReplica {
     /// The files cannot be used, the port is taken, or no thread is available.
     pub fn open(self, parts: ReplicaParts) -> Result<ReplicaHost, Error> {
         let ReplicaParts { mut options, store, config_store, services, connections } = parts;
-        options.store_corruption = self.check_store(&*store);
+        options.store_corruption = store_check::check_before_open(&self.dir, &*store);
         let Self { dir, lock, settings, probe, .. } = self;
         let tls = options.net.tls.as_ref();
         let dispatcher = Arc::new(RequestDispatcher::default());

@@ -18,8 +18,8 @@ use bytes::Bytes;
 use outrigger_net::rpc::{ClientHandle, ConnectionHandle, ConnectionHandler, Services};
 use outrigger_net::{
     Capabilities, ConnectionId, Envelope, Frame, FrameLimits, Listener, Message, OnEvent, Outbox,
-    PeerEvent, ReceivePermit, RefusalReason, Role, Side, TransportConfig, connect_to_any_with,
-    encode_frame, run_tcp_connection,
+    PeerEvent, Port, ReceivePermit, RefusalReason, Role, Side, TransportConfig,
+    connect_to_any_with, encode_frame, run_tcp_connection,
 };
 use outrigger_wal::InstanceId;
 use outrigger_wal::disk::{DiskError, Shortage};
@@ -99,9 +99,10 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Starts the network thread and listens.
+    /// Starts the network thread, and listens on `port` if there is one, or else on `listen`.
     pub(super) fn start(
         listen: &[String],
+        port: Option<Port>,
         settings: TransportConfig,
         identity: Identity,
         service: ClientService,
@@ -135,14 +136,17 @@ impl Connections {
                     }
                 });
 
-                let listener =
-                    match Listener::bind_all(&addresses, listener_settings, on_event).await {
-                        Ok(listener) => listener,
-                        Err(error) => {
-                            startup_sender.send(Err(bind_failure(error))).ok();
-                            return;
-                        }
-                    };
+                let listener = match port {
+                    Some(port) => Ok(Listener::on_port(&port, listener_settings, on_event)),
+                    None => Listener::bind_all(&addresses, listener_settings, on_event).await,
+                };
+                let listener = match listener {
+                    Ok(listener) => listener,
+                    Err(error) => {
+                        startup_sender.send(Err(bind_failure(error))).ok();
+                        return;
+                    }
+                };
                 startup_sender.send(Ok((handle, listener.local_addr(), listener.shortage()))).ok();
                 tokio::select! {
                     () = stopped.notified() => {}
@@ -555,7 +559,7 @@ impl From<Option<Services>> for ClientService {
 }
 
 /// Returns why a listener cannot be bound, for a message that names the operation itself.
-pub(super) fn bind_failure(error: outrigger_net::Error) -> io::Error {
+fn bind_failure(error: outrigger_net::Error) -> io::Error {
     match error {
         outrigger_net::Error::Io { cause, .. } => cause,
         error => io::Error::other(error),

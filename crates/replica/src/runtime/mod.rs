@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use ::metrics::{Label, counter};
 use driver::Shared;
-use outrigger_net::{ConfigVersion, ShardConfig, TransportConfig};
+use outrigger_net::{ConfigVersion, Port, ShardConfig, TransportConfig};
 use outrigger_wal::disk::{DirLock, DiskError, InlineDisk, MethodConstraints, WriteMethod};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 
@@ -71,6 +71,9 @@ pub struct ReplicaOptions {
     pub listen: String,
     /// Additional addresses to listen on, `host:port`. Default: none.
     pub extra_listen: Vec<String>,
+    /// A socket that outlives the replica, which then ignores `listen` and `extra_listen`. The
+    /// replica serves all of its connections while it is open. Default: none.
+    pub port: Option<Port>,
     /// Timeouts and limits of the replica core.
     pub core: CoreOptions,
     /// Timeouts and windows of the network.
@@ -112,6 +115,7 @@ impl ReplicaOptions {
             data_dir: data_dir.into(),
             listen: listen.into(),
             extra_listen: Vec::new(),
+            port: None,
             core,
             net: TransportConfig::default().with_send_window_bytes(send_window_bytes),
             disk_threads: 3,

@@ -264,8 +264,14 @@ pub(super) fn open(
     .map_err(|error| ReplicaError::no_thread("starting the store's threads", &error))?;
 
     let listen: Vec<String> = std::iter::once(options.listen).chain(options.extra_listen).collect();
-    let connections =
-        Connections::start(&listen, options.net, identity, service, Arc::clone(&shared_cell))?;
+    let connections = Connections::start(
+        &listen,
+        options.port,
+        options.net,
+        identity,
+        service,
+        Arc::clone(&shared_cell),
+    )?;
 
     let attached_store = Arc::clone(&config_store);
     let shared = Arc::new(Shared::new(

@@ -6,95 +6,43 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::mpsc::channel;
-use std::thread::JoinHandle;
 
 use outrigger_net::rpc::{ClientHandle, ConnectionHandle, Services};
 use outrigger_net::{
-    ConnectionId, Frame, Listener, Message, Outbox, PeerEvent, RefusalReason, Role, TransportConfig,
+    ConnectionId, Envelope, Frame, Listener, Message, Outbox, PeerEvent, Port, RefusalReason, Role,
+    TransportConfig,
 };
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
 
-use super::ReplicaError;
-use super::connections::bind_failure;
 use crate::control::Identity;
 
-const CANNOT_START: &str = "its thread cannot start; check the limit of open files";
-
-/// Listens in the place of a replica. The address is free again once this has been dropped.
+/// Serves a port whenever no replica that was opened later does. See
+/// [`ReplicaOptions::port`](super::ReplicaOptions::port).
 #[derive(Debug)]
 pub struct RequestPort {
-    stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    _listener: Listener,
 }
 
 impl RequestPort {
-    /// Listens on `address` as the instance `identity`, whose cluster is nil if it has none yet.
-    ///
-    /// # Errors
-    /// [`ReplicaError::System`] if the address cannot be used.
+    /// Answers as the instance that `identity` returns, whose cluster is nil if it has none yet.
+    /// While that returns `None`, connections are closed at once. Must be called within a Tokio
+    /// runtime, on which the handlers then run.
+    #[must_use]
     pub fn open(
-        address: &str,
+        port: &Port,
         settings: TransportConfig,
-        identity: Identity,
+        identity: impl Fn() -> Option<Identity> + Send + Sync + 'static,
         services: Services,
-    ) -> Result<Self, ReplicaError> {
-        let doing = format!("listening on {address}");
-        let clients = Clients { identity, services, connections: Mutex::default() };
-        let address = address.to_owned();
-        let (stop, stopped) = oneshot::channel();
-        let (bound, outcome) = channel();
-        let not_started = bound.clone();
-        let serve = async move {
-            let on_event = Arc::new(move |event| clients.on_event(event));
-            let _listener = match Listener::bind(&address, settings, on_event).await {
-                Ok(listener) => listener,
-                Err(error) => return drop(bound.send(Err(bind_failure(error)))),
-            };
-            bound.send(Ok(())).ok();
-
-            // Dropping the sender stops the port too.
-            stopped.await.ok();
-        };
-
-        let work = move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            match runtime {
-                Ok(runtime) => runtime.block_on(serve),
-                Err(error) => {
-                    not_started.send(Err(error)).ok();
-                }
-            }
-        };
-        let thread = std::thread::Builder::new().name("network".to_owned()).spawn(work);
-        let thread = thread.map_err(|error| ReplicaError::no_thread(&doing, &error))?;
-        let port = Self { stop: Some(stop), thread: Some(thread) };
-
-        match outcome.recv() {
-            Ok(Ok(())) => Ok(port),
-            Ok(Err(cause)) => Err(ReplicaError::system(doing, &cause)),
-            Err(_) => Err(ReplicaError::system(doing, &std::io::Error::other(CANNOT_START))),
-        }
-    }
-}
-
-impl Drop for RequestPort {
-    fn drop(&mut self) {
-        drop(self.stop.take());
-        // A handler may drop the last handle to the port on the port's own thread.
-        let own = std::thread::current().id();
-        if let Some(thread) = self.thread.take()
-            && thread.thread().id() != own
-        {
-            // A panic of the thread has been reported already.
-            drop(thread.join());
-        }
+    ) -> Self {
+        let clients =
+            Clients { identity: Box::new(identity), services, connections: Mutex::default() };
+        let on_event = Arc::new(move |event| clients.on_event(event));
+        Self { _listener: Listener::on_port(port, settings, on_event) }
     }
 }
 
 struct Clients {
-    identity: Identity,
+    identity: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
     services: Services,
     connections: Mutex<BTreeMap<ConnectionId, Peer>>,
 }
@@ -128,25 +76,20 @@ impl Clients {
             }
             (Peer::Client(_), Message::Keepalive) => {}
             (Peer::Client(client), _) => client.hang_up(),
-            (
-                Peer::Unidentified(outbox),
-                hello @ Message::Hello { role: Role::Client | Role::Operator, .. },
-            ) => {
-                if let Some(client) =
-                    ClientHandle::welcome(&self.identity.into(), &outbox, &envelope, &hello)
-                {
-                    self.connections.lock().insert(id, Peer::Client(client));
-                }
-            }
-            (Peer::Unidentified(outbox), _) => {
-                let text = "no replica is open at this address".to_owned();
-                ConnectionHandle::new(outbox).refuse(
-                    &self.identity.into(),
-                    &envelope,
-                    RefusalReason::NotReady,
-                    text,
-                );
-            }
+            (Peer::Unidentified(outbox), hello) => self.on_hello(&outbox, &envelope, &hello),
+        }
+    }
+
+    fn on_hello(&self, outbox: &Outbox, envelope: &Envelope, hello: &Message) {
+        let Some(identity) = (self.identity)() else { return outbox.close() };
+        let local = identity.into();
+
+        if !matches!(hello, Message::Hello { role: Role::Client | Role::Operator, .. }) {
+            let text = "no replica is open at this address".to_owned();
+            let connection = ConnectionHandle::new(outbox.clone());
+            connection.refuse(&local, envelope, RefusalReason::NotReady, text);
+        } else if let Some(client) = ClientHandle::welcome(&local, outbox, envelope, hello) {
+            self.connections.lock().insert(outbox.id(), Peer::Client(client));
         }
     }
 }

@@ -9,13 +9,14 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_net::TcpOptions;
+use outrigger_net::{TcpOptions, split_address};
 use outrigger_replica::SyncLevel;
 use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::clock::Clock;
+use super::port::SuppliedListener;
 use super::storage::archive;
 use crate::error::Error;
 use crate::node_core::BootstrapTerms;
@@ -43,7 +44,9 @@ pub struct NodeConfig {
     /// The directory that holds all files of this node. If this path, `import` or `tls` is
     /// relative, it is resolved when the node opens.
     pub data_dir: PathBuf,
-    /// The address of this node, `host:port`, exactly as it appears in `peers`.
+    /// The address of this node, `host:port`, exactly as it appears in `peers`. With port 0, the
+    /// node takes a free port at its first start and keeps it from then on;
+    /// [`Node::address`](crate::Node::address) returns the result.
     pub address: String,
     /// The node's old address, if it has moved. By setting this you confirm that the node was moved
     /// and not cloned. Without it, a node that has moved waits until it is added at its new
@@ -76,6 +79,8 @@ pub struct NodeConfig {
     /// The address to listen on. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
+    #[serde(skip)]
+    pub(super) listener: SuppliedListener,
     /// The number of nodes of a new group that hold the data: the first ones in `peers`. The others
     /// are witnesses, which only vote. Default: all of them.
     #[serde(default)]
@@ -257,6 +262,7 @@ impl NodeConfig {
             import: None,
             import_value: false,
             listen: None,
+            listener: SuppliedListener::default(),
             replicas: None,
             min_in_sync: None,
             max_apply_lag_bytes: max_apply_lag_bytes(),
@@ -357,7 +363,15 @@ impl NodeConfig {
 
         let mut seen = BTreeSet::new();
         for peer in &self.peers {
-            if !seen.insert(peer) {
+            let is_repeated = !seen.insert(peer);
+            let is_other_node = is_repeated || *peer != self.address;
+            if is_other_node && matches!(split_address(peer), Some((_, 0))) {
+                return Err(self.invalid(format!(
+                    "the peer {peer} cannot be reached, because only a node's own address may have \
+                     port 0; bind a listener for each node first, and list their addresses"
+                )));
+            }
+            if is_repeated {
                 return Err(self.invalid(format!("{peer} is listed twice among the peers")));
             }
         }

@@ -1,10 +1,12 @@
 //! The jobs that create, open, close and replace the replica of a node.
 //!
-//! The core decides which job is due, and one task carries the jobs out in order. Whenever the
-//! replica is closed, a [`RequestPort`] listens in its place, so that the node can still vote,
-//! report and forward writes.
+//! The core decides which job is due, and one task carries the jobs out in order. None of them touches
+//! the node's port: a [`RequestPort`] serves it whenever no replica does, so that the node can
+//! always vote and report. Connections close when a replica opens or closes, which is how peers
+//! notice that at once.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use std::time::Duration;
 use outrigger_net::TransportConfig;
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
-use outrigger_replica::{RequestPort, Role, Rules, StateStore, StoreError, SyncLevel};
+use outrigger_replica::{RequestPort, Rules, StateStore, StoreError, SyncLevel};
 use outrigger_wal::disk::{DirLock, Shortage};
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -28,7 +30,7 @@ use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{self, OpenStore, RebuildProgress};
 use crate::host::{data_dir, generation};
 use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
-use crate::process::{build_runtime, replica_error};
+use crate::process::build_runtime;
 use crate::state_machine::ReplicatedState;
 
 /// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
@@ -39,7 +41,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<S: ReplicatedState> Shared<S> {
     /// Starts the node's tasks. An active node with a vote first opens its replica, so that the
-    /// caller sees any error. Any other node only listens for requests.
+    /// caller sees any error. Must be called within the node's runtime.
     pub(crate) fn start(
         self: &Arc<Self>,
         standing: Standing,
@@ -58,6 +60,9 @@ impl<S: ReplicatedState> Shared<S> {
         let (jobs, queued_jobs) = unbounded_channel();
         let mut control = Control::new(core, Arc::clone(local), jobs);
 
+        let has_started = Arc::new(AtomicBool::new(false));
+        *self.requests.lock() = Some(self.serve_requests(Arc::clone(&has_started)));
+
         if let Some(vote) = vote.filter(|_| is_active) {
             directory::create_replica(&local.config, local.instance, &vote)?;
             let result = self.open_replica();
@@ -68,10 +73,10 @@ impl<S: ReplicatedState> Shared<S> {
                 result?;
             }
         } else {
-            self.open_port()?;
             control.step(Input::Tick);
         }
 
+        has_started.store(true, Ordering::Release);
         self.control.handle().spawn(control.run(inbox));
         self.control.handle().spawn(run_jobs(Arc::downgrade(self), queued_jobs));
         Ok(())
@@ -145,7 +150,10 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::Shut(_) => self.shut().await,
             FileJob::Withdraw => blocking_task(move || shared.withdraw()).await,
             FileJob::DiscardVote => blocking_task(move || shared.discard_vote()).await,
-            FileJob::CloseReplica { outvoted_at } => self.close_replica(outvoted_at).await,
+            FileJob::CloseReplica { outvoted_at } => {
+                self.close_replica(outvoted_at).await;
+                Ok(())
+            }
             // The jobs above release resources, so they run even while the node is closing.
             _ if self.is_closing() => return None,
             FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
@@ -188,25 +196,14 @@ impl<S: ReplicatedState> Shared<S> {
         let vote = directory::create_vote(&local.config.data_dir, vote)?;
         tracing::info!(group = %vote.acceptor().cluster(), "this node has entered a group");
         directory::create_replica(&local.config, local.instance, vote.acceptor())?;
-
-        // The port of an empty node would refuse connections that name the group.
-        self.close_port();
         local.vote.install(vote);
         Ok(())
     }
 
-    /// Opens the replica. If that fails, the request port listens in its place.
     fn open_replica(&self) -> Result<(), Error> {
-        match self.open_running() {
-            Ok(running) => {
-                *self.running.write() = Some(running);
-                Ok(())
-            }
-            Err(error) => {
-                self.open_port()?;
-                Err(error)
-            }
-        }
+        let running = self.open_running()?;
+        *self.running.write() = Some(running);
+        Ok(())
     }
 
     fn open_running(&self) -> Result<Arc<Running<S>>, Error> {
@@ -225,27 +222,16 @@ impl<S: ReplicatedState> Shared<S> {
         }
 
         let local = Arc::clone(&self.local);
-        StoreError::catch(|| {
-            Running::open(local, &self.options, self.control.handle(), || self.close_port())
-        })
+        StoreError::catch(|| Running::open(local, &self.options, self.control.handle()))
     }
 
-    /// Closes the replica, listens in its place, and waits until its store is closed too.
-    async fn close_replica(self: Arc<Self>, outvoted_at: Option<Lsn>) -> Result<(), Error> {
-        let running = self.running.write().take();
-        let store = running.as_ref().map(|running| Arc::clone(&running.store));
+    /// Closes the replica, and waits until its store is closed too.
+    async fn close_replica(&self, outvoted_at: Option<Lsn>) {
+        let Some(running) = self.running.write().take() else { return };
+        let store = Arc::clone(&running.store);
 
-        let shared = Arc::clone(&self);
-        let listening = blocking_task(move || {
-            if let Some(running) = running {
-                close_for_replacement(&running, outvoted_at);
-            }
-            shared.open_port()
-        })
-        .await;
-
-        self.unless_closed(release(store)).await;
-        listening
+        blocking_task(move || close_for_replacement(&running, outvoted_at)).await;
+        self.unless_closed(release(Some(store))).await;
     }
 
     /// Leaves the current generation: stops voting, fences the replica, and reports its log to the
@@ -261,7 +247,7 @@ impl<S: ReplicatedState> Shared<S> {
 
         // ORDER: the log is read only once the replica can no longer acknowledge writes, even after
         // a restart. Otherwise the report could miss a commit.
-        Arc::clone(&self).close_replica(None).await?;
+        self.close_replica(None).await;
         let inbox = self.local.inbox.clone();
         let report = blocking_task(move || self.fence_replica(&standing)).await;
         match report {
@@ -347,7 +333,9 @@ impl<S: ReplicatedState> Shared<S> {
     /// Stops voting, listening and replicating.
     pub(crate) fn withdraw(&self) -> Result<(), Error> {
         self.local.vote.close();
-        self.close_port();
+
+        // The port closes with its last listener, which may be that of the replica.
+        drop(self.requests.lock().take());
         let running = self.running.write().take();
         running.map_or(Ok(()), |running| running.member.close())
     }
@@ -386,36 +374,29 @@ impl<S: ReplicatedState> Shared<S> {
         closed.and(unlocked)
     }
 
-    /// Listens for requests in place of the replica, unless the port is already open.
-    fn open_port(&self) -> Result<(), Error> {
-        let local = &self.local;
-        let mut port = self.port.lock();
-        if port.is_some() {
-            return Ok(());
-        }
-
+    /// Until `has_started` is set, peers are turned away. The control task does not run while the
+    /// log is recovered, so they would wait for their time limits.
+    fn serve_requests(&self, has_started: Arc<AtomicBool>) -> RequestPort {
+        let local = Arc::clone(&self.local);
         let settings =
             TransportConfig::default().with_tcp(local.config.tcp).with_tls(local.tls().cloned());
-        let group = local.group().unwrap_or_default();
-        let identity = directory::identity(&local.config, group, local.instance);
-        let requests = NodeRequests::new(Arc::clone(local), self.control.handle().clone());
-        let handler = crate::release::serve_release(requests.services());
+        let requests = NodeRequests::new(Arc::clone(&local), self.control.handle().clone());
+        let services = crate::release::serve_release(requests.services());
 
-        let opened = RequestPort::open(local.config.listen_address(), settings, identity, handler);
-        *port = Some(opened.map_err(|error| replica_error(&local.config.data_dir, error))?);
-        Ok(())
-    }
-
-    fn close_port(&self) {
-        drop(self.port.lock().take());
+        let identity = move || {
+            let group = local.group().unwrap_or_default();
+            let identity = directory::identity(&local.config, group, local.instance);
+            has_started.load(Ordering::Acquire).then_some(identity)
+        };
+        RequestPort::open(&self.local.port, settings, identity, services)
     }
 }
 
 impl<S: ReplicatedState> Drop for Shared<S> {
     /// The control task outlives the node for a moment, and must not keep its directory locked.
     fn drop(&mut self) {
+        self.local.port.close();
         drop(self.running.get_mut().take());
-        self.close_port();
         self.local.unlock();
     }
 }
@@ -448,12 +429,6 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
         running.member.state_mismatch.update(|findings| findings.mark_outvoted(at));
     }
 
-    // A closing replica releases its port before its last checkpoint, and the vote is unreachable
-    // until that checkpoint is done. Saving the state beforehand keeps this gap short. A primary
-    // skips the step, because it would delay the failover. If saving fails, `close` reports it.
-    if running.member.replica().status().role == Role::Mirror {
-        running.member.replica().checkpoint(&*running.store).ok();
-    }
     if let Err(error) = running.member.close() {
         tracing::warn!(%error, "the replica was not closed cleanly; its log has every commit");
     }

@@ -163,8 +163,8 @@ fn open_host<S: ReplicatedState>(
     requests: &Arc<NodeRequests>,
 ) -> Result<ReplicaHost, Error> {
     let config = &local.config;
-    let listen = [config.listen_address().to_owned()];
-    let mut options = locked.options(&listen, local.tls(), config.tcp);
+    let mut options = locked.options(&[], local.tls(), config.tcp);
+    options.port = Some(local.port.clone());
 
     set_group_times(&mut options.core, config.takeover, config.settings.disk_probe_timeout);
 

@@ -34,13 +34,11 @@ pub(crate) struct Running<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> Running<S> {
-    /// Opens the replica and its store. The tasks run on `tasks`, and `before_listening` is called
-    /// as late as possible before the replica takes the node's address.
+    /// Opens the replica and its store. The tasks run on `tasks`.
     pub(crate) fn open(
         local: Arc<LocalNode>,
         options: &Arc<S::Options>,
         tasks: &Handle,
-        before_listening: impl FnOnce(),
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
         let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
@@ -51,8 +49,6 @@ impl<S: ReplicatedState> Running<S> {
         let store = Arc::new(store);
 
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());
-        locked.check_store(&*store);
-        before_listening();
         let member = Member::open::<S>(local, locked, &store, &requests)?;
 
         let commit_seconds =

@@ -35,6 +35,8 @@ const BOOTSTRAP_DIR: &str = "bootstrap";
 /// The file in [`VOTE_DIR`] with the instance id and the address of a node that has no replica yet.
 /// The peers record this id during bootstrap, so it must survive a restart.
 const INSTANCE_FILE: &str = "instance";
+/// The file in [`VOTE_DIR`] with the port of a node whose address has port 0.
+const PORT_FILE: &str = "port";
 
 /// What a node finds in its directory.
 pub(crate) struct NodeFiles {
@@ -244,11 +246,27 @@ fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
     }
 
     let instance = InstanceId(data_dir::random()?);
-    let new = path.with_extension("new");
-    write_private(&new, format!("{instance} {}\n", config.address))
-        .and_then(|()| replace(&new, &path).map_err(std::io::Error::other))
-        .map_err(|cause| Error::file("cannot be written", &path, cause))?;
+    replace_text(&path, format!("{instance} {}\n", config.address))?;
     Ok(instance)
+}
+
+/// Returns the port that [`save_port`] has recorded, if there is one.
+pub(crate) fn read_port(dir: &Path) -> Result<Option<u16>, Error> {
+    let path = dir.join(VOTE_DIR).join(PORT_FILE);
+    let text = unless_refused(&path, |path| std::fs::read_to_string(path))?;
+    Ok(text.and_then(|text| text.trim_end().parse().ok()))
+}
+
+pub(crate) fn save_port(dir: &Path, port: u16) -> Result<(), Error> {
+    replace_text(&dir.join(VOTE_DIR).join(PORT_FILE), format!("{port}\n"))
+}
+
+/// Replaces a small file, atomically and durably.
+fn replace_text(path: &Path, text: String) -> Result<(), Error> {
+    let new = path.with_extension("new");
+    write_private(&new, text)
+        .and_then(|()| replace(&new, path).map_err(std::io::Error::other))
+        .map_err(|cause| Error::file("cannot be written", path, cause))
 }
 
 fn instance_file(dir: &Path) -> PathBuf {

@@ -16,6 +16,7 @@ mod identity;
 mod majority;
 mod no_descriptors;
 mod paused_time;
+mod port;
 mod rebuild;
 mod redo;
 mod state;
