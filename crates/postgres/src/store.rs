@@ -213,6 +213,8 @@ impl OnDiskStateMachine for Store {
     type Options = ();
     type Transaction<'a> = Transaction<'a>;
 
+    const APPLIES_INLINE: bool = true;
+
     fn open(dir: &Path, (): &()) -> Result<Self> {
         let committed = read_state(&dir.join(STATE_FILE))?;
         Ok(Self { dir: dir.to_owned(), committed: committed.into(), ..Self::default() })

@@ -60,7 +60,8 @@ type Invariant<S> =
 /// reach the same state. A machine that reads a clock or iterates over a `HashMap` does not. A
 /// `HashMap` in the state is no difference by itself; the order of a `HashSet` is one.
 ///
-/// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block.
+/// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block. A
+/// command is a replay on all replicas but the first, so a state that depends on that is found out.
 pub struct Simulation<S: ReplicatedState> {
     replicas: usize,
     first: Box<dyn Fn() -> Opened<S> + Send + Sync>,
@@ -229,10 +230,12 @@ impl<S: ReplicatedState> UserState for Replica<S> {
 
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
-        let context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
+        let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
+        context.is_replay = seen.replies.contains_key(&lsn);
+
         let reply = catch_unwind(AssertUnwindSafe(|| context.scope(|| state.apply(command))))
             .map_err(|_| "a command panicked".to_owned())??;
-        let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         compare(&mut seen.replies, lsn, digest(&reply)?, "gave another reply to a command")?;
 
         match machine.invariants.iter().find(|(_, holds)| !holds(state.view())) {

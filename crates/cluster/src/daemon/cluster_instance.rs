@@ -50,7 +50,7 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// # impl StateMachine for Counter {
 /// #     type Command = u64;
 /// #     type Reply = u64;
-/// #     fn apply(&mut self, add: u64) -> u64 { self.0 += add; self.0 }
+/// #     fn apply(&mut self, add: u64) -> u64 { self.0 = self.0.saturating_add(add); self.0 }
 /// # }
 /// # fn serve_clients(_: ClusterInstance<Counter>) -> std::io::Result<()> { Ok(()) }
 /// fn main() -> std::process::ExitCode {

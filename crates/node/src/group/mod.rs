@@ -62,7 +62,7 @@ use crate::handle::{
 use crate::node_core::{Failure, NodeRole, NodeStatus, Request, Response};
 use crate::process::{TaskThread, blocking_task, on_runtime};
 use crate::state_machine::ReplicatedState;
-use crate::state_machine::write::{Write, encode_command};
+use crate::state_machine::write::{Attempt, Write, encode_command};
 
 pub use self::admin::members::{MemberKind, MemberStatus};
 pub use self::config::NodeConfig;
@@ -81,7 +81,7 @@ pub use crate::state_machine::write::WriteError;
 /// # impl StateMachine for Counter {
 /// #     type Command = u64;
 /// #     type Reply = u64;
-/// #     fn apply(&mut self, add: u64) -> u64 { self.0 += add; self.0 }
+/// #     fn apply(&mut self, add: u64) -> u64 { self.0 = self.0.saturating_add(add); self.0 }
 /// # }
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let peers = ["db1:7000", "db2:7000", "db3:7000"];
@@ -410,9 +410,14 @@ impl<S: ReplicatedState> Shared<S> {
     async fn write(
         &self,
         command: S::Command,
-        WriteOptions { name, required_version, execution }: WriteOptions,
+        WriteOptions { name, required_version, execution, waits_for_local_apply }: WriteOptions,
         only_in: Option<Epoch>,
     ) -> Result<Written<S::Reply>, WriteError> {
+        if waits_for_local_apply && self.local.status.borrow().role == NodeRole::Witness {
+            let reason = "this node is a witness, which applies no commands".to_owned();
+            return Err(WriteError::NotWritten { reason });
+        }
+
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
         let command = encode_command(&command, self.local.config.max_command_bytes)?;
         let deadline = Instant::now() + self.local.config.write_timeout;
@@ -434,7 +439,14 @@ impl<S: ReplicatedState> Shared<S> {
             }
 
             // Boxed, because this large future would otherwise be part of every write.
-            Ok(Box::pin(self.forward_write(name, required_version, command, deadline)).await)
+            Box::pin(async move {
+                let attempt = self.forward_write(name, required_version, command, deadline).await;
+                if waits_for_local_apply && let Attempt::Replied(_, token) = attempt {
+                    self.wait_for_local_apply(token, deadline).await?;
+                }
+                Ok(attempt)
+            })
+            .await
         })
         .await
     }

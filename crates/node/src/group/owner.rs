@@ -91,6 +91,21 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
 }
 
 impl<S: ReplicatedState> Shared<S> {
+    /// Waits until this node has applied a write that is committed.
+    pub(super) async fn wait_for_local_apply(
+        &self,
+        token: ReadToken,
+        deadline: Instant,
+    ) -> Result<(), WriteError> {
+        let owner: &dyn Owner<S> = self;
+        match owner.readable(ReadLevel::Token(token), deadline).await {
+            Ok(_) => Ok(()),
+            Err(error) => {
+                Err(WriteError::NotAppliedLocally { token, reason: error.cause().to_owned() })
+            }
+        }
+    }
+
     async fn ask_read_index(&self, deadline: Instant) -> Result<ReadToken, Error> {
         let request = NodeRequest::ReadIndex;
         let reason = match self.forwarder.forward(&self.local, &request, deadline).await {

@@ -85,7 +85,7 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
         &self,
         epoch: Epoch,
         command: S::Command,
-        WriteOptions { name, required_version, execution }: WriteOptions,
+        WriteOptions { name, required_version, execution, .. }: WriteOptions,
     ) -> BoxFuture<'_, Result<Written<S::Reply>, WriteError>> {
         Box::pin(async move {
             // Only the nodes of a group announce versions of their commands.

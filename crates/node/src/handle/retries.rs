@@ -20,6 +20,7 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, 
         let attempt = match attempt().await {
             Ok(attempt) => attempt,
             Err(error) if !may_be_written => return Err(error),
+            Err(committed @ WriteError::NotAppliedLocally { .. }) => return Err(committed),
             Err(WriteError::Closed { reason }) => return Err(WriteError::InDoubt { reason }),
             Err(_) => {
                 let reason = "the epoch of its guard has ended".to_owned();

@@ -23,12 +23,18 @@ pub struct WriteOptions {
     pub(crate) name: Option<WriteName>,
     pub(crate) required_version: u32,
     pub(crate) execution: Execution,
+    pub(crate) waits_for_local_apply: bool,
 }
 
 impl WriteOptions {
     /// Returns the options of a plain [`write`](crate::Node::write).
     pub const fn new() -> Self {
-        Self { name: None, required_version: 0, execution: Execution::Background }
+        Self {
+            name: None,
+            required_version: 0,
+            execution: Execution::Background,
+            waits_for_local_apply: false,
+        }
     }
 
     /// Names the write, so that its command takes effect at most once, however often it is
@@ -54,13 +60,31 @@ impl WriteOptions {
         Self { required_version: version, ..self }
     }
 
+    /// Returns only once this node has applied the command, too. Its `apply` has then notified the
+    /// local watchers, and a local read sees the write. Without this, a node that forwards a write
+    /// may return the primary's reply before that. On the primary it changes nothing.
+    ///
+    /// The wait goes on through a failover or a rebuild, within the same
+    /// [`write_timeout`](crate::NodeConfig::write_timeout). If it fails, the error is
+    /// [`NotAppliedLocally`](crate::WriteError::NotAppliedLocally), and the write has taken effect.
+    /// A witness applies nothing, so it refuses the write with
+    /// [`NotWritten`](crate::WriteError::NotWritten).
+    pub const fn wait_for_local_apply(self) -> Self {
+        Self { waits_for_local_apply: true, ..self }
+    }
+
     /// Lowers the latency on the primary, for a caller that has a thread to itself.
     ///
     /// If the command is small and the local disk is idle, the polling thread syncs the log and
     /// calls `apply`, instead of waking the node's threads for that. So it blocks, and if the disk
     /// or `apply` hangs, it does so beyond `write_timeout`; the node steps down all the same. It
-    /// does not block while it waits for mirrors. `apply` must not enter an async runtime, or need
-    /// a lock that the caller holds. A write that is forwarded ignores this option.
+    /// does not block while it waits for mirrors.
+    ///
+    /// An `apply` that waits for async code would panic or deadlock on that thread. So this option
+    /// is ignored unless the state machine sets
+    /// [`APPLIES_INLINE`](crate::StateMachine::APPLIES_INLINE), which an
+    /// [`ExternalStateMachine`](crate::ExternalStateMachine) cannot do. A write that is forwarded
+    /// ignores it too.
     pub const fn inline(self) -> Self {
         Self { execution: Execution::Inline, ..self }
     }

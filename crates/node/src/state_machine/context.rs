@@ -3,6 +3,7 @@
 //! The context is not a parameter of `apply`, because most state machines do not use it. On-disk
 //! state machines also tend to need it inside a database callback, such as an SQL function `now()`.
 
+use std::sync::OnceLock;
 use std::time::SystemTime;
 
 use outrigger_wal::Lsn;
@@ -11,8 +12,8 @@ tokio::task_local! {
     static CURRENT: ApplyContext;
 }
 
-/// The position, epoch and time of the command that is being applied. They are the same on every
-/// replica and in every replay of the log, so the state may depend on them.
+/// The position, epoch and time of the command that is being applied. These three are the same on
+/// every replica and in every replay of the log, so the state may depend on them.
 ///
 /// They grow along the log. A forced recovery can lose the end of the log, so all three may then
 /// be lower than what a client has seen before.
@@ -27,6 +28,17 @@ pub struct ApplyContext {
     /// The primary's clock when it wrote the command, in whole microseconds, or the time of the
     /// previous command if that is later. So it never goes back, but it may stand still or jump.
     pub time: SystemTime,
+    /// Whether the command is an old one, of which `apply` should not notify its watchers.
+    ///
+    /// **This differs between replicas, so neither the state nor the reply may depend on it.**
+    ///
+    /// After a start or a rebuild, a replica *replays* the commands that the group had committed
+    /// when the replica first reached a primary, or became one. That covers all that it had applied
+    /// before, and those that it has missed. Every later command is new, however late the replica
+    /// applies it. So a command that is written after a node has become
+    /// [ready](crate::Readiness::Ready) is no replay there, unless the node restarts or is rebuilt
+    /// first.
+    pub is_replay: bool,
 }
 
 impl ApplyContext {
@@ -43,14 +55,29 @@ impl ApplyContext {
             .expect("`ApplyContext::current` was called outside `apply`")
     }
 
-    /// Creates a context for a test.
+    /// Creates a context for a test, of a command that is no replay.
     #[must_use]
     pub const fn new(lsn: Lsn, epoch: u64, time: SystemTime) -> Self {
-        Self { lsn, epoch, time }
+        Self { lsn, epoch, time, is_replay: false }
     }
 
     /// Calls `apply` with this as the [current](Self::current) context.
     pub fn scope<T>(self, apply: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(self, apply)
+    }
+}
+
+/// Where the replay of a store ends. Until its replica has told it, every command is a replay.
+#[derive(Default)]
+pub(crate) struct ReplayEnd(OnceLock<Lsn>);
+
+impl ReplayEnd {
+    pub(crate) fn set(&self, at: Lsn) {
+        self.0.get_or_init(|| at);
+    }
+
+    /// Returns whether the record that ends at `end` is a replay.
+    pub(super) fn covers(&self, end: Lsn) -> bool {
+        self.0.get().is_none_or(|at| end <= *at)
     }
 }

@@ -11,6 +11,7 @@ use outrigger_wal::format::{Record, RecordFlag};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::context::ReplayEnd;
 use super::encoding::encode_message;
 use super::entry::{self, Head};
 use super::history::History;
@@ -78,7 +79,7 @@ fn write_entries() -> Outcome<Bytes> {
     // due.
     let mut history: History = sample("history");
     let named_write = entry::encode(&sample("head"), &[])?;
-    history.apply(&record(named_write.into()), |()| Ok(7_u8))?;
+    history.apply(&record(named_write.into()), &ReplayEnd::default(), |()| Ok(7_u8))?;
 
     let mut entries = NodeEntries::from([(MARK.to_vec(), applied_mark(sample("applied"), 0))]);
     for (key, value) in history.drain_changed() {

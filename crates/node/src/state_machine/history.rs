@@ -20,7 +20,7 @@ use outrigger_wal::format::Record;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::ApplyContext;
+use super::context::{ApplyContext, ReplayEnd};
 use super::entry::{self, Head};
 use super::replies::WriteReply;
 use crate::sessions::{SessionLimits, Sessions};
@@ -55,6 +55,7 @@ impl History {
     pub(super) fn apply<C: DeserializeOwned, R: Serialize + DeserializeOwned>(
         &mut self,
         record: &Record,
+        replay_end: &ReplayEnd,
         apply: impl FnOnce(C) -> Result<R, StoreError>,
     ) -> Result<(Head, WriteReply<R>), StoreError> {
         let (mut head, command) = entry::decode(record)?;
@@ -73,7 +74,8 @@ impl History {
         }
 
         let time = SystemTime::UNIX_EPOCH + Duration::from_micros(self.micros);
-        let context = ApplyContext::new(record.end, head.stamp.epoch, time);
+        let is_replay = replay_end.covers(record.end);
+        let context = ApplyContext { lsn: record.end, epoch: head.stamp.epoch, time, is_replay };
         let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
         if let Some(name) = head.name {
             let encoded = entry::encode_reply(record, &reply)?;

@@ -7,6 +7,7 @@ use outrigger_replica::StateStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
+use super::context::ReplayEnd;
 use super::entry::{self, Head, Stamp};
 use super::history::{History, MAX_SKIPPED};
 use super::{ApplyContext, OnDisk, ReplicatedState, WriteName, WriteReply, on_disk_tests, tests};
@@ -63,7 +64,8 @@ fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
     let mut pairs = BTreeMap::new();
     for ends in [1..=5, 6..=MAX_SKIPPED as u64 + 2] {
         for end in ends {
-            history.apply(&record(end, entry::encode(&head, &[]).unwrap()), |()| Ok(())).unwrap();
+            let record = record(end, entry::encode(&head, &[]).unwrap());
+            history.apply(&record, &ReplayEnd::default(), |()| Ok(())).unwrap();
         }
         pairs.extend(history.drain_changed());
     }

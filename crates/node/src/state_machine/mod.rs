@@ -76,7 +76,7 @@ pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 ///     type Reply = u64;
 ///
 ///     fn apply(&mut self, add: u64) -> u64 {
-///         self.0 += add;
+///         self.0 = self.0.saturating_add(add);
 ///         self.0
 ///     }
 /// }
@@ -96,6 +96,13 @@ pub trait StateMachine:
     /// field. A program refuses a snapshot with a higher version than its own, whether from its
     /// disk, a primary or an archive ([`StoreError::NewerState`]), and must read all lower ones.
     const STATE_VERSION: u32 = 0;
+
+    /// Whether [`WriteOptions::inline`](crate::WriteOptions::inline) may call `apply` on a writer's
+    /// thread. Default `false`: `apply` then runs only on a thread of the node, where it may block
+    /// and call `Handle::block_on`.
+    ///
+    /// Set it only if `apply` neither waits for async code nor needs a lock that a writer holds.
+    const APPLIES_INLINE: bool = false;
 
     /// Applies a command. If it panics, the replica fails, and its status names the LSN.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
@@ -124,6 +131,10 @@ pub trait ReplicatedState: 'static {
     /// Whether the log holds commands, and not the redo of an engine.
     #[doc(hidden)]
     const HAS_COMMANDS: bool = true;
+
+    /// Whether commands may be applied on a writer's thread.
+    #[doc(hidden)]
+    const MAY_APPLY_INLINE: bool = false;
 
     /// Opens the store in a directory, and creates the directory if it does not exist. The
     /// directory may hold a copy, so nothing outside it changes.
@@ -214,6 +225,8 @@ impl<S: StateMachine> ReplicatedState for S {
     type Store = MachineStore<S>;
     type Reader = Arc<MachineStore<S>>;
 
+    const MAY_APPLY_INLINE: bool = S::APPLIES_INLINE;
+
     fn open_store(dir: &Path, _: &Arc<()>) -> Result<MachineStore<S>, StoreError> {
         MachineStore::open(dir)
     }
@@ -250,6 +263,8 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type View = M;
     type Store = OnDiskStore<M>;
     type Reader = Arc<OnDiskStore<M>>;
+
+    const MAY_APPLY_INLINE: bool = M::APPLIES_INLINE;
 
     fn open_store(dir: &Path, options: &Arc<M::Options>) -> Result<OnDiskStore<M>, StoreError> {
         OnDiskStore::open(dir, options)

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::context::ReplayEnd;
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
@@ -67,6 +68,10 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     /// [`open`](Self::open), which must leave a schema that it does not know unchanged.
     const STATE_VERSION: u32 = 0;
 
+    /// Whether a writer's thread may run transactions, as
+    /// [`StateMachine::APPLIES_INLINE`](super::StateMachine::APPLIES_INLINE). Default `false`.
+    const APPLIES_INLINE: bool = false;
+
     /// Opens the state in a directory that belongs to it. The directory is empty at the first
     /// start, except for `lost+found` and names that begin with `outrigger-`, and a rebuild
     /// replaces it as a whole.
@@ -80,6 +85,9 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     fn begin(&self) -> Result<Self::Transaction<'_>, StoreError>;
 
     /// Applies a command within a transaction. [`ApplyContext`](super::ApplyContext) has its time.
+    ///
+    /// The transaction may be dropped and repeated. So collect notifications for watchers in it, and
+    /// send them at the end of [`commit`](Self::commit).
     fn apply(
         transaction: &mut Self::Transaction<'_>,
         command: Self::Command,
@@ -142,6 +150,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     checkpointed: AtomicU64,
     /// A snapshot begins with a checkpoint, which must not overlap with one of the replica.
     checkpointing: Mutex<()>,
+    replay_end: ReplayEnd,
     upkeep: Upkeep,
     pub(super) replies: Replies<M::Reply>,
     /// The last field, so that the directory is unlocked only after the rest is dropped.
@@ -214,6 +223,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             applied: AtomicU64::new(at.0),
             checkpointed: AtomicU64::new(at.0),
             checkpointing: Mutex::default(),
+            replay_end: ReplayEnd::default(),
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
             lock: None,
@@ -303,8 +313,8 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut replies = Vec::new();
         let mut end = live.applied;
         for record in records {
-            replies
-                .push(live.history.apply(record, |command| M::apply(&mut transaction, command))?);
+            let apply = |command| M::apply(&mut transaction, command);
+            replies.push(live.history.apply(record, &self.replay_end, apply)?);
             end = record.end;
         }
 
@@ -395,6 +405,10 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             live.failed = Some(error.clone());
         }
         Err(error)
+    }
+
+    fn end_replay(&self, at: Lsn) {
+        self.replay_end.set(at);
     }
 
     fn applied(&self) -> Lsn {

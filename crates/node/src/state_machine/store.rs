@@ -14,6 +14,7 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::context::ReplayEnd;
 use super::history::History;
 use super::replies::Replies;
 use super::upkeep::Upkeep;
@@ -99,6 +100,7 @@ pub struct SnapshotStore<K: MachineKind> {
     latest: Latest,
     /// Held while the snapshot is replaced.
     saving: Mutex<()>,
+    replay_end: ReplayEnd,
     pub(super) upkeep: Upkeep,
     pub(super) replies: Replies<K::Reply>,
     /// The last field, so that the directory is unlocked only after the rest is dropped.
@@ -141,6 +143,7 @@ impl<K: MachineKind> SnapshotStore<K> {
             failure: StickyError::default(),
             latest,
             saving: Mutex::default(),
+            replay_end: ReplayEnd::default(),
             upkeep: Upkeep::default(),
             replies: Replies::new()?,
             lock: None,
@@ -155,7 +158,7 @@ impl<K: MachineKind> SnapshotStore<K> {
         mut apply: impl FnMut(K::Command) -> Result<K::Reply, StoreError>,
     ) -> Result<(), StoreError> {
         for record in batch {
-            let (head, reply) = progress.history.apply(record, &mut apply)?;
+            let (head, reply) = progress.history.apply(record, &self.replay_end, &mut apply)?;
             self.replies.hand_out(&head, record.end, reply);
         }
 
@@ -193,6 +196,10 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
             Err(error) if error.shortage().is_none() => Err(self.failure.set(error)),
             result => result,
         }
+    }
+
+    fn end_replay(&self, at: Lsn) {
+        self.replay_end.set(at);
     }
 
     fn applied(&self) -> Lsn {

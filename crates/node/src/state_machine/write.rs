@@ -39,6 +39,16 @@ pub enum WriteError {
         /// Why the reply cannot be returned.
         reason: String,
     },
+    /// The write is committed, but this node has not applied it, although it was to
+    /// [wait for that](crate::WriteOptions::wait_for_local_apply). The node lags, is being rebuilt,
+    /// or has stopped. Only a named write can be repeated, which then returns the reply.
+    #[error("the write has taken effect, but this node has not applied it: {reason}")]
+    NotAppliedLocally {
+        /// A read with this token sees the write, on any node with data.
+        token: ReadToken,
+        /// Why the wait has ended.
+        reason: String,
+    },
     /// The client session of a named write has ended, because 4,096 others have written since its
     /// last write. Repeating the write does not help, and whether an earlier attempt took effect
     /// can no longer be told. The client has to begin a new session.
@@ -182,8 +192,8 @@ pub(crate) async fn write<S: ReplicatedState>(
     };
 
     let pending = match execution {
-        Execution::Background => pending,
-        Execution::Inline => pending.inline(),
+        Execution::Inline if S::MAY_APPLY_INLINE => pending.inline(),
+        Execution::Inline | Execution::Background => pending,
     };
     let applied = async {
         if level > SyncLevel::Durable && !pending.committed().await.is_committed() {

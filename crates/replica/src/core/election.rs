@@ -309,6 +309,7 @@ impl ReplicaCore {
             peers.restart_grace(self.now);
         }
 
+        self.note_primary(election.epoch.number, start);
         out.push(Action::Event(Event::BecamePrimary { epoch: election.epoch, from: start, heard }));
         self.phase = Phase::Primary(PrimaryState {
             epoch: election.epoch,

@@ -265,6 +265,7 @@ impl ReplicaCore {
                 match stream.blocks(log, start, &lens, body) {
                     Ok(blocks) => {
                         self.primary_marks.advance(commit, retain_from);
+                        self.note_primary(envelope.epoch.number, commit);
                         self.receive_blocks(blocks, out);
                     }
                     Err(error) => {
@@ -276,6 +277,7 @@ impl ReplicaCore {
             (ReceiverStage::Streaming, Message::Commit { commit, retain_from }) => {
                 stream.on_commit(commit);
                 self.primary_marks.advance(commit, retain_from);
+                self.note_primary(envelope.epoch.number, commit);
             }
             // The answer's envelope carries the epoch accepted here. If it is a newer one, the
             // asking primary steps down.

@@ -76,6 +76,7 @@ mod primary_stream;
 mod queries;
 mod read_index;
 mod recorded_set;
+mod replay_end;
 mod replication;
 mod slots;
 mod spare_space;
@@ -166,6 +167,7 @@ pub struct ReplicaCore {
     /// The commit LSN as far as this replica knows it and holds the log durably.
     commit: Lsn,
     primary_marks: PrimaryMarks,
+    first_primary: Option<replay_end::FirstPrimary>,
     /// A retention point that the control file has, or will have after its pending write.
     saved_retain_from: Lsn,
     apply_queue: ApplyQueue,
@@ -263,6 +265,7 @@ impl ReplicaCore {
             commit,
             saved_retain_from: control.retain_from,
             primary_marks: PrimaryMarks { commit, retain_from: control.retain_from },
+            first_primary: None,
             // If the log no longer reaches back to the store's state, the first read there fails
             // and says so.
             apply_queue: ApplyQueue::new(log.boundary_before(applied).unwrap_or(applied), applied),

@@ -68,6 +68,11 @@ pub trait StateStore: Send + Sync {
     /// decoded, or if the store's disk fails.
     fn apply(&self, run: &[Record]) -> Result<(), StoreError>;
 
+    /// Tells the store that the records after `at` were committed since its replica first reached a
+    /// primary. It is called once, before the first of them is applied.
+    #[doc(hidden)]
+    fn end_replay(&self, _at: Lsn) {}
+
     /// Returns the end of the last applied record, or a later position that was passed to
     /// [`advance`](Self::advance).
     fn applied(&self) -> Lsn;

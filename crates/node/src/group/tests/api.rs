@@ -22,16 +22,24 @@ const LONG: Duration = Duration::from_secs(120);
 const INLINE: WriteOptions = WriteOptions::new().inline();
 pub(super) const EMPTY: Bytes = Bytes::new();
 
-/// The contexts of all commands.
+/// The contexts of all commands, and the LSNs of those that were new to this replica.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Journal(pub(super) Vec<(u64, u64, SystemTime)>);
+pub(super) struct Journal(
+    pub(super) Vec<(u64, u64, SystemTime)>,
+    #[serde(skip)] pub(super) Vec<u64>,
+);
 
 impl StateMachine for Journal {
     type Command = Bytes;
     type Reply = (u64, u64, SystemTime);
 
+    const APPLIES_INLINE: bool = true;
+
     fn apply(&mut self, _: Bytes) -> Self::Reply {
-        let ApplyContext { lsn, epoch, time } = ApplyContext::current();
+        let ApplyContext { lsn, epoch, time, is_replay } = ApplyContext::current();
+        if !is_replay {
+            self.1.push(lsn.0);
+        }
         self.0.push((lsn.0, epoch, time));
         (lsn.0, epoch, time)
     }

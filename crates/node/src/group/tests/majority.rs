@@ -205,6 +205,8 @@ impl StateMachine for Hanging {
     type Command = ();
     type Reply = u64;
 
+    const APPLIES_INLINE: bool = true;
+
     fn apply(&mut self, (): ()) -> u64 {
         self.gate.lock().take().map(|gate| gate.recv());
         self.count += 1;

@@ -23,6 +23,7 @@ mod state;
 mod store;
 mod transfer;
 mod upgrade;
+mod watchers;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -50,6 +51,10 @@ impl StateMachine for Counters {
     type Reply = u64;
 
     fn apply(&mut self, (name, add): (String, u64)) -> u64 {
+        if name == watchers::ASYNC_COUNTER {
+            watchers::call_async_code();
+        }
+
         let counter = self.0.entry(name).or_default();
         *counter = counter.checked_add(add).expect("overflow");
         *counter

@@ -136,6 +136,7 @@ pub(super) struct Applier {
     fingerprints: Weak<FingerprintThread>,
     pub(super) rounds: watch::Receiver<FingerprintRound>,
     queue: Arc<Queue>,
+    replay_end: Arc<OnceLock<Lsn>>,
     thread: Mutex<Option<JoinHandle<Result<(), ReplicaError>>>>,
 }
 
@@ -161,6 +162,8 @@ impl Applier {
         let fingerprints = Arc::new(FingerprintThread::new(log_end, Arc::clone(&calls)));
         let own_fingerprints = Arc::downgrade(&fingerprints);
         let rounds = fingerprints.rounds();
+        let replay_end = Arc::new(OnceLock::new());
+        let untold_replay_end = Some(Arc::clone(&replay_end));
         let work = move || {
             let run = || {
                 let worker = Worker {
@@ -168,6 +171,7 @@ impl Applier {
                     hooks,
                     calls: Arc::clone(&calls),
                     replay: Replay::new(),
+                    untold_replay_end,
                     fingerprints: Arc::clone(&fingerprints),
                     checkpointer: Arc::clone(&checkpointer),
                     schedule,
@@ -198,6 +202,7 @@ impl Applier {
             fingerprints: own_fingerprints,
             rounds,
             queue,
+            replay_end,
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -206,6 +211,15 @@ impl Applier {
     /// reported the cause.
     pub(super) fn queue(&self, blocks: Blocks) {
         self.queue.state.lock().blocks.extend(blocks);
+    }
+
+    /// Asks `find` where replay ends, unless that is known already.
+    pub(super) fn find_replay_end(&self, find: impl FnOnce() -> Option<Lsn>) {
+        if self.replay_end.get().is_none()
+            && let Some(end) = find()
+        {
+            self.replay_end.get_or_init(|| end);
+        }
     }
 
     pub(super) fn on_truncation(&self, at: Lsn) {
@@ -307,6 +321,8 @@ struct Worker {
     hooks: Option<Arc<dyn StoreHooks>>,
     calls: Arc<StoreCalls>,
     replay: Replay,
+    /// `None` once the store has been told.
+    untold_replay_end: Option<Arc<OnceLock<Lsn>>>,
     fingerprints: Arc<FingerprintThread>,
     checkpointer: Arc<Checkpointer>,
     schedule: CheckpointSchedule,
@@ -397,6 +413,11 @@ impl Worker {
 
     fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
         let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
+        if let Some(&at) = self.untold_replay_end.as_ref().and_then(|end| end.get()) {
+            self.untold_replay_end = None;
+            self.store.end_replay(at);
+        }
+
         let began = Instant::now();
         let on_mark = |mark, end| self.fingerprints.on_mark(&*self.store, mark, end);
         self.replay.apply_with_marks(&*self.store, blocks, on_mark)?;

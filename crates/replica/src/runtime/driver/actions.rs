@@ -47,6 +47,9 @@ impl Shared {
             }
             Action::Apply(blocks) => {
                 state.apply_end = blocks.last().map(Block::end);
+
+                // ORDER: the store must know this before it gets the first new record.
+                self.applier.find_replay_end(|| state.core.replay_end());
                 self.applier.queue(blocks);
             }
             Action::ReopenStore => {
