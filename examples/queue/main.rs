@@ -49,8 +49,9 @@ impl StateMachine for Queue {
                 None
             }
             Command::Take { lease_ms, .. } => {
+                // A panic at a client's number would stop every node, again after each restart.
+                let end = time.checked_add(Duration::from_millis(lease_ms.into()))?;
                 let job = self.ready.pop_front()?;
-                let end = time + Duration::from_millis(lease_ms.into());
                 self.leases.insert(lsn.0, Lease { end, job: job.clone() });
                 Some((lsn.0, job))
             }

@@ -50,7 +50,7 @@ async fn a_node_with_commits_that_its_primary_lacks_fails_and_keeps_them() {
         let reason = failure.to_string();
         assert!(reason.contains("holds commits that the primary"), "{reason}");
 
-        // The port passes from the replica to the node just after the failure shows.
+        // The replica closes its connections just after the failure shows.
         let report = eventually_async("the failed node reports", async || {
             let state = GroupState::read(&group.peers, None).await.unwrap();
             state.nodes[&group.peers[0]].clone().ok()
