@@ -79,8 +79,8 @@ pub enum ErrorKind {
     UnreadableSnapshot,
     /// A replica is of another generation than its node, and has to be compared with its primary.
     OtherGeneration,
-    /// A replica of an earlier generation has commits that the present one lacks. It may be their
-    /// only copy.
+    /// A replica has commits that its primary lacks, as after a forced recovery. It may be their only
+    /// copy.
     HasOtherCommits,
     /// A peer does not answer.
     Unreachable,
@@ -336,7 +336,11 @@ impl From<VolumeError> for Error {
 
 impl From<LockError> for Error {
     fn from(error: LockError) -> Self {
-        Self::caused_by(ErrorKind::InUse, error)
+        let kind = match &error {
+            LockError::Failed { cause, .. } if Shortage::of(cause).is_some() => ErrorKind::System,
+            _ => ErrorKind::InUse,
+        };
+        Self::caused_by(kind, error)
     }
 }
 

@@ -1,11 +1,10 @@
 //! Runs an Outrigger replica inside a server process.
 //!
-//! A [`Node`] replicates a [`StateMachine`] or an [`Engine`], and fails over automatically. Use
-//! these types through the `outrigger` crate, which re-exports them and has the guide.
+//! A [`Node`] replicates a [`StateMachine`] or an [`Engine`], and fails over automatically. A
+//! [`MirroredLog`] is one replica of a server that brings its own failover. Use these types through
+//! the `outrigger` crate, which re-exports them and has the guide.
 //!
-//! Depend on this crate directly if you bring your own failover. Run each replica in a
-//! [`ReplicaHost`], and call [`rebuild()`] when it needs a base backup. The guide lists the steps
-//! under "A mirrored log".
+//! Both are built on [`ReplicaDir`] and [`ReplicaHost`], as are the instances of a cluster.
 //!
 //! # Optional features
 //!
@@ -51,18 +50,18 @@ pub use group::admin::group_state::{GroupState, NodeReport};
 pub use group::conformance::check_engine;
 pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};
 pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
-pub use host::data_dir::{create_data_dir, create_dir, finish_data_dir, random, remove_entry};
-pub use host::generation::{admit_replica, fence_replica, primary_history, set_generation_aside};
+pub use host::data_dir::{create_dir, remove_entry};
+pub use host::generation::primary_history;
 pub use host::ownership::{
     OWNER_MARKER, Removal, check_available, directory_entries, directory_owner, is_without_data,
     remove_owned, write_owner_marker,
 };
-pub use host::rebuild::{
-    OnProgress, OpenStore, RebuildOptions, RebuildProgress, claim_directory, rebuild,
-    settle_interrupted_rebuild,
-};
+pub use host::rebuild::{OnProgress, OpenStore, RebuildOptions, RebuildProgress};
 pub use host::set_aside::remove_when_in_sync;
-pub use host::{HANG_LIMIT, LockedReplica, ProbeAge, ReplicaHost, ReplicaParts, Unhealthy};
+pub use host::{
+    CommitLoss, HANG_LIMIT, LockedReplica, MirroredLog, MirroredLogOptions, ProbeAge, ReplicaDir,
+    ReplicaHost, ReplicaParts, Unhealthy,
+};
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};
 pub use identity::{Certificates, ProcessKind, check_exposure};
@@ -73,7 +72,7 @@ pub use node_core::{
     Waiting, WaitingFor,
 };
 pub use primary_silence::PrimarySilence;
-pub use process::{build_runtime, replica_error, spawn_thread};
+pub use process::{build_runtime, random, replica_error, spawn_thread};
 pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};
 pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use state_machine::{

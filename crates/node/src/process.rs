@@ -1,8 +1,11 @@
-//! Helpers that start threads and Tokio runtimes, and convert a replica's startup errors.
+//! Helpers that start threads and Tokio runtimes, draw random numbers, and convert a replica's
+//! startup errors.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use outrigger_replica::ReplicaError;
 use outrigger_wal::disk::DiskError;
@@ -11,6 +14,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinError;
 
 use crate::error::{Error, ErrorKind};
+
+/// Interval at which [`release`] checks whether a store has no reader left.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Turns a replica's error into a command's, with advice where there is any.
 pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
@@ -41,6 +47,16 @@ pub fn replica_error(dir: &Path, error: ReplicaError) -> Error {
 /// working directory meanwhile.
 pub(crate) fn absolute(path: &Path) -> Result<PathBuf, Error> {
     std::path::absolute(path).map_err(|cause| Error::file("cannot be resolved", path, cause))
+}
+
+/// Returns 128 random bits.
+pub fn random() -> Result<u128, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        let cause = error.to_string();
+        Error::system("no random numbers are available", cause, "check the system's random source")
+    })?;
+    Ok(u128::from_le_bytes(bytes))
 }
 
 /// Returns a single-threaded tokio runtime.
@@ -120,4 +136,13 @@ pub(crate) async fn blocking_task<T: Send + 'static>(
         // The runtime is shutting down, and is about to drop this task.
         Err(Err(_)) => std::future::pending().await,
     }
+}
+
+/// Drops a store, or the lock that it shares, once its last reader is done. Many databases cannot
+/// be opened twice.
+pub(crate) async fn release<T: Send + Sync + 'static>(shared: Option<Arc<T>>) {
+    while shared.as_ref().is_some_and(|shared| Arc::strong_count(shared) > 1) {
+        tokio::time::sleep(RELEASE_INTERVAL).await;
+    }
+    blocking_task(move || drop(shared)).await;
 }

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Service, Services};
-use outrigger_wal::disk::{create_private, replace};
+use outrigger_wal::disk::{DirLock, create_private, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
@@ -98,7 +98,8 @@ pub fn check_release(dir: &Path) -> Result<(), Error> {
 }
 
 /// Records that this release uses a locked directory. On a full disk, the next start does that.
-pub fn record_release(dir: &Path) {
+pub fn record_release(lock: &DirLock) {
+    let dir = lock.dir();
     let own = Release::own().version;
     let new = dir.join("release-new");
     let write = || {

@@ -6,13 +6,13 @@
 //! records which replica is the primary, and which replicas are in the set.
 //!
 //! # In a server
-//! Start with **`ReplicaHost` and `rebuild` from the `outrigger-node` crate**. A `ReplicaHost`
-//! opens a replica, serves base backups, and repairs the log. When a mirror reports
-//! [`Status::needs_base_backup`], call `rebuild` to fetch one. [`Replica::open`] alone only streams
-//! the log, so a mirror could never catch up once the primary has recycled records that it needs.
+//! Start with **`outrigger::replica::MirroredLog`**, which needs no dependency on this crate. It
+//! opens a replica, serves and fetches base backups, and repairs the log. [`Replica::open`] alone
+//! only streams the log, so a mirror could never catch up once the primary has recycled records that
+//! it needs.
 //!
-//! The guide in the `outrigger` crate lists the steps under "A mirrored log". That package also
-//! contains `examples/mirror`, which runs a primary and a mirror in separate processes.
+//! The guide in the `outrigger` crate shows it under "A mirrored log". That package also contains
+//! `examples/mirror`, which runs a primary and a mirror in separate processes.
 //!
 //! # In one process
 //! For tests, [`LocalCluster`] opens replicas and keeps their configuration in memory. This example
@@ -106,7 +106,7 @@ pub use core::{
     ReplicaCore, RetainReason, Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus,
     SwitchoverRequest, SyncLevel, slot_time_left,
 };
-pub use data_part::{DataPart, VolumeError, check_volumes, claim_volumes};
+pub use data_part::{DataPart, VolumeError, check_volumes};
 pub use log_recovery::recover_log;
 pub use panic::{Panic, catch_panic};
 pub use rebuild::{

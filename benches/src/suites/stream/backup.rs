@@ -9,9 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_node::{
-    OpenStore, RebuildOptions, RebuildProgress, build_runtime, claim_directory, rebuild,
-};
+use outrigger_node::{OpenStore, RebuildOptions, RebuildProgress, ReplicaDir, build_runtime};
 use outrigger_replica::{Identity, PendingCommit, RebuildStep, Replica};
 use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::InstanceId;
@@ -183,8 +181,8 @@ fn rebuild_replica(
             }
         }));
 
-    let _lock = claim_directory(copy_dir, COPY)?;
-    build_runtime()?.block_on(rebuild(copy_dir, None, &options))?;
+    let mut copy = ReplicaDir::claim(copy_dir, COPY)?;
+    build_runtime()?.block_on(copy.rebuild(None, &options))?;
     let steps = steps.lock();
     let began =
         |step_wanted| steps.iter().find(|(step, _)| *step == step_wanted).map(|(_, at)| *at);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outrigger_net::rpc::Services;
 use outrigger_node::settings::ReplicaSettings;
-use outrigger_node::{LockedReplica, ReplicaHost, ReplicaParts};
+use outrigger_node::{ReplicaDir, ReplicaHost, ReplicaParts};
 use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, ensure, error_at};
 
@@ -40,7 +40,7 @@ pub(super) fn host(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHos
     let config_store = Arc::clone(&register) as _;
     let services = Services::default();
     let parts = ReplicaParts { options, store, config_store, services, connections: None };
-    let host = LockedReplica::lock(home, settings)?.open(parts)?;
+    let host = ReplicaDir::lock(home)?.into_replica(settings)?.open(parts)?;
     make_primary(host.replica(), &register)?;
     Ok(host)
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::{
-    DataPart, Identity, SlotError, SlotFormat, StateStore, claim_volumes, create_seeded_log,
+    DataPart, Identity, Replica, SlotError, SlotFormat, StateStore, create_seeded_log,
     seeded_log_start,
 };
 use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, remove_all};
@@ -65,8 +65,8 @@ pub fn stage(
         return Err(not_empty(data_dir));
     }
 
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
-    claim_volumes(data_dir).map_err(ArchiveError::volume)?;
+    let lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
+    Replica::claim_volumes(&lock).map_err(ArchiveError::volume)?;
     let dir = staging_dir(data_dir);
     claim(&dir)?;
 
@@ -152,8 +152,8 @@ pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotErro
 /// # Errors
 /// Nothing is staged, or the disk fails.
 pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
-    let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
-    claim_volumes(data_dir).map_err(ArchiveError::volume)?;
+    let lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
+    Replica::claim_volumes(&lock).map_err(ArchiveError::volume)?;
     let dir = staging_dir(data_dir);
     if !data_dir.join(FileId::Control(0).name()).exists() {
         let end = read_end(&dir.join(COMPLETE))?;

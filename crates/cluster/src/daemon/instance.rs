@@ -13,12 +13,10 @@ use outrigger_archive::restore;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role as PeerRole, Tls};
 use outrigger_node::{
-    Certificates, Error, ErrorKind, LockedReplica, ProcessKind, ReplicaHost, ReplicaParts,
-    admit_replica, check_exposure, create_data_dir, finish_data_dir, primary_history,
-    replica_error,
+    Certificates, Error, ErrorKind, ProcessKind, ReplicaDir, ReplicaHost, ReplicaParts,
+    check_exposure, primary_history, replica_error,
 };
 use outrigger_replica::{Comparison, Event, Identity, Replica, Role, StagingDir, check_volumes};
-use outrigger_wal::disk::DirLock;
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -128,13 +126,8 @@ async fn abandon_rebuild_without_source(
         return Ok(());
     };
 
-    let dir = &config.data_dir;
-    let _lock = DirLock::acquire(dir)?;
-    if StagingDir::has_old_replica(dir) {
+    if ReplicaDir::lock(&config.data_dir)?.abandon_rebuild()? {
         tracing::warn!(%error, "an interrupted rebuild has no source; starting with the old files");
-        StagingDir::suspend(dir)
-            .and_then(|()| StagingDir::discard(dir))
-            .map_err(|cause| Error::file("cannot be cleaned up", dir, cause))?;
     }
     Ok(())
 }
@@ -145,19 +138,15 @@ async fn admit(
     tls: Option<&Tls>,
     open_application: OpenApplication<'_>,
 ) -> Result<(), Error> {
-    let dir = &config.data_dir;
-    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-    outrigger_node::check_release(dir)?;
+    let mut dir = ReplicaDir::lock(&config.data_dir)?;
     let primary = primary_history(config.identity, &config.primary, tls).await?;
 
-    // The store may have applied more than the log and the control file say is committed.
-    let store_dir = dir.join("store");
-    let application =
-        open_application(&store_dir, config).map_err(|error| Error::at(&store_dir, error))?;
-    let checkpointed = application.store.checkpointed();
-    drop(application);
-
-    admit_replica(dir, &lock, config.identity, &primary, checkpointed).map_err(|error| {
+    let admitted = dir.admit(config.identity, &primary, |store_dir| {
+        let application =
+            open_application(store_dir, config).map_err(|error| Error::at(store_dir, error))?;
+        Ok(application.store.checkpointed())
+    });
+    admitted.map_err(|error| {
         if error.kind() != ErrorKind::HasOtherCommits {
             return error;
         }
@@ -238,8 +227,7 @@ fn open(
     let listen = ports.bound();
     let failed = |error| replica_error(dir, error);
     let identity = own_directory::read_identity(dir, config.identity)?;
-    let locked = LockedReplica::lock(dir, config.settings)?;
-    finish_data_dir(dir)?;
+    let locked = ReplicaDir::lock(dir)?.into_replica(config.settings)?;
 
     // The embedder's threads are never joined, so they can use the store until the process exits.
     std::mem::forget(locked.share_lock());
@@ -390,7 +378,7 @@ fn create(dir: &Path, identity: Identity, restored_contents: u32) -> Result<(), 
         }
     }
 
-    create_data_dir(dir, identity)
+    ReplicaDir::lock_or_create(dir)?.init(identity)
 }
 
 /// Keeps the instance connected to a coordinator; never returns. While there is no connection, the
@@ -452,6 +440,7 @@ pub fn short_id(instance: InstanceId) -> String {
 
 #[cfg(test)]
 mod tests {
+    use outrigger_node::settings::ReplicaSettings;
     use outrigger_wal::{ClusterId, LogId, ShardId};
 
     use super::*;
@@ -468,7 +457,7 @@ mod tests {
             segment_bytes: 1 << 20,
         };
         create(&dir, old, 0).unwrap();
-        finish_data_dir(&dir).unwrap();
+        drop(ReplicaDir::lock(&dir).unwrap().into_replica(ReplicaSettings::default()).unwrap());
 
         let new = Identity { cluster: old.cluster.next_generation(1, 1), log: LogId(2), ..old };
         create(&dir, new, 0).unwrap();

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_node::{Error, ErrorKind, replica_error, set_generation_aside};
+use outrigger_node::{Error, ErrorKind, ReplicaDir, replica_error};
 use outrigger_replica::{DataPart, Identity, Replica};
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::{DirLock, OpenDirectory};
+use outrigger_wal::disk::OpenDirectory;
 
 /// How often a process checks that its log still exists.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -51,9 +51,7 @@ pub(super) fn other_generation(dir: &Path, assigned: Identity) -> Option<Cluster
 /// The directory is locked, or a file cannot be moved. The call can be repeated.
 pub(super) fn set_other_generation_aside(dir: &Path, assigned: Identity) -> Result<(), Error> {
     let Some(found) = other_generation(dir, assigned) else { return Ok(()) };
-
-    let _lock = DirLock::acquire(dir)?;
-    set_generation_aside(dir, found)
+    ReplicaDir::lock(dir)?.set_generation_aside(found)
 }
 
 fn is_other_generation(found: Identity, assigned: Identity) -> bool {

@@ -1,6 +1,6 @@
 //! The process that rebuilds a stopped instance.
 
-use outrigger_node::{Certificates, Error, ProcessKind, RebuildOptions, claim_directory, rebuild};
+use outrigger_node::{Certificates, Error, ProcessKind, RebuildOptions, ReplicaDir};
 
 use super::exit_report::is_child_of_agent;
 use super::reserved_ports::ReservedPorts;
@@ -16,7 +16,6 @@ pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<
     let runtime = outrigger_node::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
-    let dir = &config.data_dir;
     let instance = config.identity.instance;
 
     super::known_addresses::inherit()?;
@@ -25,13 +24,13 @@ pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<
     // only to fail at a port that is taken.
     let _ports =
         if is_child_of_agent() { Some(ReservedPorts::reserve(&config.listen)?) } else { None };
-    let _lock = claim_directory(dir, instance)?;
+    let mut dir = ReplicaDir::claim(&config.data_dir, instance)?;
     let certificates =
         Certificates::load(config.agent.tls.as_deref(), ProcessKind::Instance(instance))?;
 
     runtime.block_on(async {
         tokio::select! {
-            done = rebuild(dir, certificates.tls(), options) => done.map(|()| Stop::Terminated),
+            done = dir.rebuild(certificates.tls(), options) => done.map(|()| Stop::Terminated),
             // An agent takes exit code 0 for a finished rebuild, whichever signal has stopped it.
             _ = signals.next() => Ok(Stop::Interrupted),
         }

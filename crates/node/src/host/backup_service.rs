@@ -109,7 +109,7 @@ impl RequestDispatcher {
     ) -> Result<BackupThread, Error> {
         let identity = replica.identity();
         let source = ReplicaSource::new(replica.clone(), store);
-        let seed = super::data_dir::random()?;
+        let seed = crate::process::random()?;
         let seed = u64::try_from(seed >> 64).unwrap_or_default();
         let server = TransferServer::new(identity, seed, bytes_per_second);
         let (sender, queue) = sync_channel(MAX_QUEUED_REQUESTS);

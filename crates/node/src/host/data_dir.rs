@@ -7,11 +7,12 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
-use outrigger_replica::{ControlError, DataPart, Identity, Replica, ReplicaError, claim_volumes};
+use outrigger_replica::{DataPart, Identity, Replica};
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::{DirLock, DiskError, make_dir, remove_all};
+use outrigger_wal::disk::{DiskError, make_dir, remove_all};
 
 use super::ownership::{self, INIT_MARKER, OWNER_MARKER};
+use super::replica_dir::{ReplicaDir, read_identity};
 use crate::error::Error;
 use crate::process::replica_error;
 
@@ -22,28 +23,48 @@ pub(crate) const SET_ASIDE_PREFIX: &str = "set-aside.";
 /// acknowledged.
 const PARTIAL_ENTRIES: [&str; 3] = ["wal", "store", "control-new"];
 
-/// Creates a replica in a directory that is missing, empty, or has an unfinished creation of the
-/// same instance. Nothing happens if the replica exists already.
-///
-/// # Errors
-/// The directory holds other files, is in use, or cannot be created or read.
-pub fn create_data_dir(dir: &Path, identity: Identity) -> Result<(), Error> {
-    if prepare(dir, identity.instance)? {
-        Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
+impl ReplicaDir {
+    /// Creates a replica, if the directory is empty or has an unfinished creation of the same
+    /// instance. Nothing happens if the replica exists already.
+    ///
+    /// # Errors
+    /// The directory holds other files, or cannot be read or written.
+    pub fn init(&mut self, identity: Identity) -> Result<(), Error> {
+        if prepare(self, identity.instance)? {
+            Replica::init_locked(&self.lock, identity)
+                .map_err(|error| replica_error(self.path(), error))?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Replaces the marker of an unfinished creation by that of the owner.
+    pub(super) fn finish_init(&mut self) -> Result<(), Error> {
+        // The control file is proof enough to start, as on a full disk.
+        if let Err(error) = self.record_owner() {
+            tracing::warn!(%error, "the directory has no marker of its owner; the next start retries");
+        }
+        remove_entry(&self.path().join(INIT_MARKER))
+    }
+
+    /// Writes the marker of the owner, unless it is there.
+    pub(super) fn record_owner(&mut self) -> Result<(), Error> {
+        let dir = self.path();
+        match ownership::directory_owner(dir) {
+            Some(owner) if ownership::read_marker(dir, OWNER_MARKER) != Some(owner) => {
+                ownership::write_owner_marker(dir, OWNER_MARKER, owner)
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Marks and empties the directory. Returns `false` if it already holds the replica.
-fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
-    create_dir(dir)?;
+fn prepare(locked: &ReplicaDir, wanted: InstanceId) -> Result<bool, Error> {
+    let dir = locked.path();
     let unreadable = |cause| Error::file("cannot be read", dir, cause);
 
-    // Not even the lock file is written into a directory of unrelated files.
-    ownership::check_available(dir, ownership::directory_owner(dir))?;
-    let _lock = DirLock::acquire(dir)?;
     let marker_id = ownership::read_marker(dir, INIT_MARKER);
-    if marker_id.is_some() && has_control_file(dir)? {
+    if marker_id.is_some() && read_identity(dir)?.is_some() {
         return Ok(false);
     }
 
@@ -86,7 +107,7 @@ fn prepare(dir: &Path, wanted: InstanceId) -> Result<bool, Error> {
         return Ok(true);
     }
 
-    claim_volumes(dir)?;
+    locked.claim_volumes()?;
     for part in DataPart::both(dir) {
         part.clear().map_err(removal_error)?;
     }
@@ -113,35 +134,4 @@ pub fn create_dir(dir: &Path) -> Result<(), Error> {
             "check the path and its permissions",
         )
     })
-}
-
-/// Replaces the marker of an unfinished `--init` by that of the owner. The caller must hold the
-/// lock of the directory.
-pub fn finish_data_dir(dir: &Path) -> Result<(), Error> {
-    if let Some(owner) = ownership::directory_owner(dir)
-        && ownership::read_marker(dir, OWNER_MARKER) != Some(owner)
-        && let Err(error) = ownership::write_owner_marker(dir, OWNER_MARKER, owner)
-    {
-        // The control file is proof enough to start, as on a full disk.
-        tracing::warn!(%error, "the directory has no marker of its owner; the next start retries");
-    }
-    remove_entry(&dir.join(INIT_MARKER))
-}
-
-/// Returns 128 random bits.
-pub fn random() -> Result<u128, Error> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| {
-        let cause = error.to_string();
-        Error::system("no random numbers are available", cause, "check the system's random source")
-    })?;
-    Ok(u128::from_le_bytes(bytes))
-}
-
-fn has_control_file(dir: &Path) -> Result<bool, Error> {
-    match Replica::read_identity(dir) {
-        Err(ReplicaError::Control { cause: ControlError::Missing, .. }) => Ok(false),
-        Err(error) => Err(replica_error(dir, error)),
-        Ok(_) => Ok(true),
-    }
 }

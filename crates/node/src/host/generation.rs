@@ -11,13 +11,12 @@ use outrigger_net::{Role, Tls};
 use outrigger_replica::generation::{
     AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, fence_log,
 };
-use outrigger_replica::{
-    DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse, claim_volumes,
-};
-use outrigger_wal::disk::{DirLock, move_to};
+use outrigger_replica::{DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse};
+use outrigger_wal::disk::move_to;
 use outrigger_wal::{ClusterId, InstanceId, Lsn};
 
 use super::data_dir::{SET_ASIDE_PREFIX, create_dir};
+use super::replica_dir::ReplicaDir;
 use crate::error::{Error, ErrorKind};
 use crate::process::replica_error;
 use crate::state_machine::external::markers::SNAPSHOT_TAKEN;
@@ -36,21 +35,6 @@ const REPLICA_ENTRIES: [&str; 7] = [
     "control-1",
     "rebuild",
 ];
-
-/// Gives the stopped replica in `dir` the id that the last fence of `standing` has for it, and
-/// reads its log.
-///
-/// # Errors
-/// The directory holds no complete replica, or cannot be read or written.
-pub fn fence_replica(
-    dir: &Path,
-    lock: &DirLock,
-    standing: &Standing,
-) -> Result<ReplicaReport, Error> {
-    Replica::with_files(dir, lock, |disk| fence_log(disk, standing, Rules::all()))
-        .map_err(|error| replica_error(dir, error))?
-        .map_err(|error| Error::at(dir, error))
-}
 
 /// Asks the primary at `addresses` for its history, on behalf of a stopped replica.
 ///
@@ -81,75 +65,93 @@ pub async fn primary_history(
     Err(Error::peer(addresses.join(", "), what, cause, ""))
 }
 
-/// Brings the stopped replica in `dir` into the generation of `assigned`. Its store is durable up to
-/// `checkpointed`.
-///
-/// # Errors
-/// [`ErrorKind::HasOtherCommits`] if it has commits that the primary lacks. Any other error means
-/// that only a rebuild can bring it back.
-pub fn admit_replica(
-    dir: &Path,
-    lock: &DirLock,
-    assigned: Identity,
-    primary: &PrimaryHistory,
-    checkpointed: Lsn,
-) -> Result<(), Error> {
-    let admitted = Replica::with_files(dir, lock, |disk| {
-        admit_log(disk, assigned, primary, checkpointed, Rules::all())
-    });
+impl ReplicaDir {
+    /// Gives the replica the id that the last fence of `standing` has for it, and reads its log.
+    ///
+    /// # Errors
+    /// The directory holds no complete replica, or cannot be read or written.
+    pub fn fence(&mut self, standing: &Standing) -> Result<ReplicaReport, Error> {
+        let dir = self.path();
+        Replica::with_files(&self.lock, |disk| fence_log(disk, standing, Rules::all()))
+            .map_err(|error| replica_error(dir, error))?
+            .map_err(|error| Error::at(dir, error))
+    }
 
-    match admitted {
-        Ok(Ok(end)) => {
-            tracing::info!(generation = %assigned.cluster, %end, "this replica has joined a new generation");
-            Ok(())
+    /// Brings the replica into the generation of `assigned`. `read_checkpoint` opens the store in a
+    /// directory, and returns the LSN up to which it is durable.
+    ///
+    /// # Errors
+    /// [`ErrorKind::HasOtherCommits`] if it has commits that the primary lacks. Any other error
+    /// means that only a rebuild can bring it back.
+    pub fn admit(
+        &mut self,
+        assigned: Identity,
+        primary: &PrimaryHistory,
+        read_checkpoint: impl FnOnce(&Path) -> Result<Lsn, Error>,
+    ) -> Result<(), Error> {
+        let dir = self.path();
+        self.complete_replica()?;
+
+        // The store may have applied more than the log and the control file say is committed.
+        let checkpointed = read_checkpoint(&self.store_dir())?;
+        let admitted = Replica::with_files(&self.lock, |disk| {
+            admit_log(disk, assigned, primary, checkpointed, Rules::all())
+        });
+
+        match admitted {
+            Ok(Ok(end)) => {
+                tracing::info!(generation = %assigned.cluster, %end, "this replica has joined a new generation");
+                Ok(())
+            }
+            Ok(Err(error @ AdmissionError::HasOtherCommits { .. })) => {
+                let advice = "its files are left as they are";
+                Err(Error::at(dir, Error::caused_by(ErrorKind::HasOtherCommits, error))
+                    .with_advice(advice))
+            }
+            Ok(Err(error)) => Err(Error::path(dir, &error, "").with_inner(error)),
+            Err(error) => Err(replica_error(dir, error)),
         }
-        Ok(Err(error @ AdmissionError::HasOtherCommits { .. })) => {
-            let advice = "its files are left as they are";
-            Err(Error::at(dir, Error::caused_by(ErrorKind::HasOtherCommits, error))
-                .with_advice(advice))
+    }
+
+    /// Moves the files of a replica of `generation` into a directory of their own below this
+    /// one, where nothing reads or deletes them.
+    ///
+    /// # Errors
+    /// A file cannot be moved. The call can be repeated.
+    pub fn set_generation_aside(&mut self, generation: ClusterId) -> Result<(), Error> {
+        self.claim_volumes()?;
+        let dir = self.path();
+        let parts = [DataPart::store(dir), DataPart::log(dir)];
+        let work_dirs = DataPart::work_dirs(dir);
+        let mut entries = Vec::new();
+        for work_dir in &work_dirs {
+            let names = REPLICA_ENTRIES.iter().filter(|name| work_dir.join(name).exists());
+            entries.extend(names.map(|name| (work_dir, name)));
         }
-        Ok(Err(error)) => Err(Error::path(dir, &error, "").with_inner(error)),
-        Err(error) => Err(replica_error(dir, error)),
-    }
-}
 
-/// Moves the files of a replica of `generation` into a directory of their own below `dir`, where
-/// nothing reads or deletes them. The caller must hold the lock of `dir`.
-///
-/// # Errors
-/// A file cannot be moved. The call can be repeated.
-pub fn set_generation_aside(dir: &Path, generation: ClusterId) -> Result<(), Error> {
-    claim_volumes(dir)?;
-    let parts = [DataPart::store(dir), DataPart::log(dir)];
-    let work_dirs = DataPart::work_dirs(dir);
-    let mut entries = Vec::new();
-    for work_dir in &work_dirs {
-        let names = REPLICA_ENTRIES.iter().filter(|name| work_dir.join(name).exists());
-        entries.extend(names.map(|name| (work_dir, name)));
-    }
+        // A disk that is rolled back twice brings the same generation twice.
+        let mut kept = format!("{SET_ASIDE_PREFIX}{generation}");
+        while parts.iter().any(|part| !part.is_vacant() && part.path_in(&kept).exists())
+            || entries.iter().any(|(work_dir, name)| work_dir.join(&kept).join(name).exists())
+        {
+            kept.push_str(".again");
+        }
 
-    // A disk that is rolled back twice brings the same generation twice.
-    let mut kept = format!("{SET_ASIDE_PREFIX}{generation}");
-    while parts.iter().any(|part| !part.is_vacant() && part.path_in(&kept).exists())
-        || entries.iter().any(|(work_dir, name)| work_dir.join(&kept).join(name).exists())
-    {
-        kept.push_str(".again");
-    }
+        let failed = |error| Error::file("cannot be set aside", dir, std::io::Error::other(error));
+        create_dir(&dir.join(&kept))?;
+        for part in parts {
+            part.move_out(&kept).map_err(failed)?;
+        }
+        for (work_dir, name) in entries {
+            let target = work_dir.join(&kept);
+            create_dir(&target)?;
+            move_to(&work_dir.join(name), &target.join(name)).map_err(failed)?;
+        }
 
-    let failed = |error| Error::file("cannot be set aside", dir, std::io::Error::other(error));
-    create_dir(&dir.join(&kept))?;
-    for part in parts {
-        part.move_out(&kept).map_err(failed)?;
+        tracing::warn!(
+            dir = %dir.join(kept).display(),
+            "set the files of an earlier generation aside; remove them when they are no longer needed"
+        );
+        Ok(())
     }
-    for (work_dir, name) in entries {
-        let target = work_dir.join(&kept);
-        create_dir(&target)?;
-        move_to(&work_dir.join(name), &target.join(name)).map_err(failed)?;
-    }
-
-    tracing::warn!(
-        dir = %dir.join(kept).display(),
-        "set the files of an earlier generation aside; remove them when they are no longer needed"
-    );
-    Ok(())
 }

@@ -1,17 +1,20 @@
 //! Runs a replica together with its background services: the disk probe, log scrubbing and repair,
 //! store verification, base backups and archiving.
 //!
-//! A node of a group, an instance of a cluster and a coordinator all open a [`ReplicaHost`]. They
-//! differ in their store, in the [`ConfigStore`] that decides who is the primary, and in the
-//! requests that they answer.
+//! A [`MirroredLog`], a node of a group, an instance of a cluster and a coordinator all take the
+//! same steps, each of which is a type: a [`ReplicaDir`] becomes a [`LockedReplica`], and that a
+//! [`ReplicaHost`]. They differ in their store, in the [`ConfigStore`] that decides who is the
+//! primary, and in the requests that they answer.
 
 mod backup_service;
 pub(crate) mod data_dir;
 pub(crate) mod disk_probe;
 pub(crate) mod generation;
+mod mirrored_log;
 pub(crate) mod ownership;
 pub(crate) mod rebuild;
 mod repair_worker;
+pub(crate) mod replica_dir;
 pub(crate) mod set_aside;
 pub(crate) mod store_check;
 mod suspended_rebuild;
@@ -44,6 +47,8 @@ use crate::settings::ReplicaSettings;
 use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver, Claimant};
 
 pub use self::disk_probe::ProbeAge;
+pub use self::mirrored_log::{CommitLoss, MirroredLog, MirroredLogOptions};
+pub use self::replica_dir::ReplicaDir;
 
 /// A disk or a primary that makes no progress for this long makes a replica [`Unhealthy`].
 pub const HANG_LIMIT: Duration = Duration::from_secs(5);
@@ -75,17 +80,16 @@ pub struct ReplicaParts {
     pub connections: Option<Arc<dyn ConnectionHandler>>,
 }
 
-impl LockedReplica {
-    /// Locks a directory that holds a replica.
+impl ReplicaDir {
+    /// Ends the work on the closed replica, and starts to probe its disk. The store may be opened
+    /// from now on.
     ///
     /// # Errors
-    /// It is in use, holds no replica, or was used by a newer release.
-    pub fn lock(dir: &Path, settings: ReplicaSettings) -> Result<Self, Error> {
-        let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-        let dir = &lock.dir().to_owned();
-        release::check_release(dir)?;
-        let identity = Replica::read_identity(dir).map_err(|error| replica_error(dir, error))?;
-        release::record_release(dir);
+    /// The directory holds no replica, or one whose rebuild is not [settled](Self::settle_rebuild).
+    pub fn into_replica(mut self, settings: ReplicaSettings) -> Result<LockedReplica, Error> {
+        let dir = &self.path().to_owned();
+        let identity = self.complete_replica()?;
+        release::record_release(&self.lock);
 
         let [log, store] = DataPart::both(dir);
         let mut probed = vec![dir.to_owned(), log.path()];
@@ -94,9 +98,15 @@ impl LockedReplica {
         }
 
         let probe = DiskProbe::start(probed, settings.disk_probe_interval)?;
-        Ok(Self { dir: dir.to_owned(), lock: Arc::new(lock), identity, settings, probe })
-    }
 
+        // ORDER: a directory with the marker of its creation may be emptied, so the marker is gone
+        // before the replica acknowledges anything.
+        self.finish_init()?;
+        Ok(LockedReplica { dir: dir.to_owned(), lock: self.lock, identity, settings, probe })
+    }
+}
+
+impl LockedReplica {
     /// Returns the identity in the control file.
     #[must_use]
     pub const fn identity(&self) -> Identity {
@@ -220,9 +230,8 @@ fn repair_log(dir: &Path, tls: Option<&Tls>, corruption: &Error) -> Result<(), E
 /// An open replica with its disk probe, scrub and repair of the log, check of the store, service
 /// for rebuilds and comparisons, and archiver.
 ///
-/// A server with a failover of its own starts here: [`LockedReplica::lock`], then
-/// [`LockedReplica::open`]. If a mirror reports [`Status::needs_base_backup`], close it,
-/// [`rebuild`](crate::rebuild()) it, and open it again. `examples/mirror` in the repository does so.
+/// [`ReplicaDir::into_replica`] and [`LockedReplica::open`] lead here. A server with a failover of
+/// its own uses a [`MirroredLog`] instead, unless it needs an archiver or services of its own.
 pub struct ReplicaHost {
     dir: PathBuf,
     replica: Replica,

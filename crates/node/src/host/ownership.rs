@@ -260,6 +260,7 @@ mod tests {
     use outrigger_replica::Identity;
 
     use super::*;
+    use crate::host::ReplicaDir;
 
     const OWN: InstanceId = InstanceId(7);
 
@@ -331,8 +332,9 @@ mod tests {
 
         let identity = Identity { instance: OWN, segment_bytes: 1 << 20, ..Identity::default() };
         let create = || {
-            crate::create_data_dir(&dir, identity).unwrap();
-            crate::finish_data_dir(&dir).unwrap();
+            let mut locked = ReplicaDir::lock_or_create(&dir).unwrap();
+            locked.init(identity).unwrap();
+            locked.finish_init().unwrap();
             write(&dir, "store/table");
         };
         create();
@@ -353,7 +355,7 @@ mod tests {
         for moved in 0..=2 {
             create();
             [store, log][..moved].iter().for_each(|part| part.move_out(&kept).unwrap());
-            crate::set_generation_aside(&dir, identity.cluster).unwrap();
+            ReplicaDir::lock(&dir).unwrap().set_generation_aside(identity.cluster).unwrap();
 
             assert!(store.path_in(&kept).join("table").exists() && log.path_in(&kept).exists());
             assert!(dir.join(&kept).join("control-0").exists());

@@ -18,14 +18,14 @@ use outrigger_net::rpc::{
 use outrigger_net::{Role, Tls};
 use outrigger_replica::{
     Identity, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging,
-    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse, claim_volumes,
+    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
 };
-use outrigger_wal::disk::{DirLock, FileId};
+use outrigger_wal::disk::FileId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
-use super::data_dir;
-use super::ownership::{self, OWNER_MARKER};
+use super::ownership;
 use super::repair_worker::{OfflineRepair, repair_offline};
+use super::replica_dir::ReplicaDir;
 use super::store_check::is_marked_corrupt;
 use crate::error::Error;
 use crate::process::TaskThread;
@@ -111,155 +111,166 @@ pub struct RebuildProgress<'a> {
     pub waits_for: Option<&'a str>,
 }
 
-/// Creates and locks the directory of a replica that is about to be rebuilt.
-///
-/// # Errors
-/// The directory is in use, holds files of somebody else, or was used by a newer release.
-pub fn claim_directory(dir: &Path, instance: InstanceId) -> Result<DirLock, Error> {
-    // A rebuild replaces `wal/` and `store/`, so they must be this instance's.
-    ownership::check_available(dir, Some(instance))?;
-    data_dir::create_dir(dir)?;
+impl ReplicaDir {
+    /// Replaces the replica by a base backup of its primary, which must run in a
+    /// [`ReplicaHost`](crate::ReplicaHost). This blocks its thread while it works on files.
+    ///
+    /// Commits that only this replica has are lost, unless [`RebuildOptions::keep_old`] is set. The
+    /// caller has weighed that risk, or has asked an administrator.
+    ///
+    /// # Errors
+    /// The source is of no use for [`RebuildOptions::source_timeout`], or the new files cannot be
+    /// written or opened.
+    ///
+    /// # Cancel safety
+    /// After an error, a cancellation or a crash, call this again to resume, or call
+    /// [`settle_rebuild`](Self::settle_rebuild). The replica does not open until then.
+    pub async fn rebuild(
+        &mut self,
+        tls: Option<&Tls>,
+        options: &RebuildOptions,
+    ) -> Result<(), Error> {
+        self.claim_volumes()?;
+        if options.repair && try_log_repair(self.path(), tls, options).await? {
+            return Ok(());
+        }
 
-    let lock = DirLock::acquire(dir)?;
-    crate::release::check_release(dir)?;
-
-    // ORDER: the marker is durable before the rebuild writes anything that it must cover.
-    if ownership::directory_owner(dir) != Some(instance) {
-        ownership::write_owner_marker(dir, OWNER_MARKER, instance)?;
-    }
-    Ok(lock)
-}
-
-/// Replaces the replica in a data directory by a base backup of its primary, which must run in a
-/// [`ReplicaHost`](crate::ReplicaHost). Close the replica first, and hold the lock that
-/// [`claim_directory`] returns. This blocks its thread while it works on files.
-///
-/// # Errors
-/// The source is of no use for [`RebuildOptions::source_timeout`], or the new files cannot be
-/// written or opened.
-///
-/// # Cancel safety
-/// After an error, a cancellation or a crash, call this again to resume, or call
-/// [`settle_interrupted_rebuild`]. The replica does not open until then.
-pub async fn rebuild(dir: &Path, tls: Option<&Tls>, options: &RebuildOptions) -> Result<(), Error> {
-    claim_volumes(dir)?;
-    if options.repair && try_log_repair(dir, tls, options).await? {
-        return Ok(());
+        let is_log_intact = false;
+        self.fetch_replica(tls, options, is_log_intact).await
     }
 
-    let is_log_intact = false;
-    fetch_replica(dir, tls, options, is_log_intact).await
-}
+    /// Replaces the replica without trying to repair it. See [`RebuildPlan::is_log_intact`].
+    pub(crate) async fn fetch_replica(
+        &mut self,
+        tls: Option<&Tls>,
+        options: &RebuildOptions,
+        is_log_intact: bool,
+    ) -> Result<(), Error> {
+        self.claim_volumes()?;
+        self.set_other_generation_aside(options)?;
 
-/// Replaces the replica in a locked directory. See [`RebuildPlan::is_log_intact`].
-pub(crate) async fn fetch_replica(
-    dir: &Path,
-    tls: Option<&Tls>,
-    options: &RebuildOptions,
-    is_log_intact: bool,
-) -> Result<(), Error> {
-    claim_volumes(dir)?;
-    set_other_generation_aside(dir, options)?;
-    super::set_aside::preserve_kept(dir)?;
-    ownership::move_other_files_out_of_log(dir)?;
-    let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let open_store = Arc::clone(&options.open_store);
-    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
+        let dir = self.path();
+        super::set_aside::preserve_kept(dir)?;
+        ownership::move_other_files_out_of_log(dir)?;
+        let failed = |error: RebuildError| rebuild_error(dir, &error);
+        let open_store = Arc::clone(&options.open_store);
+        let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
 
-    let identity = identity(&mut staging, dir, options)?;
-    let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
-    let mut plan = RebuildPlan::new(identity);
-    plan.bytes_per_second = options.bytes_per_second;
-    // A corrupt store may still have the only good copy of what is corrupt elsewhere.
-    plan.keep_old = options.keep_old || options.keep_until_in_sync || is_marked_corrupt(dir);
-    plan.is_log_intact = is_log_intact;
+        let identity = identity(&mut staging, dir, options)?;
+        let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
+        let mut plan = RebuildPlan::new(identity);
+        plan.bytes_per_second = options.bytes_per_second;
+        // A corrupt store may still have the only good copy of what is corrupt elsewhere.
+        plan.keep_old = options.keep_old || options.keep_until_in_sync || is_marked_corrupt(dir);
+        plan.is_log_intact = is_log_intact;
 
-    let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;
-    let mut source = SourceClient::new(&client, &options.from, identity)?;
-    let mut reporter = ProgressReporter::new(options);
-    let started = Instant::now();
-    let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        let mut target = RebuildTarget::open(&mut staging, plan).map_err(failed)?;
+        let mut source = SourceClient::new(&client, &options.from, identity)?;
+        let mut reporter = ProgressReporter::new(options);
+        let started = Instant::now();
+        let now = || Micros(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
 
-    loop {
-        reporter.report(&target);
-        match target.next(now(), &mut staging).map_err(failed)? {
-            RebuildAction::Ready => {
-                if options.keep_until_in_sync {
-                    super::set_aside::keep_until_in_sync(dir);
+        loop {
+            reporter.report(&target);
+            match target.next(now(), &mut staging).map_err(failed)? {
+                RebuildAction::Ready => {
+                    if options.keep_until_in_sync {
+                        super::set_aside::keep_until_in_sync(dir);
+                    }
+                    reporter.finish(&target);
+                    return Ok(());
                 }
-                reporter.finish(&target);
-                return Ok(());
-            }
-            RebuildAction::Continue => tokio::task::yield_now().await,
-            RebuildAction::Wait(until) => {
-                source.check_timeout(target.waiting_for(), options)?;
-                tokio::time::sleep(until.since(now())).await;
-            }
-            RebuildAction::Send(request) => {
-                let answer = source.ask(request, target.upcoming_requests()).await;
-                source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
+                RebuildAction::Continue => tokio::task::yield_now().await,
+                RebuildAction::Wait(until) => {
+                    source.check_timeout(target.waiting_for(), options)?;
+                    tokio::time::sleep(until.since(now())).await;
+                }
+                RebuildAction::Send(request) => {
+                    let answer = source.ask(request, target.upcoming_requests()).await;
+                    source.on_response(&mut target, now(), &mut staging, answer).map_err(failed)?;
+                }
             }
         }
     }
-}
 
-/// Empties a directory that holds this replica in another generation. Its promises mean nothing in
-/// the present one, and it may have commits of which there is no other copy.
-fn set_other_generation_aside(dir: &Path, options: &RebuildOptions) -> Result<(), Error> {
-    let Some(wanted) = options.identity else { return Ok(()) };
+    /// Empties a directory that holds this replica in another generation. Its promises mean nothing in
+    /// the present one, and it may have commits of which there is no other copy.
+    fn set_other_generation_aside(&mut self, options: &RebuildOptions) -> Result<(), Error> {
+        let Some(wanted) = options.identity else { return Ok(()) };
 
-    let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let open_store = Arc::clone(&options.open_store);
-    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
-    let found = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
-    drop(staging);
-
-    match found {
-        Some(found)
-            if found.instance == wanted.instance
-                && found.cluster != wanted.cluster
-                && found.cluster.is_same_cluster(wanted.cluster) =>
-        {
-            super::generation::set_generation_aside(dir, found.cluster)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Finishes an interrupted rebuild without its source: it completes what was being placed, or else
-/// returns to the old files, and keeps the fetched ones for the next rebuild. The caller must
-/// hold the lock of the directory.
-///
-/// # Errors
-/// A disk fails, or a volume of the directory is missing, even if no rebuild was interrupted.
-pub fn settle_interrupted_rebuild(dir: &Path, open_store: OpenStore) -> Result<(), Error> {
-    claim_volumes(dir)?;
-    if !dir.join(FileId::Rebuild.name()).exists() {
-        return Ok(());
-    }
-
-    let failed = |error: RebuildError| rebuild_error(dir, &error);
-    let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
-    let identity = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
-    let identity = identity.ok_or_else(|| {
-        Error::path(
-            dir,
-            "holds an interrupted rebuild without an identity",
-            "remove the directory, and start the node again",
-        )
-    })?;
-
-    let mut target =
-        RebuildTarget::open(&mut staging, RebuildPlan::new(identity)).map_err(failed)?;
-    if target.progress().step < RebuildStep::Placing {
-        drop(target);
+        let dir = self.path();
+        let failed = |error: RebuildError| rebuild_error(dir, &error);
+        let open_store = Arc::clone(&options.open_store);
+        let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
+        let found = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
         drop(staging);
-        return StagingDir::suspend(dir)
-            .map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
+
+        match found {
+            Some(found)
+                if found.instance == wanted.instance
+                    && found.cluster != wanted.cluster
+                    && found.cluster.is_same_cluster(wanted.cluster) =>
+            {
+                self.set_generation_aside(found.cluster)
+            }
+            _ => Ok(()),
+        }
     }
 
-    while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, RebuildAction::Ready) {}
-    Ok(())
+    /// Finishes an interrupted rebuild without its source: it completes what was being placed, or
+    /// else returns to the old files, and keeps the fetched ones for the next rebuild.
+    ///
+    /// # Errors
+    /// A disk fails, or a volume of the directory is missing, even if no rebuild was interrupted.
+    pub fn settle_rebuild(&mut self, open_store: OpenStore) -> Result<(), Error> {
+        self.claim_volumes()?;
+        let dir = self.path();
+        if !dir.join(FileId::Rebuild.name()).exists() {
+            return Ok(());
+        }
+
+        let failed = |error: RebuildError| rebuild_error(dir, &error);
+        let mut staging = StagingDir::new(dir, move |path: &Path| open_store(path))?;
+        let identity = RebuildTarget::directory_identity(&mut staging).map_err(failed)?;
+        let identity = identity.ok_or_else(|| {
+            Error::path(
+                dir,
+                "holds an interrupted rebuild without an identity",
+                "remove the directory, and start the node again",
+            )
+        })?;
+
+        let mut target =
+            RebuildTarget::open(&mut staging, RebuildPlan::new(identity)).map_err(failed)?;
+        if target.progress().step < RebuildStep::Placing {
+            drop(target);
+            drop(staging);
+            return StagingDir::suspend(dir)
+                .map_err(|cause| Error::file("cannot be cleaned up", dir, cause));
+        }
+
+        while !matches!(target.next(Micros(0), &mut staging).map_err(failed)?, RebuildAction::Ready)
+        {
+        }
+        Ok(())
+    }
+
+    /// Returns to the old files of an interrupted rebuild, and deletes the fetched ones. Returns
+    /// `false`, and changes nothing, unless there is a complete replica to return to.
+    ///
+    /// # Errors
+    /// A disk fails.
+    pub fn abandon_rebuild(&mut self) -> Result<bool, Error> {
+        let dir = self.path();
+        if !StagingDir::has_old_replica(dir) {
+            return Ok(false);
+        }
+
+        StagingDir::suspend(dir)
+            .and_then(|()| StagingDir::discard(dir))
+            .map_err(|cause| Error::file("cannot be cleaned up", dir, cause))?;
+        Ok(true)
+    }
 }
 
 /// Repairs the log, if only the log is corrupt. Returns whether that was enough.

@@ -76,7 +76,7 @@ impl CertificateAuthority {
         let key_path = ca_dir.join(IDENTITY_FILE);
         if !key_path.exists() {
             make_private_dir(&ca_dir)?;
-            let id = crate::host::data_dir::random()?;
+            let id = crate::process::random()?;
             let authority =
                 create_authority(&format!("outrigger:authority:{id:032x}"), DAY * CA_DAYS);
             let authority = authority.map_err(|error| ca_error(&ca_dir, error.to_string()))?;

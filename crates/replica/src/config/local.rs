@@ -11,15 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::LogReport;
-use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::{ConfigVersion, ShardConfig};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
-use crate::config::register::{Conflict, DurableReport, Initiator, Register, first_config};
+use crate::config::register::{Conflict, DurableReport, Initiator, Register};
 use crate::control::Identity;
 use crate::core::Role;
-use crate::rules::Rules;
 use crate::runtime::{
     ClientService, ConfigSink, ConfigStore, Replica, ReplicaError, ReplicaOptions,
 };
@@ -179,14 +178,7 @@ impl LocalCluster {
     pub fn promote(&self, to: InstanceId) -> Result<(), ReplicaError> {
         let refused = |conflict: Conflict| ReplicaError::Down(conflict.to_string());
         let nonce = random()?;
-        let mut inner = self.shared.inner.lock();
-        let new = inner.register.promotion(to, nonce).map_err(refused)?;
-        let seen = inner.register.config().map_or(ConfigVersion::NONE, |config| config.version);
-        inner
-            .register
-            .compare_and_swap(seen, &new, Initiator::Coordinator, Rules::all())
-            .map_err(refused)?;
-        drop(inner);
+        self.shared.inner.lock().register.promote(to, nonce).map_err(refused)?;
         self.shared.notify();
         Ok(())
     }
@@ -203,34 +195,7 @@ impl LocalCluster {
     }
 
     fn admit(&self, instance: InstanceId, address: String) -> Result<(), Conflict> {
-        let mut inner = self.shared.inner.lock();
-        match inner.register.config().cloned() {
-            None => inner.register.create(first_config(instance, vec![address]))?,
-            Some(config) => {
-                let mut new = ShardConfig { version: config.version.next(), ..config.clone() };
-                match new.replicas.iter_mut().find(|replica| replica.instance == instance) {
-                    Some(replica) => replica.addresses = vec![address],
-                    None => new.replicas.push(ReplicaInfo {
-                        instance,
-                        addresses: vec![address],
-                        is_member: false,
-                        excluded: false,
-                        kind: ReplicaKind::Full,
-                        durable: DurableMark::NONE,
-                        command_version: 0,
-                    }),
-                }
-
-                inner.register.compare_and_swap(
-                    config.version,
-                    &new,
-                    Initiator::Operator,
-                    Rules::all(),
-                )?;
-            }
-        }
-
-        drop(inner);
+        self.shared.inner.lock().register.join(instance, vec![address])?;
         self.shared.notify();
         Ok(())
     }
@@ -266,8 +231,7 @@ impl ConfigStore for LocalConfigStore {
 
     fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
         let initiator = Initiator::Instance(self.instance);
-        let decided =
-            self.shared.inner.lock().register.compare_and_swap(seen, &new, initiator, Rules::all());
+        let decided = self.shared.inner.lock().register.change(seen, &new, initiator);
         if let Err(conflict) = decided {
             tracing::debug!(%conflict, "the register refused a configuration change");
         }

@@ -243,7 +243,11 @@ pub enum ReportError {
     },
 }
 
-/// The configuration of one shard, and the durable floor of each replica.
+/// The configuration of one shard, and the durable floor of each replica. It accepts only changes
+/// that keep every commit.
+///
+/// An authority stores this value with serde. It must make each change durable before anybody
+/// learns of it, and must never return to an earlier value.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Register {
     /// Whether a replica that leaves the in-sync set stays excluded until an operator readmits it.
@@ -328,11 +332,75 @@ impl Register {
         })
     }
 
+    /// Lists a replica, or changes its addresses. The first replica becomes the primary. A later one
+    /// becomes a member when its primary reports that it has caught up.
+    ///
+    /// # Errors
+    /// Those of [`Register::change`].
+    pub fn join(&mut self, instance: InstanceId, addresses: Vec<String>) -> Result<(), Conflict> {
+        let Some(current) = &self.config else {
+            return self.create(first_config(instance, addresses));
+        };
+
+        let mut new = ShardConfig { version: current.version.next(), ..current.clone() };
+        match new.replicas.iter_mut().find(|replica| replica.instance == instance) {
+            Some(listed) if listed.addresses == addresses => return Ok(()),
+            Some(listed) => listed.addresses = addresses,
+            None => new.replicas.push(ReplicaInfo {
+                instance,
+                addresses,
+                is_member: false,
+                excluded: false,
+                kind: ReplicaKind::Full,
+                durable: DurableMark::NONE,
+                command_version: 0,
+            }),
+        }
+        self.change(current.version, &new, Initiator::Operator)
+    }
+
+    /// Removes a replica from the list, so that its primary retains no more log for it.
+    ///
+    /// # Errors
+    /// [`Conflict::InUse`] if it is the primary or a member.
+    pub fn remove(&mut self, instance: InstanceId) -> Result<(), Conflict> {
+        let current = self.config.as_ref().ok_or(Conflict::NotCreated)?;
+        let version = current.version.next();
+        let new = ShardConfig { version, ..current.without_replica(instance) };
+        self.change(current.version, &new, Initiator::Operator)
+    }
+
+    /// Makes the member `to` the primary of a new epoch (S3). `nonce` must be random. This is safe
+    /// even if the old primary still runs, because the new epoch fences it.
+    ///
+    /// # Errors
+    /// [`Conflict::NotInSync`] if `to` may lack commits, or [`Conflict::AlreadyPrimary`].
+    pub fn promote(&mut self, to: InstanceId, nonce: u128) -> Result<(), Conflict> {
+        let seen = self.config.as_ref().ok_or(Conflict::NotCreated)?.version;
+        let new = self.promotion(to, nonce)?;
+        self.change(seen, &new, Initiator::Coordinator)
+    }
+
+    /// Records `new`, if the version is still `seen` and `initiator` may make this change. Repeating
+    /// a proposal that won succeeds again.
+    ///
+    /// # Errors
+    /// The first rule that the proposal breaks. Nothing has changed then.
+    pub fn change(
+        &mut self,
+        seen: ConfigVersion,
+        new: &ShardConfig,
+        initiator: Initiator,
+    ) -> Result<(), Conflict> {
+        self.compare_and_swap(seen, new, initiator, Rules::all())
+    }
+
     /// Decides a compare-and-swap. Returns the configuration to record, with the durable floor of
     /// each replica (S6).
     ///
     /// # Errors
     /// The first rule that the proposal breaks.
+    #[doc(hidden)]
     pub fn decide(
         &self,
         seen: ConfigVersion,
@@ -370,11 +438,11 @@ impl Register {
         Ok(self.with_durable_floors(current, &new))
     }
 
-    /// Decides a compare-and-swap and records the result. Repeating a proposal that won succeeds
-    /// again.
+    /// Like [`Register::change`], but enforces only these rules, for the simulator.
     ///
     /// # Errors
     /// The errors of [`Register::decide`]. Nothing has changed then.
+    #[doc(hidden)]
     pub fn compare_and_swap(
         &mut self,
         seen: ConfigVersion,
@@ -408,7 +476,7 @@ impl Register {
     /// Returns the configuration that promotes `to` (S3). The in-sync set stays as it is.
     ///
     /// # Errors
-    /// [`Conflict::NotCreated`]. [`Register::decide`] checks whether the promotion is allowed.
+    /// [`Conflict::NotCreated`]. [`Register::change`] checks whether the promotion is allowed.
     pub fn promotion(&self, to: InstanceId, nonce: u128) -> Result<ShardConfig, Conflict> {
         let current = self.config.as_ref().ok_or(Conflict::NotCreated)?;
         let epoch = Epoch { number: current.epoch.number.saturating_add(1), nonce };

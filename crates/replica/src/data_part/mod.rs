@@ -25,7 +25,8 @@ use outrigger_wal::disk::{
     move_to, remove_all,
 };
 
-pub use self::ownership::{VolumeError, check_volumes, claim_volumes};
+pub(crate) use self::ownership::claim_volumes;
+pub use self::ownership::{VolumeError, check_volumes};
 
 const LOG: &str = "wal";
 const STORE: &str = "store";
@@ -34,7 +35,8 @@ const TRANSIT_DIR: &str = "in-transit";
 /// The log or the store of a data directory.
 ///
 /// A caller that changes files must hold the lock of the directory, and must have called
-/// [`claim_volumes`] since it took that lock. All changes are durable when they return.
+/// [`Replica::claim_volumes`](crate::Replica::claim_volumes) since it took that lock. All changes
+/// are durable when they return.
 #[derive(Clone, Copy, Debug)]
 pub struct DataPart<'a> {
     data_dir: &'a Path,

@@ -24,12 +24,9 @@ use outrigger_wal::disk::{
 
 use super::{DataPart, STORE, failed, outwait_refusal, path_exists};
 
-/// Records the new volumes of a data directory, and settles interrupted moves of their files. The
-/// caller must hold the lock of the directory, and must know that the directory is its own.
-///
-/// # Errors
-/// As [`check_volumes`], or a disk fails. The call can be repeated.
-pub fn claim_volumes(data_dir: &Path) -> Result<(), VolumeError> {
+/// Implements [`Replica::claim_volumes`](crate::Replica::claim_volumes), for a directory whose lock
+/// is held.
+pub(crate) fn claim_volumes(data_dir: &Path) -> Result<(), VolumeError> {
     check_volumes(data_dir)?;
     volumes(data_dir).try_for_each(DataPart::claim)
 }

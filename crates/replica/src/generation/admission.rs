@@ -88,7 +88,7 @@ pub fn admitted_end(
 
 /// Truncates a stopped replica of another generation to its primary's log, and gives it the
 /// generation of `assigned`. Returns where its log ends then. `checkpointed` is the LSN up to which
-/// its store is durable. The caller must hold the lock of the directory.
+/// its store is durable. [`Replica::with_files`](crate::Replica::with_files) supplies the disk.
 ///
 /// # Errors
 /// As [`admitted_end`], or the replica has another log than `assigned`, or the files cannot be read

@@ -73,7 +73,8 @@ impl From<&ControlFile> for ReplicaReport {
 }
 
 /// Gives a stopped replica the id that the last fence of its host has for it, and reads its log if
-/// that is the new generation's. The caller must hold the lock of the directory.
+/// that is the new generation's. [`Replica::with_files`](crate::Replica::with_files) supplies the
+/// disk.
 ///
 /// # Errors
 /// The control file or the log cannot be read, or the control file cannot be written. A replica

@@ -48,6 +48,7 @@ use crate::core::{
     BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event, FailureCause,
     Fitness, Holdup, HostFault, Input, RetainReason, Role, StreamStatus,
 };
+use crate::data_part::{VolumeError, claim_volumes};
 use crate::store::{StateStore, StoreFault, StoreHooks};
 
 pub use self::applier::Replay;
@@ -152,10 +153,12 @@ pub struct Status {
     /// it never returns.
     pub serving_epoch: Option<Epoch>,
     /// What this replica does as primary.
+    #[doc(hidden)]
     pub fitness: Fitness,
     /// Whether it has ended its epoch in a switchover, and still waits for its successor.
     pub has_switched_over: bool,
     /// What it has to wait for before it could serve as primary.
+    #[doc(hidden)]
     pub holdup: Option<Holdup>,
     /// The commit LSN, as far as this replica knows it and holds the log durably.
     pub commit: Lsn,
@@ -202,8 +205,10 @@ pub struct Status {
     /// The configuration that this replica acts under.
     pub config: Option<Arc<ShardConfig>>,
     /// Event counters since the replica was opened.
+    #[doc(hidden)]
     pub counters: Counters,
     /// The last replica that joined the in-sync set while this one was primary, until it leaves.
+    #[doc(hidden)]
     pub last_join: Option<Join>,
     /// The log removed by the last truncation since the replica was opened.
     pub last_truncation: Option<SavedRange>,
@@ -275,6 +280,23 @@ impl Replica {
         open::init(data_dir, identity)
     }
 
+    /// Creates a new instance in a directory that the caller has locked.
+    ///
+    /// # Errors
+    /// The same as for [`Replica::init`].
+    pub fn init_locked(lock: &DirLock, identity: Identity) -> Result<(), ReplicaError> {
+        open::init_locked(lock, identity)
+    }
+
+    /// Records the new volumes of a locked data directory, and settles interrupted moves of their
+    /// files. The caller must know that the directory is its own.
+    ///
+    /// # Errors
+    /// As [`check_volumes`](crate::check_volumes), or a disk fails. The call can be repeated.
+    pub fn claim_volumes(lock: &DirLock) -> Result<(), VolumeError> {
+        claim_volumes(lock.dir())
+    }
+
     /// Reads the identity of the instance in a directory.
     ///
     /// # Errors
@@ -315,17 +337,16 @@ impl Replica {
         open::set_cluster(data_dir, cluster)
     }
 
-    /// Runs `work` on the files of a stopped instance, such as a step of a
-    /// [forced recovery](crate::generation). `_lock` must be that of `data_dir`.
+    /// Runs `work` on the files of the stopped instance in a locked directory, such as a step of a
+    /// [forced recovery](crate::generation).
     ///
     /// # Errors
     /// The directory holds no complete instance.
     pub fn with_files<T>(
-        data_dir: &Path,
-        _lock: &DirLock,
+        lock: &DirLock,
         work: impl FnOnce(&mut dyn outrigger_wal::disk::Disk) -> T,
     ) -> Result<T, ReplicaError> {
-        open::with_files(data_dir, work)
+        open::with_files(lock.dir(), work)
     }
 
     /// Opens an instance: recovers its log, listens, and becomes mirror or primary as

@@ -73,7 +73,11 @@ pub(super) fn control_error(data_dir: &Path) -> impl Fn(ControlError) -> Replica
 
 pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaError> {
     make_dir(data_dir)?;
-    let lock = DirLock::acquire(data_dir)?;
+    init_locked(&DirLock::acquire(data_dir)?, identity)
+}
+
+pub(super) fn init_locked(lock: &DirLock, identity: Identity) -> Result<(), ReplicaError> {
+    let data_dir = lock.dir();
     claim_volumes(data_dir)?;
 
     let mut disk = disk(data_dir, IfMissing::Create)?;
@@ -88,7 +92,6 @@ pub(super) fn init(data_dir: &Path, identity: Identity) -> Result<(), ReplicaErr
     let control = ControlFile { identity, ..ControlFile::default() };
     control.create(&mut disk.blocking()).map_err(control_error(data_dir))?;
     disk.close();
-    drop(lock);
     Ok(())
 }
 

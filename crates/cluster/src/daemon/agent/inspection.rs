@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_node::{Error, directory_entries, fence_replica, is_without_data, replica_error};
+use outrigger_node::{Error, ReplicaDir, directory_entries, is_without_data};
 use outrigger_replica::generation::Standing;
 use outrigger_replica::{ControlFile, DataPart, Identity, Replica, check_volumes};
 use outrigger_wal::disk::{Dir, FileId};
@@ -52,8 +52,7 @@ pub(super) fn fence(
 }
 
 fn fence_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
-    let lock = Replica::lock(dir).map_err(|error| replica_error(dir, error))?;
-    let report = fence_replica(dir, &lock, standing)?;
+    let report = ReplicaDir::lock_any_release(dir)?.fence(standing)?;
     control.identity.cluster = report.generation;
     control.log = report.log;
     Ok(())

@@ -105,9 +105,9 @@ pub fn run_agent(
     create_dir(dir)?;
     warn_if_exposed(dir);
 
-    let _lock = DirLock::acquire(dir)?;
+    let lock = DirLock::acquire(dir)?;
     outrigger_node::check_release(dir)?;
-    outrigger_node::record_release(dir);
+    outrigger_node::record_release(&lock);
 
     let advice = "move these two files away; the coordinator then sends its orders again";
     let failed = |error| Error::slots(dir, error, advice);

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::Tls;
-use outrigger_node::{Error, RebuildOptions, create_dir, settle_interrupted_rebuild};
+use outrigger_node::{Error, RebuildOptions, ReplicaDir, create_dir};
 use outrigger_replica::{FileSlots, Replica, Rules, StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DirLock, FileId};
+use outrigger_wal::disk::FileId;
 
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;
@@ -46,10 +46,10 @@ pub(super) async fn fetch(
     tls: Option<&Tls>,
     from: Vec<String>,
 ) -> Result<(), Error> {
-    let _lock = DirLock::acquire(&config.data_dir)?;
+    let mut dir = ReplicaDir::lock(&config.data_dir)?;
     let options =
         RebuildOptions::new(from, Arc::new(open_store)).with_source_timeout(SOURCE_TIMEOUT);
-    outrigger_node::rebuild(&config.data_dir, tls, &options).await?;
+    dir.rebuild(tls, &options).await?;
     tracing::info!("fetched the catalog from the coordinator; the standby must start again");
     Ok(())
 }
@@ -59,8 +59,7 @@ pub(super) fn settle_interrupted(dir: &Path) -> Result<(), Error> {
     if !dir.join(FileId::Rebuild.name()).exists() {
         return Ok(());
     }
-    let _lock = DirLock::acquire(dir)?;
-    settle_interrupted_rebuild(dir, Arc::new(open_store))
+    ReplicaDir::lock(dir)?.settle_rebuild(Arc::new(open_store))
 }
 
 fn open_store(dir: &Path) -> Result<Arc<dyn StateStore>, StoreError> {

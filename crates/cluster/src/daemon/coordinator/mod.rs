@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use outrigger_net::{ExpectedPeers, Tls, TransportConfig};
 use outrigger_node::{
-    Certificates, Error, LockedReplica, PrimarySilence, ProcessKind, ReplicaHost, ReplicaParts,
-    VoterClient, VoterEvent, check_exposure, create_data_dir, create_dir, finish_data_dir, random,
+    Certificates, Error, PrimarySilence, ProcessKind, ReplicaDir, ReplicaHost, ReplicaParts,
+    VoterClient, VoterEvent, check_exposure, create_dir, random,
 };
 use outrigger_replica::voters::{QuorumOptions, VoterList};
 use outrigger_replica::{ConfigStore, Event, FileSlots, Identity, Replica, Rules};
@@ -252,7 +252,7 @@ fn open_catalog(dir: &std::path::Path) -> Result<Catalog, Error> {
 /// Creates the data directory. Each generation has a catalog of its own (S11).
 fn create(config: &InstanceConfig) -> Result<(), Error> {
     own_directory::set_other_generation_aside(&config.data_dir, config.identity)?;
-    create_data_dir(&config.data_dir, config.identity)?;
+    ReplicaDir::lock_or_create(&config.data_dir)?.init(config.identity)?;
     create_dir(&config.data_dir.join(STORE_DIR))
 }
 
@@ -297,9 +297,7 @@ fn open(
     settings.retain_bytes = RETAIN_BYTES;
     settings.checkpoint_bytes = MIN_SEGMENT_BYTES;
 
-    let locked = LockedReplica::lock(dir, settings)?;
-    finish_data_dir(dir)?;
-
+    let locked = ReplicaDir::lock(dir)?.into_replica(settings)?;
     let catalog = Arc::new(open_catalog(dir)?);
 
     let voter_events = events.clone();

@@ -15,7 +15,7 @@ use outrigger_net::TransportConfig;
 use outrigger_replica::generation::{ReplicaReport, Standing};
 use outrigger_replica::voters::{Acceptor, VoterId};
 use outrigger_replica::{RequestPort, Rules, StateStore, StoreError, SyncLevel};
-use outrigger_wal::disk::{DirLock, Shortage};
+use outrigger_wal::disk::Shortage;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
@@ -27,17 +27,16 @@ use crate::group::control::inbox::Message;
 use crate::group::rpc::requests::NodeRequests;
 use crate::group::storage::{archive, directory, import};
 use crate::group::{Shared, blocking_task};
-use crate::host::rebuild::{self, OpenStore, RebuildProgress};
-use crate::host::{data_dir, generation};
+use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
+use crate::host::replica_dir::read_identity;
+use crate::host::{ReplicaDir, generation};
 use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
-use crate::process::build_runtime;
+use crate::process::{build_runtime, random, release};
 use crate::state_machine::ReplicatedState;
 
 /// How long a primary may refuse or be unreachable before the rebuild fails. No election waits for
 /// this, because a new epoch cancels the fetch.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which a node checks whether its old store has no reader left.
-const RELEASE_INTERVAL: Duration = Duration::from_millis(5);
 
 impl<S: ReplicatedState> Shared<S> {
     /// Starts the node's tasks. An active node with a vote first opens its replica, so that the
@@ -99,9 +98,9 @@ impl<S: ReplicatedState> Shared<S> {
     fn core_options(&self) -> Result<NodeOptions, Error> {
         let config = &self.local.config;
         let draws = Draws {
-            process: data_dir::random()?,
-            group: ClusterId::first(data_dir::random()?),
-            voter: VoterId(u64::try_from(data_dir::random()? >> 64).unwrap_or_default()),
+            process: random()?,
+            group: ClusterId::first(random()?),
+            voter: VoterId(u64::try_from(random()? >> 64).unwrap_or_default()),
         };
 
         Ok(NodeOptions {
@@ -206,23 +205,26 @@ impl<S: ReplicatedState> Shared<S> {
         Ok(())
     }
 
+    /// Locks the directory of the closed replica, and settles a rebuild that was interrupted.
+    fn lock_and_settle(&self) -> Result<ReplicaDir, Error> {
+        let mut dir = ReplicaDir::lock(&self.local.config.data_dir)?;
+        dir.settle_rebuild(store_opener::<S>(&self.options))?;
+        Ok(dir)
+    }
+
     fn open_running(&self) -> Result<Arc<Running<S>>, Error> {
-        let dir = &self.local.config.data_dir;
-        let lock = DirLock::acquire(dir)?;
-        rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
-        // The replica takes this lock itself.
-        drop(lock);
+        let dir = self.lock_and_settle()?;
 
         // After a forced recovery, the replica must be admitted to its vote's generation first.
-        if let Some(identity) = directory::read_identity(dir)?
+        if let Some(identity) = read_identity(dir.path())?
             && Some(identity.cluster) != self.local.group()
         {
             let cause = format!("its replica is of generation {}", identity.cluster);
-            return Err(Error::path(dir, cause, "").with_kind(ErrorKind::OtherGeneration));
+            return Err(Error::path(dir.path(), cause, "").with_kind(ErrorKind::OtherGeneration));
         }
 
         let local = Arc::clone(&self.local);
-        StoreError::catch(|| Running::open(local, &self.options, self.control.handle()))
+        StoreError::catch(|| Running::open(local, dir, &self.options, self.control.handle()))
     }
 
     /// Closes the replica, and waits until its store is closed too.
@@ -259,13 +261,11 @@ impl<S: ReplicatedState> Shared<S> {
     }
 
     fn fence_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
-        let dir = &self.local.config.data_dir;
-        let lock = DirLock::acquire(dir)?;
-        rebuild::settle_interrupted_rebuild(dir, store_opener::<S>(&self.options))?;
+        let mut dir = self.lock_and_settle()?;
 
         // A replica whose store does not open must not become the primary, however good its log.
-        drop(Running::<S>::open_store(&dir.join("store"), &self.options)?);
-        generation::fence_replica(dir, &lock, standing)
+        drop(Running::<S>::open_store(&dir.store_dir(), &self.options)?);
+        dir.fence(standing)
     }
 
     /// Moves the closed replica into the generation of the primary at these addresses.
@@ -276,11 +276,9 @@ impl<S: ReplicatedState> Shared<S> {
         let history = generation::primary_history(identity, &primary, local.tls()).await?;
 
         blocking_task(move || {
-            let dir = &self.local.config.data_dir;
-            let lock = DirLock::acquire(dir)?;
-            let checkpointed =
-                Running::<S>::open_store(&dir.join("store"), &self.options)?.checkpointed();
-            generation::admit_replica(dir, &lock, identity, &history, checkpointed)
+            ReplicaDir::lock(&self.local.config.data_dir)?.admit(identity, &history, |store_dir| {
+                Ok(Running::<S>::open_store(store_dir, &self.options)?.checkpointed())
+            })
         })
         .await
     }
@@ -293,14 +291,13 @@ impl<S: ReplicatedState> Shared<S> {
         keep_old: bool,
     ) -> Result<(), Error> {
         let local = &self.local;
-        let dir = &local.config.data_dir;
 
         if keep_old {
             tracing::warn!("the old files will stay in `set-aside` until you remove them");
         }
 
-        let _lock = DirLock::acquire(dir)?;
-        let options = rebuild::RebuildOptions {
+        let mut dir = ReplicaDir::lock(&local.config.data_dir)?;
+        let options = RebuildOptions {
             from: primary,
             bytes_per_second: None,
             repair: false,
@@ -316,7 +313,7 @@ impl<S: ReplicatedState> Shared<S> {
 
         let mut is_cancelled = local.is_fetch_cancelled.subscribe();
         let rebuilding = async {
-            let fetch = rebuild::fetch_replica(dir, local.tls(), &options, is_log_intact);
+            let fetch = dir.fetch_replica(local.tls(), &options, is_log_intact);
             tokio::select! {
                 biased;
                 _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
@@ -432,15 +429,6 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
     if let Err(error) = running.member.close() {
         tracing::warn!(%error, "the replica was not closed cleanly; its log has every commit");
     }
-}
-
-/// Drops a store, or the lock that it shares, once its last reader is done. Many databases cannot
-/// be opened twice.
-async fn release<T: Send + Sync + 'static>(shared: Option<Arc<T>>) {
-    while shared.as_ref().is_some_and(|shared| Arc::strong_count(shared) > 1) {
-        sleep(RELEASE_INTERVAL).await;
-    }
-    blocking_task(move || drop(shared)).await;
 }
 
 pub(crate) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {

@@ -20,7 +20,7 @@ use crate::group::rpc::forwarded_write::Forwarding;
 use crate::group::rpc::protocol::NodeResponse;
 use crate::group::rpc::requests::{NodeRequests, NodeService};
 use crate::handle::{OpenState, no_replica};
-use crate::host::LockedReplica;
+use crate::host::ReplicaDir;
 use crate::node_core::StateMismatch;
 use crate::state_machine::encoding::encode_message;
 use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, Write, write};
@@ -37,11 +37,12 @@ impl<S: ReplicatedState> Running<S> {
     /// Opens the replica and its store. The tasks run on `tasks`.
     pub(crate) fn open(
         local: Arc<LocalNode>,
+        dir: ReplicaDir,
         options: &Arc<S::Options>,
         tasks: &Handle,
     ) -> Result<Arc<Self>, Error> {
         let _within = tasks.enter();
-        let locked = LockedReplica::lock(&local.config.data_dir, local.config.settings)?;
+        let locked = dir.into_replica(local.config.settings)?;
         let mut store = Self::open_store(&locked.store_dir(), options)?;
         S::keep_locked(&mut store, local.lock().ok_or_else(no_replica)?);
         let data_dir = &local.config.data_dir;

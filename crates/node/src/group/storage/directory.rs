@@ -12,20 +12,17 @@ use std::path::{Path, PathBuf};
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, VoterFile};
-use outrigger_replica::{
-    ControlError, DataPart, DualSlotFile, FileKind, FileSlots, Identity, Replica, ReplicaError,
-    Rules,
-};
+use outrigger_replica::{DataPart, DualSlotFile, FileKind, FileSlots, Identity, Replica, Rules};
 use outrigger_wal::disk::{DirLock, LOCK_NAME, Shortage, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
 use crate::error::Error;
 use crate::group::config::NodeConfig;
-use crate::host::rebuild::{self, OpenStore};
-use crate::host::{data_dir, ownership};
+use crate::host::rebuild::OpenStore;
+use crate::host::replica_dir::read_identity;
+use crate::host::{ReplicaDir, data_dir, ownership};
 use crate::node_core::{SHARD, standing_at_start};
-use crate::process::replica_error;
-use crate::release;
+use crate::process::{random, replica_error};
 use crate::voter_host::{VoterHost, vote_slots};
 
 pub(crate) const VOTE_DIR: &str = "vote";
@@ -59,11 +56,10 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         check_names_are_free(dir)?;
     }
 
-    let _replica_lock = DirLock::acquire(dir)?;
-    release::check_release(dir)?;
+    let mut replica_dir = ReplicaDir::lock(dir)?;
     data_dir::create_dir(&vote_dir)?;
     let lock = DirLock::acquire(&vote_dir)?;
-    rebuild::settle_interrupted_rebuild(dir, OpenStore::clone(open_store))?;
+    replica_dir.settle_rebuild(OpenStore::clone(open_store))?;
 
     let vote = open_vote(dir)?;
     let identity = read_identity(dir)?;
@@ -153,14 +149,6 @@ fn remove_standing(dir: &Path) -> Result<(), Error> {
     standing_slots(dir).files().iter().try_for_each(|file| data_dir::remove_entry(file))
 }
 
-pub(crate) fn read_identity(dir: &Path) -> Result<Option<Identity>, Error> {
-    match Replica::read_identity(dir) {
-        Ok(identity) => Ok(Some(identity)),
-        Err(ReplicaError::Control { cause: ControlError::Missing, .. }) => Ok(None),
-        Err(error) => Err(replica_error(dir, error)),
-    }
-}
-
 /// Refuses a new directory that holds foreign data under a name that the node would overwrite.
 fn check_names_are_free(dir: &Path) -> Result<(), Error> {
     // A start that failed early leaves its lock file, which holds only a process id.
@@ -245,7 +233,7 @@ fn first_instance(config: &NodeConfig) -> Result<InstanceId, Error> {
         return Ok(instance);
     }
 
-    let instance = InstanceId(data_dir::random()?);
+    let instance = InstanceId(random()?);
     replace_text(&path, format!("{instance} {}\n", config.address))?;
     Ok(instance)
 }

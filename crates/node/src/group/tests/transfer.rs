@@ -15,7 +15,8 @@ use tokio::time::{sleep, timeout};
 use super::{Counters, Group, add, bootstrap_config};
 use crate::group::replica::lifecycle::store_opener;
 use crate::group::{Node, NodeConfig, NodeRole};
-use crate::host::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions, rebuild};
+use crate::host::ReplicaDir;
+use crate::host::rebuild::{ROLE_CHECK_INTERVAL, RebuildOptions};
 use crate::state_machine::StateMachine;
 
 const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -179,9 +180,10 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
 
     let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();
+    let mut new_replica = ReplicaDir::lock(dir.path()).unwrap();
 
     let _hang = State::hang_next_copy(&group);
-    let mut rebuilding = pin!(rebuild(dir.path(), None, &options));
+    let mut rebuilding = pin!(new_replica.rebuild(None, &options));
     let several_checks = async {
         State::wait_until_copy_hangs().await;
         sleep(2 * ROLE_CHECK_INTERVAL + ROLE_CHECK_INTERVAL / 2).await;
@@ -210,9 +212,10 @@ async fn a_rebuild_does_not_wait_for_a_silent_source_that_is_closing() {
 
     let options = impatient_rebuild::<State>(&group);
     let dir = tempfile::tempdir().unwrap();
+    let mut new_replica = ReplicaDir::lock(dir.path()).unwrap();
     let hang = State::hang_next_copy(&group);
     let rebuilding = async {
-        let outcome = timeout(TIME_LIMIT, rebuild(dir.path(), None, &options)).await;
+        let outcome = timeout(TIME_LIMIT, new_replica.rebuild(None, &options)).await;
         drop(hang);
         outcome.expect("the rebuild gives up")
     };

@@ -371,7 +371,10 @@ fn a_value_is_reset_once_its_replica_has_been_set_aside() {
     let (site, store) = Site::with_snapshot();
     drop(store);
 
-    crate::set_generation_aside(site.dir.path(), outrigger_wal::ClusterId(1)).unwrap();
+    crate::ReplicaDir::lock(site.dir.path())
+        .unwrap()
+        .set_generation_aside(outrigger_wal::ClusterId(1))
+        .unwrap();
     site.start().unwrap();
     assert_eq!(site.tables.take_calls(), ["reset"]);
 }
