@@ -11,6 +11,7 @@
 //! | write, retry, read and watch | [`guide::serving`] | [`Node`], [`WriteError`], [`ReadLevel`] |
 //! | test, store and upgrade a state | [`guide::state`] | [`StateMachine`], [`External`], [`OnDisk`] |
 //! | replicate a database's redo | [`guide::engine`] | [`Engine`], [`store::StateStore`] |
+//! | bring your own failover | [a mirrored log](guide#a-mirrored-log) | [`replica::MirroredLog`] |
 //! | deploy and operate a group | [`guide::groups`] | [`NodeConfig`], [`NodeStatus`] |
 //!
 //! ## Optional features
@@ -70,6 +71,26 @@ pub mod wal {
         Reader, RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId, Subscription,
         TornTail, VerifyReport, Wal, WalOptions,
     };
+}
+
+/// [A mirrored log](guide#a-mirrored-log), for a server that brings its own failover.
+///
+/// | in | use | to |
+/// |---|---|---|
+/// | each replica | [`MirroredLog`](replica::MirroredLog) | open the replica, append records and fetch base backups |
+/// | each replica | [`ConfigStore`](replica::ConfigStore) | connect it to your authority |
+/// | the authority | [`Register`](replica::Register) | list and promote replicas without losing a commit |
+pub mod replica {
+    pub use outrigger_net::{
+        AcceptedDataLoss, ConfigVersion, MinInSync, RebuildRisk, ReplicaInfo, ReplicaKind,
+        ShardConfig,
+    };
+    pub use outrigger_node::{CommitLoss, MirroredLog, MirroredLogOptions, Unhealthy};
+    pub use outrigger_replica::{
+        BaseBackupNeed, ConfigSink, ConfigStore, Conflict, DurableReport, FailureCause, Initiator,
+        LogReport, Register, ReportError, Role, Status, SwitchoverRequest,
+    };
+    pub use outrigger_wal::DurableMark;
 }
 
 /// The client identities that [`Node::accept_tls`] returns. Needs the feature `tls`.

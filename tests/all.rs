@@ -13,6 +13,7 @@ mod house_style;
 mod linearizability;
 mod metrics;
 mod mirror;
+mod mirrored_log;
 mod queue;
 mod rolling_upgrade;
 mod sqlite;

@@ -190,6 +190,17 @@ fn the_library_links_rustls_only_for_tls_and_cloud() {
     assert!(links_rustls("tls"));
 }
 
+/// The examples of the facade can see the crates below it, because they are its dependencies.
+#[test]
+fn a_server_with_its_own_failover_needs_only_the_facade() {
+    let mut example = files(".rs");
+    example.retain(|file| file.path.starts_with("examples/mirror/"));
+    assert!(!example.is_empty(), "the example has moved");
+
+    let violations: Vec<_> = example.iter().flat_map(|file| file.calls("outrigger_")).collect();
+    assert_none(&violations);
+}
+
 /// Returns, for each top module of a crate, the other names that it takes from the crate's root.
 fn module_uses(sources: &[File], crate_name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use outrigger_replica::Register;
+use outrigger::replica::Register;
+use outrigger::wal::Lsn;
 use outrigger_testkit::{CommandResult, Process, eventually, run};
-use outrigger_wal::Lsn;
 use rustix::process::Signal;
 
 use crate::support::{NODES, example_path, unused_addresses};

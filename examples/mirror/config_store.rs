@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
-use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::{ConfigSink, ConfigStore, DurableReport, Identity, LogReport};
-use outrigger_wal::{Epoch, Lsn};
+use outrigger::ClusterId;
+use outrigger::replica::{
+    ConfigSink, ConfigStore, ConfigVersion, DurableReport, LogReport, ShardConfig,
+};
+use outrigger::wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 
 use crate::authority::{self, ReplicaRequest, Request};
@@ -18,18 +20,18 @@ const COORDINATOR_EPOCH: u64 = 1;
 const MAX_QUEUED_REQUESTS: usize = 16;
 
 pub(crate) struct RemoteConfig {
-    identity: Identity,
+    instance: InstanceId,
     requests: SyncSender<ReplicaRequest>,
     sink: Arc<Mutex<Option<ConfigSink>>>,
 }
 
 impl RemoteConfig {
-    pub(crate) fn start(authority: String, identity: Identity) -> Self {
+    pub(crate) fn start(authority: String, cluster: ClusterId, instance: InstanceId) -> Self {
         let (requests, queue) = sync_channel(MAX_QUEUED_REQUESTS);
-        let store = Self { identity, requests, sink: Arc::default() };
+        let store = Self { instance, requests, sink: Arc::default() };
 
         let sink = Arc::clone(&store.sink);
-        std::thread::spawn(move || forward(&queue, &authority, identity, &sink));
+        std::thread::spawn(move || forward(&queue, &authority, cluster, instance, &sink));
         store
     }
 
@@ -55,7 +57,7 @@ impl ConfigStore for RemoteConfig {
     /// By these reports, a replica whose disk has lost records is recognized later.
     fn report(&self, report: LogReport) {
         self.send(ReplicaRequest::Report(DurableReport {
-            instance: self.identity.instance,
+            instance: self.instance,
             epoch: report.epoch.number,
             durable: report.durable,
         }));
@@ -69,7 +71,8 @@ impl ConfigStore for RemoteConfig {
 fn forward(
     queue: &Receiver<ReplicaRequest>,
     authority: &str,
-    identity: Identity,
+    cluster: ClusterId,
+    instance: InstanceId,
     sink: &Mutex<Option<ConfigSink>>,
 ) {
     let mut was_answered = true;
@@ -80,7 +83,7 @@ fn forward(
             Err(RecvTimeoutError::Disconnected) => return,
         };
 
-        let answer = authority::call(authority, &Request::FromReplica(identity, request));
+        let answer = authority::call(authority, &Request::FromReplica(cluster, instance, request));
         match &answer {
             Ok(shard) => {
                 let sink = sink.lock().clone();

@@ -1,12 +1,11 @@
 //! Stands for your engine. It only counts the records that it replays.
 
-use std::error::Error;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{Snapshot, StateStore, StoreError};
-use outrigger_wal::format::Record;
-use outrigger_wal::{Lsn, disk};
+use outrigger::store::{Snapshot, StateStore, StoreError};
+use outrigger::wal::{Lsn, Record};
 use parking_lot::Mutex;
 
 pub(crate) struct Counter {
@@ -22,25 +21,18 @@ struct State {
 }
 
 impl Counter {
-    pub(crate) fn open(dir: &Path) -> Result<Self, Box<dyn Error>> {
-        disk::make_dir(dir)?;
+    pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let file = dir.join("state");
-        let mut state = State::default();
-        if file.try_exists()? {
-            state = serde_json::from_slice(&fs::read(&file)?)?;
-        }
+        let state: State = match fs::read(&file) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(StoreError::other)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => State::default(),
+            Err(error) => return Err(StoreError::io(&file, "read", &error)),
+        };
         Ok(Self { file, live: Mutex::new(state), checkpointed: Mutex::new(state.applied) })
     }
 
     pub(crate) fn records(&self) -> u64 {
         self.live.lock().records
-    }
-
-    fn save(&self, state: State) -> Result<(), Box<dyn Error>> {
-        let new = self.file.with_extension("new");
-        fs::write(&new, serde_json::to_vec(&state)?)?;
-        // This syncs the file, renames it, and syncs the directory.
-        Ok(disk::replace(&new, &self.file)?)
     }
 }
 
@@ -67,7 +59,7 @@ impl StateStore for Counter {
 
     fn checkpoint(&self) -> Result<Lsn, StoreError> {
         let state = *self.live.lock();
-        self.save(state).map_err(StoreError::other)?;
+        save(&self.file, &state).map_err(|error| StoreError::io(&self.file, "write", &error))?;
         *self.checkpointed.lock() = state.applied;
         Ok(state.applied)
     }
@@ -81,4 +73,13 @@ impl StateStore for Counter {
         let bytes = serde_json::to_vec(&state).map_err(StoreError::other)?;
         Ok(Snapshot::inline(state.applied, "state", bytes))
     }
+}
+
+/// Replaces a file by this value, atomically and durably.
+pub(crate) fn save(file: &Path, value: &impl serde::Serialize) -> io::Result<()> {
+    let new = file.with_extension("new");
+    fs::write(&new, serde_json::to_vec(value)?)?;
+    File::open(&new)?.sync_all()?;
+    fs::rename(&new, file)?;
+    File::open(file.with_file_name("."))?.sync_all()
 }

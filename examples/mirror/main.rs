@@ -11,7 +11,6 @@ mod wire;
 
 use std::process::ExitCode;
 
-use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 type Error = Box<dyn std::error::Error>;
@@ -23,20 +22,21 @@ const USAGE: &str = "expected one of these commands, in which each address is HO
   mirror status CLIENTS                          show what a replica has replayed
   mirror promote ADDRESS AUTHORITY               make a mirror the primary";
 
-fn main() -> ExitCode {
-    let Err(error) = run() else { return ExitCode::SUCCESS };
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let Err(error) = run().await else { return ExitCode::SUCCESS };
     eprintln!("error: {error}");
     ExitCode::FAILURE
 }
 
-fn run() -> Result<(), Error> {
+async fn run() -> Result<(), Error> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
 
     let answer: String = match arguments[..] {
-        ["authority", dir, address] => return authority::run(dir.as_ref(), address),
+        ["authority", dir, address] => return authority::run(dir.as_ref(), address).await,
         ["replica", dir, address, clients, authority] => {
-            return replica::run(dir.as_ref(), address, clients, authority);
+            return replica::run(dir.as_ref(), address, clients, authority).await;
         }
         ["append", clients, count] => {
             wire::call(clients, &replica::Request::Append { count: count.parse()? })?
@@ -55,8 +55,7 @@ fn run() -> Result<(), Error> {
 }
 
 /// Catches SIGTERM and SIGINT from now on, and returns a future that waits for either.
-fn stop_signal(runtime: &Runtime) -> Result<impl Future<Output = ()> + use<>, Error> {
-    let _within = runtime.enter();
+fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
