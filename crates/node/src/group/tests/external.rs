@@ -6,6 +6,8 @@ use std::sync::mpsc;
 use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::DirLock;
 
 use super::state::{config, open_all, without_failover};
 use super::{Group, wait_for_ready, wait_for_status};
@@ -55,6 +57,11 @@ async fn the_value_survives_a_failover_and_a_witness_never_touches_it() {
     let first = open(config(0), &tables[0]).await.unwrap();
     assert_eq!(balance(&first).await, Ok(6));
 
+    // The repeated write is left out.
+    let mut feed = first.subscribe(Lsn::ZERO);
+    assert!(matches!(feed.recv().await, Ok((_, Add(1, 5)))));
+    assert!(matches!(feed.recv().await, Ok((_, Add(1, 1)))));
+
     let witness = nodes.remove(1);
     witness.take_snapshot().await.unwrap();
     witness.shutdown().await.unwrap();
@@ -87,7 +94,15 @@ async fn a_rebuild_restores_the_same_value_between_its_readers_and_a_failed_one_
         tables[2].set(2, 99);
         mirror.handle().report_corruption("a test");
         wait_for_status(mirror, is_waiting_for("waits for all readers")).await;
-        assert_eq!(nodes[0].write(Add(1, 0)).await, Ok(5));
+
+        // The replica has closed once its directory is unlocked. Only the reader is left then.
+        let data_dir = &mirror.shared.local.config.data_dir;
+        eventually_async("the replica has closed", async || DirLock::acquire(data_dir).is_ok())
+            .await;
+        for _ in 0..10 {
+            assert_eq!(mirror.write(Add(1, 0)).await, Ok(5));
+        }
+        assert!(is_waiting_for("waits for all readers")(&mirror.status().borrow()));
         assert!(!tables[2].has_called("restore"));
         drop(release);
     };
@@ -183,8 +198,8 @@ async fn imported_files_and_later_commands_pass_through_an_archive_up_to_a_resto
     let restore = Restore::new(Location::new(url), Target::Name("answer".to_owned()));
     let config = |at| config(&new, at).with_restore(restore.clone());
     for node in &open_three(config, &empty_values()).await {
-        assert_eq!(node.write_once(1, 1, Add(1, 2)).await, Ok(42));
         assert_eq!(balance(node).await, Ok(42));
+        assert_eq!(node.write_once(1, 1, Add(1, 2)).await, Ok(42));
     }
 }
 

@@ -135,7 +135,7 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     ///
     /// # Errors
     /// The node keeps the previous snapshot and the log after it, and reports the error in its
-    /// status. Only [`StoreError::Io`], which means that the disk has failed, fails the node.
+    /// status. It tries again when the next snapshot is due, or soon if the disk was full.
     fn save(&self, capture: Self::Capture, dir: &Path) -> Result<(), StoreError>;
 
     /// Replaces all replicated data with what [`save`](Self::save) has written into `dir`, possibly

@@ -244,7 +244,8 @@ impl<M: ExternalStateMachine> ExternalStore<M> {
     }
 
     /// Calls a method that works on a new snapshot. Its errors tend to occur on every replica at
-    /// once, and have lost nothing, so most of them only refuse that snapshot.
+    /// once, and have lost nothing, so they only refuse that snapshot. A panic may have left the
+    /// value's locks poisoned.
     fn snapshot_step<T>(
         &self,
         method: &str,
@@ -252,7 +253,7 @@ impl<M: ExternalStateMachine> ExternalStore<M> {
     ) -> Result<T, StoreError> {
         StoreError::catch(call).map_err(|error| match error {
             StoreError::DiskFull { .. } | StoreError::TryAgain { .. } => error,
-            StoreError::Panicked(_) | StoreError::Io { .. } => self.failure.set(error),
+            StoreError::Panicked(_) => self.failure.set(error),
             _ => StoreError::UnreadableSnapshot { reason: format!("`{method}` failed: {error}") },
         })
     }

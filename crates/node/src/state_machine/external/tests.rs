@@ -19,7 +19,7 @@ use super::{External, ExternalStateMachine};
 use crate::state_machine::entry::Stamp;
 use crate::state_machine::history_tests::current_micros;
 use crate::state_machine::on_disk_tests::Command;
-use crate::state_machine::{ReplicatedState, Replies, WriteName, WriteReply};
+use crate::state_machine::{ReplicatedState, Replies, ReplyTicket, WriteName, WriteReply};
 
 /// Balances in files that are replaced but never changed, so that a checkpoint can link them, as
 /// one of RocksDB does. Clones share everything.
@@ -207,15 +207,32 @@ impl Site {
     }
 }
 
-fn encode(replies: &Replies<u64>, name: Option<WriteName>, command: &Command) -> Bytes {
+fn encode(
+    replies: &Replies<u64>,
+    micros: u64,
+    name: Option<WriteName>,
+    command: &Command,
+) -> (ReplyTicket<u64>, Bytes) {
     let command = postcard::to_stdvec(command).unwrap();
-    replies.prepare::<Command>(name, Stamp::default(), &command).unwrap().1.into()
+    let stamp = Stamp { epoch: 1, micros };
+    let (ticket, body) = replies.prepare::<Command>(name, stamp, &command).unwrap();
+    (ticket, body.into())
+}
+
+fn write_at(
+    store: &Store,
+    micros: u64,
+    name: Option<WriteName>,
+    command: &Command,
+) -> Result<Option<WriteReply<u64>>, StoreError> {
+    let (ticket, body) = encode(&store.replies, micros, name, command);
+    let lsn = store.applied();
+    store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }])?;
+    Ok(ticket.take())
 }
 
 fn write(store: &Store, name: Option<WriteName>, command: &Command) -> Result<(), StoreError> {
-    let body = encode(&store.replies, name, command);
-    let lsn = store.applied();
-    store.apply(&[Record { lsn, end: Lsn(lsn.0 + 10), flag: RecordFlag::Record, body }])
+    write_at(store, 0, name, command).map(drop)
 }
 
 fn is_corrupt<T>(result: Result<T, StoreError>) -> bool {
@@ -241,7 +258,7 @@ impl Harness for Stores {
     }
 
     fn record(&self, key: u64, value: u64) -> Bytes {
-        encode(&self.0, None, &Command::Set(key, value))
+        encode(&self.0, 0, None, &Command::Set(key, value)).1
     }
 }
 
@@ -331,17 +348,17 @@ fn a_copy_keeps_its_commands_for_the_node_that_restores_it() {
 }
 
 #[test]
-fn a_named_write_is_remembered_beside_the_snapshot() {
-    let (site, store) = Site::with_snapshot();
+fn named_writes_and_the_time_are_remembered_beside_the_snapshot() {
+    let site = Site::new();
+    let store = site.start().unwrap();
+    assert_eq!(write_at(&store, 500, NAME, &Command::Add(1, 5)), Ok(Some(WriteReply::Reply(5))));
+    store.checkpoint().unwrap();
     drop(store);
 
     let store = site.start().unwrap();
-    let command = postcard::to_stdvec(&Command::Add(1, 5)).unwrap();
-    let (ticket, body) =
-        store.replies.prepare::<Command>(NAME, Stamp::default(), &command).unwrap();
-    let record = Record { lsn: Lsn(10), end: Lsn(20), flag: RecordFlag::Record, body: body.into() };
-    store.apply(&[record]).unwrap();
-    assert_eq!((ticket.take(), site.tables.balance(1)), (Some(WriteReply::Reply(5)), 5));
+    assert_eq!(write_at(&store, 400, NAME, &Command::Add(1, 5)), Ok(Some(WriteReply::Reply(5))));
+    assert_eq!(write_at(&store, 300, None, &Command::Time), Ok(Some(WriteReply::Reply(500))));
+    assert_eq!(site.tables.balance(1), 5);
 }
 
 #[test]
