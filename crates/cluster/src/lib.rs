@@ -80,7 +80,7 @@ pub use coordinator::{
 };
 pub use daemon::agent::reload::check_reload;
 pub use daemon::agent::run_agent;
-pub use daemon::cluster_instance::ClusterInstance;
+pub use daemon::cluster_instance::{ClusterInstance, instance_data_dir};
 pub use daemon::coordinator::run_coordinator;
 pub use daemon::exit_report::{ExitReport, is_child_of_agent, requested_exit_report};
 pub use daemon::instance::{run_instance, short_id};

@@ -178,6 +178,49 @@ fn an_engine_and_its_clients_go_on_in_a_new_generation() {
 
 #[test]
 #[ignore = "slow"]
+fn a_value_with_its_own_files_is_recovered_restarted_and_restored_however_slowly() {
+    let keys = format!("{PATIENT}\narchive = '{ARCHIVE}'");
+    let (cluster, client) = cluster(2, 2, &keys, "external");
+    assert_eq!([client.add(0, 5), client.add(1, 100)], [5, 100]);
+
+    let first = client.primary(0);
+    cluster.kill(2);
+    client.0.blocking().next_primary(&first).unwrap();
+    for (command, total) in [("recover -F", 6), ("recover -r", 7), ("restart", 8)] {
+        cluster.ask(&format!("{command} -a")).ok();
+        assert_eq!(client.add(0, 1), total, "{command}");
+        client.wait_for_mirror(0, total);
+    }
+    assert_eq!(compare(&cluster), "equal");
+
+    cluster.ask("backup mark eight").ok();
+    client.add(0, 1);
+    cluster.ask("stop -a").ok();
+    cluster.ask("wipe cluster.toml -a").ok();
+    cluster.shell("rm data/*/*/*.total").ok();
+    cluster.write_cluster_file("cluster.toml", 2, PATIENT);
+    cluster.ask(&format!("backup restore --from {ARCHIVE} --to eight cluster.toml -a")).ok();
+    let client = cluster.counter_client(None);
+    assert_eq!([client.add(0, 1), client.add(1, 1)], [9, 101]);
+    client.wait_for_mirror(0, 9);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_new_instance_refuses_a_value_that_has_data() {
+    let mut cluster = Hosts::for_workload(Workload::Engine, 1, 1, "mirroring = 'none'");
+    start_agent(&mut cluster, 1, "external");
+    let file = cluster.path(&format!("{PRIMARY}.total"));
+    std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+    std::fs::write(&file, 9_u64.to_le_bytes()).unwrap();
+
+    let refused = cluster.ask("init cluster.toml -a --timeout 5");
+    assert!(refused.err.contains("the state machine is not empty"), "{}", refused.err);
+    assert_eq!(std::fs::read(file).unwrap(), 9_u64.to_le_bytes());
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_readers_certificate_finds_a_state_machine_after_the_standby_replaces_a_silent_coordinator() {
     let mut cluster = Hosts::for_workload(Workload::Engine, 3, 3, &format!("{PATIENT}\n{STANDBY}"));
     cluster.ask("cert tls --cluster cluster.toml --operator ann --reader bi").ok();

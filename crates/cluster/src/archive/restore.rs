@@ -88,6 +88,18 @@ pub(crate) struct Task {
     follower: Option<(u128, Time)>,
 }
 
+impl Task {
+    fn load(path: &Path) -> Result<Self, Error> {
+        let missing = || Error::file("cannot be read", path, std::io::ErrorKind::NotFound.into());
+        crate::small_file::load(path)?.ok_or_else(missing)
+    }
+
+    /// Returns the data directory that the task in this file restores.
+    pub(crate) fn data_dir(path: &Path) -> Result<PathBuf, Error> {
+        Ok(Self::load(path)?.data_dir)
+    }
+}
+
 impl HostJob {
     pub(crate) fn tasks(&self) -> impl Iterator<Item = Task> {
         self.instances.iter().filter_map(|(shard, data_dir)| {
@@ -125,9 +137,7 @@ pub fn run_restore(
     open: OpenStore<'_>,
     marks: Option<MarkCodec>,
 ) -> Result<(), Error> {
-    let missing = || Error::file("cannot be read", task, std::io::ErrorKind::NotFound.into());
-    let Task { from, plan, data_dir, follower } =
-        crate::small_file::load(task)?.ok_or_else(missing)?;
+    let Task { from, plan, data_dir, follower } = Task::load(task)?;
 
     let mut first_records = Vec::new();
     if let Some((cluster, time)) = follower {

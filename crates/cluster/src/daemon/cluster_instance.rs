@@ -89,8 +89,8 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     /// `main`. Otherwise returns `None` at once.
     ///
     /// `options` are those of [`Node::open_with`](outrigger_node::Node::open_with): `()` for a state
-    /// machine in memory, or the `Engine`. The agent also starts the program to rebuild or restore a
-    /// replica, which uses `options` and does not call `serve`.
+    /// machine in memory, the value of an external one, or the `Engine`. The agent also starts the
+    /// program to rebuild or restore a replica, which uses `options` and does not call `serve`.
     ///
     /// `serve` runs on a thread of its own as soon as the instance is open, also on a mirror. If it
     /// fails or panics, the process exits, so that another replica takes over. Write logs to
@@ -101,13 +101,8 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     ) -> Option<ExitCode> {
         // The agent looks for these bytes in the executable.
         std::hint::black_box(crate::daemon::instance_program::MARK);
-        if !exit_report::is_child_of_agent() {
-            return None;
-        }
 
-        let arguments: Vec<_> =
-            std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
-        let command = Arguments::parse(&arguments)?;
+        let command = Arguments::of_this_process()?;
         Some(match command.run(Arc::new(options), serve) {
             Ok(Stop::Terminated) => ExitCode::SUCCESS,
             Ok(Stop::Interrupted) => ExitCode::from(130),
@@ -177,6 +172,29 @@ impl<S: ReplicatedState> ClusterInstance<S> {
     }
 }
 
+/// Returns the data directory of the instance for which an agent has started this process, or
+/// `None` if no agent has.
+///
+/// A host runs several instances of one program. So an
+/// [`ExternalStateMachine`](outrigger_node::ExternalStateMachine) with files of its own derives
+/// their place from this path. They must lie outside the directory, which may not exist yet.
+///
+/// ```no_run
+/// let data_dir = outrigger_cluster::instance_data_dir()?;
+/// let tables = data_dir.map_or_else(|| "tables".into(), |dir| dir.with_extension("tables"));
+/// # Ok::<(), outrigger_node::Error>(())
+/// ```
+///
+/// # Errors
+/// The file with the agent's instructions cannot be read.
+pub fn instance_data_dir() -> Result<Option<PathBuf>, Error> {
+    let Some(command) = Arguments::of_this_process() else { return Ok(None) };
+    if command.restores {
+        return restore::Task::data_dir(&command.config).map(Some);
+    }
+    Ok(Some(InstanceConfig::read(&command.config)?.data_dir))
+}
+
 /// Command line that an agent passes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 struct Arguments {
@@ -191,6 +209,17 @@ struct Arguments {
 }
 
 impl Arguments {
+    /// Returns `None` unless an agent has started this process.
+    fn of_this_process() -> Option<Self> {
+        if !exit_report::is_child_of_agent() {
+            return None;
+        }
+
+        let arguments: Vec<_> =
+            std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
+        Self::parse(&arguments)
+    }
+
     /// Returns `None` if the arguments contain no command of an agent.
     fn parse(arguments: &[String]) -> Option<Self> {
         // The program's own arguments may contain these words, too.

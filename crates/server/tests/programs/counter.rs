@@ -1,7 +1,8 @@
 //! The embedder's program of the tests: a counter as an engine that runs ahead.
 //!
 //! With the argument `no-fingerprint` the engine has none, and with `state-machine` the counter is
-//! one. With `try-lock`, the program records whether it can lock its directory before it exits. With
+//! one. With `external` it is a file that the program owns, and that is slow to restore.
+//! With `try-lock`, the program records whether it can lock its directory before it exits. With
 //! `every-network` it listens on the wildcard address, as it would by itself if its two networks
 //! were not loopback. A client sends one line, and gets the total or an error.
 
@@ -16,7 +17,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use outrigger_cluster::ClusterInstance;
-use outrigger_node::{Engine, ReplicatedState, StateHandle, StateMachine};
+use outrigger_node::{
+    Engine, External, ExternalStateMachine, ReplicatedState, StateHandle, StateMachine,
+};
 use outrigger_replica::{FingerprintJob, ReadLevel, Snapshot, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
@@ -33,6 +36,12 @@ fn main() -> ExitCode {
 
     let exit_code = if has_argument("state-machine") {
         ClusterInstance::run_if_started_by_agent((), |instance| serve(&instance, write_command))
+    } else if has_argument("external") {
+        let Ok(Some(dir)) = outrigger_cluster::instance_data_dir() else {
+            return ExitCode::FAILURE;
+        };
+        let file = CounterFile(Mutex::new(dir.with_extension("total")));
+        ClusterInstance::run_if_started_by_agent(file, |instance| serve(&instance, use_file))
     } else {
         let engine = Engine::new(Store::open);
         ClusterInstance::run_if_started_by_agent(engine, |instance| serve(&instance, execute))
@@ -93,6 +102,72 @@ impl StateMachine for Counter {
 }
 
 fn write_command(handle: &StateHandle<Counter>, request: &str) -> Answer {
+    let primary = handle.try_primary().ok_or("not the primary")?;
+    Ok(primary.blocking().write(request.parse()?)?)
+}
+
+/// The total, in a file that outlives the process. A missing file stands for zero.
+struct CounterFile(Mutex<PathBuf>);
+
+impl CounterFile {
+    /// Longer than the default of `recovery_stall`.
+    const RESTORE_TIME: Duration = Duration::from_millis(2_500);
+
+    fn total(&self) -> Result<u64, StoreError> {
+        match fs::read(&*self.0.lock()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
+            bytes => decode(&bytes.map_err(StoreError::other)?),
+        }
+    }
+
+    fn set(&self, total: u64) -> Result<(), StoreError> {
+        fs::write(&*self.0.lock(), total.to_le_bytes()).map_err(StoreError::other)
+    }
+}
+
+impl ExternalStateMachine for CounterFile {
+    type Command = u64;
+    type Reply = u64;
+    type Capture = u64;
+
+    fn apply(&self, add: u64) -> Result<u64, StoreError> {
+        let total = self.total()? + add;
+        self.set(total)?;
+        Ok(total)
+    }
+
+    fn capture(&self, _: &Path) -> Result<u64, StoreError> {
+        self.total()
+    }
+
+    fn save(&self, total: u64, dir: &Path) -> Result<(), StoreError> {
+        fs::write(dir.join("total"), total.to_le_bytes()).map_err(StoreError::other)
+    }
+
+    fn restore(&self, dir: &Path) -> Result<(), StoreError> {
+        std::thread::sleep(Self::RESTORE_TIME);
+        self.set(decode(&fs::read(dir.join("total")).map_err(StoreError::other)?)?)
+    }
+
+    fn reset(&self) -> Result<(), StoreError> {
+        self.set(0)
+    }
+
+    fn is_empty(&self) -> Result<bool, StoreError> {
+        Ok(self.total()? == 0)
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        let total = self.total()?;
+        Ok(Some(FingerprintJob::new(move |hash| hash.add(total.to_le_bytes()))))
+    }
+}
+
+fn use_file(handle: &StateHandle<External<CounterFile>>, request: &str) -> Answer {
+    if request == "read" {
+        return Ok(handle.blocking().read(ReadLevel::Local, CounterFile::total)??);
+    }
+
     let primary = handle.try_primary().ok_or("not the primary")?;
     Ok(primary.blocking().write(request.parse()?)?)
 }
