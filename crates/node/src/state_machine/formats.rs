@@ -4,16 +4,21 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{Format, Outcome, Version, in_scratch, sample, samples};
+use outrigger_replica::format_check::{
+    Format, Outcome, Version, in_scratch, numbered, sample, samples,
+};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::write_private;
 use outrigger_wal::format::{Record, RecordFlag};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::context::ReplayEnd;
 use super::encoding::encode_message;
 use super::entry::{self, Head};
+use super::external::backlog::{read_frame, write_frame};
+use super::external::snapshot::Manifest;
 use super::history::History;
 use super::in_memory::State;
 use super::on_disk::{MARK, NodeEntries, applied_mark, history_of, mark_of};
@@ -27,14 +32,18 @@ struct Machine {
     rows: BTreeMap<String, Result<Bytes, Vec<i64>>>,
 }
 
-type Saved = (Lsn, State<Machine>);
-
 /// Returns the formats in which a state outlives its log.
 pub fn snapshots() -> Vec<Format> {
     vec![
-        Format::exact("state_machine", samples, write_snapshot, read_snapshot)
-            .version(Version::At(7))
-            .checksum(with_checksum),
+        snapshot_file::<State<Machine>>("state_machine"),
+        snapshot_file::<Manifest>("external_manifest"),
+        Format::exact(
+            "external_backlog",
+            || numbered([record("a command".into())]),
+            write_backlog,
+            |frame| Ok(read_frame(&mut &frame[..])?),
+        )
+        .version(Version::Elsewhere),
         // The mark is the first entry, and has the version after its text.
         Format::by_contents("node_entries", write_entries, read_entries).version(Version::At(23)),
     ]
@@ -53,14 +62,28 @@ pub(crate) const fn record(body: Bytes) -> Record {
     Record { lsn: Lsn(1), end: Lsn(2), flag: RecordFlag::Record, body }
 }
 
-fn write_snapshot((at, state): &Saved) -> Outcome<Bytes> {
+fn write_backlog(record: &Record) -> Outcome<Bytes> {
+    let mut frame = Vec::new();
+    write_frame(&mut frame, record)?;
+    Ok(frame.into())
+}
+
+fn snapshot_file<T: Clone + Serialize + DeserializeOwned + 'static>(name: &'static str) -> Format {
+    Format::exact(name, samples, write_snapshot::<T>, read_snapshot)
+        .version(Version::At(7))
+        .checksum(with_checksum)
+}
+
+fn write_snapshot<T: Clone + Serialize + DeserializeOwned>(
+    (at, state): &(Lsn, T),
+) -> Outcome<Bytes> {
     in_scratch(|dir| {
         SnapshotFile::open(dir, 0)?.save(*at, state.clone())?;
         Ok(std::fs::read(dir.join("snapshot"))?.into())
     })
 }
 
-fn read_snapshot(file: &Bytes) -> Outcome<Saved> {
+fn read_snapshot<T: DeserializeOwned>(file: &Bytes) -> Outcome<(Lsn, T)> {
     in_scratch(|dir| {
         write_private(dir.join("snapshot"), file)?;
         let (checked, state) = SnapshotFile::open(dir, 0)?.load()?.ok_or("it is missing")?;
