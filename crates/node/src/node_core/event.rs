@@ -161,7 +161,6 @@ impl FileJob {
                 | Self::CreateVote(_)
                 | Self::StandDown(_)
                 | Self::Admit { .. }
-                | Self::CloseReplica { .. }
                 | Self::DiscardVote
         )
     }

@@ -1,6 +1,7 @@
 //! Tests that command timestamps and the list of skipped records survive a restart, for in-memory
 //! and on-disk state machines.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use outrigger_replica::StateStore;
@@ -14,7 +15,13 @@ use super::{ApplyContext, OnDisk, ReplicatedState, WriteName, WriteReply, on_dis
 
 const NAME: Option<WriteName> = Some(WriteName { session: 1, sequence: 1 });
 
+thread_local! {
+    /// Whether the latest command that asked for the time was a replay.
+    static WAS_REPLAY: Cell<bool> = const { Cell::new(false) };
+}
+
 pub(super) fn current_micros() -> u64 {
+    WAS_REPLAY.set(ApplyContext::current().is_replay);
     let time = ApplyContext::current().time.duration_since(std::time::UNIX_EPOCH);
     time.unwrap().as_micros().try_into().unwrap()
 }
@@ -45,8 +52,11 @@ fn check_history<S: ReplicatedState<Reply = u64, Options = ()>>(tell_time: &S::C
     drop(store);
 
     for store in [open("original"), open("copy")] {
+        store.end_replay(Lsn(4));
         assert_eq!(write(&store, 4, None, 200), WriteReply::Reply(500));
+        assert!(WAS_REPLAY.get());
         assert_eq!(write(&store, 5, None, 600), WriteReply::Reply(600));
+        assert!(!WAS_REPLAY.get());
         assert_eq!(S::were_skipped(&store, &[1, 2, 3].map(Lsn)), Some(vec![false, true, false]));
     }
 }

@@ -28,6 +28,7 @@ impl NodeConfig {
     ///
     /// Nothing else uses it: time limits and failure detection run in real time. The time of the
     /// commands never goes back, even if this clock does. Give every node the same clock.
+    /// [`NodeStatus::time_ahead`](crate::NodeStatus::time_ahead) still compares with the system's.
     ///
     /// `now` is called for each write, on any thread, and must not block. It runs within the node's
     /// Tokio runtime, so it has to enter another runtime to read that runtime's paused clock.

@@ -62,7 +62,10 @@ async fn a_node_leaves_other_descriptors_of_its_listener_usable() {
         let config = config(&group, 0, &address, &[&address]).with_init(true);
         let node = open(&config.with_listener(listener.try_clone().unwrap())).await;
         assert_eq!(node.write(add("a")).await, Ok(total));
+        assert!(node.members().await[0].role.is_some());
+
         node.shutdown().await.unwrap();
+        TcpStream::connect(&address).expect("the kept descriptor no longer listens");
     }
 }
 
