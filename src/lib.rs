@@ -93,10 +93,12 @@ pub mod replica {
     pub use outrigger_wal::DurableMark;
 }
 
-/// The client identities that [`Node::accept_tls`] returns. Needs the feature `tls`.
-#[cfg(feature = "tls")]
+/// [Mutual TLS](guide::groups#tls), from a shared secret or from certificates. A node needs the
+/// feature `tls` to use it.
 pub mod tls {
+    #[cfg(feature = "tls")]
     pub use outrigger_node::Subject;
+    pub use outrigger_node::{CertificateFiles, Names, Secret, TlsConfig};
 }
 
 /// [Backups](guide::groups#backups) and point-in-time restore. Needs the feature `archive`.

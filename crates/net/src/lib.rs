@@ -79,7 +79,9 @@ pub use message::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
 pub use path_monitor::{PathAction, PathMonitor, PathOptions};
-pub use peer_identity::{IdentityError, MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name};
+pub use peer_identity::{
+    IdentityError, MAX_NAME_BYTES, Names, PeerIdentity, agent_id, is_valid_name,
+};
 pub use receiver::{Receiver, ReceiverStage};
 pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{
@@ -87,7 +89,7 @@ pub use shard_config::{
 };
 pub use transport::tls::Tls;
 #[cfg(feature = "tls")]
-pub use transport::tls::{Credentials, SecureStream, certificate_uri};
+pub use transport::tls::{Credentials, NameLists, SecureStream, Trust, certificate_uri};
 pub use transport::{
     Backoff, Connection, ConnectionId, Dialer, ExpectedPeers, LastReceived, Listener, OnEvent,
     Outbox, OutboxFull, PathFailover, PeerEvent, Port, Reader, ReceivePermit, Resolver, Side,

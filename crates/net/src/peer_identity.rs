@@ -16,6 +16,8 @@
 //! A name can end in `@GROUP`, which confines the certificate to the group or cluster whose hosts
 //! have the same suffix. URIs of any other form are rejected. `transport::tls` verifies
 //! certificates, and [`Service`](crate::rpc::Service) defines what each identity may do.
+//!
+//! An ordinary certificate has no such URI. Its party is decided by lists of [`Names`].
 
 use std::fmt;
 
@@ -65,6 +67,46 @@ pub enum PeerIdentity {
     Client(String),
     /// A client that only reads. The service for rows refuses its writes.
     Reader(String),
+    /// A node with an ordinary certificate. That names no instance, so the node may greet as any,
+    /// just as a host may sign for any.
+    Member {
+        /// The name by which its certificate was accepted.
+        name: String,
+        /// [`Principal::Instance`], or [`Principal::Operator`] if it is listed as that too.
+        principal: Principal,
+    },
+}
+
+/// A set of ordinary certificates of one authority. The default is empty.
+///
+/// In a configuration file, this is a list of names or the string `"any-leaf"`.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Deserialize)]
+#[serde(rename_all = "kebab-case", expecting = "a list of names, or \"any-leaf\"")]
+#[non_exhaustive]
+pub enum Names {
+    /// Every certificate that the authority has issued, directly or through intermediates.
+    AnyLeaf,
+    /// The certificates that have one of these DNS names, IP addresses or URIs among their subject
+    /// alternative names. The common name does not count.
+    ///
+    /// Wildcards are not expanded, on either side: a certificate for `*.example.com` is accepted
+    /// only by the name `*.example.com`, which accepts no certificate for `db1.example.com`.
+    #[serde(untagged)]
+    Listed(Vec<String>),
+}
+
+impl Names {
+    /// Returns [`Names::Listed`] with these names.
+    #[must_use]
+    pub fn listed(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self::Listed(names.into_iter().map(Into::into).collect())
+    }
+}
+
+impl Default for Names {
+    fn default() -> Self {
+        Self::Listed(Vec::new())
+    }
 }
 
 /// The reason why a certificate names no valid party, or why a greeting contradicts it.
@@ -131,6 +173,12 @@ pub enum IdentityError {
         uri: String,
         /// The host that signed the certificate.
         host: String,
+    },
+    /// An ordinary certificate has none of the names that are listed for what its owner does.
+    #[error("none of its alternative names {names:?} is listed among the members")]
+    NotListed {
+        /// The DNS names and URIs in the certificate.
+        names: Vec<String>,
     },
     /// The two certificates are confined to different groups.
     #[error("it is {peer}, and this is {own}; their certificates are for different groups")]
@@ -201,7 +249,7 @@ impl PeerIdentity {
         }
     }
 
-    /// Returns the URI that names this party in a certificate.
+    /// Returns the URI that names this party in a certificate, or the name of a member.
     #[must_use]
     pub fn uri(&self) -> String {
         match self {
@@ -210,6 +258,7 @@ impl PeerIdentity {
             Self::Operator(name) => format!("{SCHEME}:operator:{name}"),
             Self::Client(name) => format!("{SCHEME}:client:{name}"),
             Self::Reader(name) => format!("{SCHEME}:reader:{name}"),
+            Self::Member { name, .. } => name.clone(),
         }
     }
 
@@ -220,7 +269,8 @@ impl PeerIdentity {
         | Self::Instance { host: name, .. }
         | Self::Operator(name)
         | Self::Client(name)
-        | Self::Reader(name)) = self;
+        | Self::Reader(name)
+        | Self::Member { name, .. }) = self;
         name.split_once('@').map(|(_, group)| group)
     }
 
@@ -238,7 +288,7 @@ impl PeerIdentity {
     }
 
     /// Checks a greeting against the certificate: an instance must state its own id, and no other
-    /// party may state an instance's id.
+    /// party may state an instance's id, except for a [member](Self::Member).
     ///
     /// # Errors
     /// The greeting contradicts the certificate. The caller must not process the message.
@@ -250,6 +300,7 @@ impl PeerIdentity {
                     || (*from == no_instance && matches!(role, Role::Client | Role::Operator))
             }
             (Self::Instance { id, .. }, Message::Welcome { from, .. }) => from == id,
+            (Self::Member { .. }, _) => true,
             (Self::Host(_), Message::Welcome { from, .. }) => {
                 *from == no_instance || from.0 & AGENT_PREFIX == AGENT_PREFIX
             }
@@ -286,6 +337,7 @@ impl fmt::Display for PeerIdentity {
             Self::Operator(name) => write!(f, "operator {name}"),
             Self::Client(name) => write!(f, "client {name}"),
             Self::Reader(name) => write!(f, "read-only client {name}"),
+            Self::Member { name, .. } => write!(f, "member {name}"),
         }
     }
 }
@@ -316,6 +368,7 @@ impl Principal {
             (Some(PeerIdentity::Instance { .. }), _) | (None, Role::Primary | Role::Instance) => {
                 Self::Instance
             }
+            (Some(PeerIdentity::Member { principal, .. }), _) => *principal,
             (Some(PeerIdentity::Host(_)), _) => Self::Agent,
             (Some(PeerIdentity::Client(_) | PeerIdentity::Reader(_)), _) | (None, Role::Client) => {
                 Self::Client

@@ -62,15 +62,20 @@ pub use host::{
     CommitLoss, HANG_LIMIT, LockedReplica, MirroredLog, MirroredLogOptions, ProbeAge, ReplicaDir,
     ReplicaHost, ReplicaParts, Unhealthy,
 };
+#[cfg(feature = "clap")]
+pub use identity::TlsArguments;
 #[cfg(feature = "tls")]
 pub use identity::dev_ca::{CertificateAuthority, Subject};
-pub use identity::{Certificates, ProcessKind, check_exposure};
+pub use identity::{
+    CertificateFiles, Certificates, ProcessKind, Secret, TlsConfig, check_exposure,
+};
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, ReloadFailure, Revocations, credentials};
 pub use node_core::{
     Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness, StateMismatch,
     Waiting, WaitingFor,
 };
+pub use outrigger_net::Names;
 pub use primary_silence::PrimarySilence;
 pub use process::{build_runtime, random, replica_error, spawn_thread};
 pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};

@@ -25,6 +25,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
+use crate::identity::HandshakeErrors;
+
 /// Time limit of one answer from a voter, and by default also of opening the connection.
 pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a request waits for another one to open the connection, before it tries too.
@@ -394,6 +396,7 @@ pub struct VoterConnection {
     addresses: Vec<String>,
     connection: watch::Sender<Option<Arc<RpcConnection>>>,
     connecting: tokio::sync::Mutex<()>,
+    handshake_errors: Arc<HandshakeErrors>,
 }
 
 impl VoterConnection {
@@ -405,7 +408,12 @@ impl VoterConnection {
             addresses,
             connection: watch::Sender::default(),
             connecting: tokio::sync::Mutex::default(),
+            handshake_errors: Arc::default(),
         }
+    }
+
+    pub(crate) fn reporting_to(self, handshake_errors: Arc<HandshakeErrors>) -> Self {
+        Self { handshake_errors, ..self }
     }
 
     pub(crate) fn addresses(&self) -> &[String] {
@@ -462,7 +470,9 @@ impl VoterConnection {
             role: Role::Operator,
         };
 
-        let connection = match RpcConnection::connect(&target, self.tls.as_ref()).await {
+        let connected = RpcConnection::connect(&target, self.tls.as_ref()).await;
+        self.handshake_errors.record(&self.addresses, &connected);
+        let connection = match connected {
             Ok(connection) => Arc::new(connection),
             Err(error) => {
                 tracing::debug!(%error, addresses = ?self.addresses, "a voter cannot be reached");

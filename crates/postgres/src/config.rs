@@ -111,6 +111,12 @@ impl Config {
             self.node.tls.is_some() || self.node.plaintext,
             "set `tls`, or else `plaintext = true`"
         );
+
+        // The commands and PostgreSQL's standbys present certificates of such a directory.
+        ensure!(
+            self.node.tls.as_ref().is_none_or(|tls| tls.directory().is_some()),
+            "`tls` must be the directory with this host's certificate"
+        );
         Ok(())
     }
 }

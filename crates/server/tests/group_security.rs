@@ -10,12 +10,13 @@ mod support;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, LazyLock};
 
-use outrigger_node::{Node, NodeConfig, StateMachine};
+use outrigger_node::{Node, NodeConfig, Secret, StateMachine};
 use outrigger_testkit::eventually;
 use serde::{Deserialize, Serialize};
-use support::{open_to_others, run};
+use support::{BINARY, open_to_others, run};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -83,6 +84,48 @@ fn a_node_refuses_clients_other_authorities_and_plaintext() {
     assert_eq!(ask("tls/client-app"), Some(2));
     assert_eq!(ask("other/operator-ann"), Some(2));
     assert_eq!(run(&["group", "--peers", &GROUP.address, "state"]).code, Some(2));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_command_takes_a_secret_from_a_file_or_the_environment_and_nothing_shows_it() {
+    let log_before = GROUP.log().len();
+    let dir = tempfile::tempdir().unwrap();
+    let secret = Secret::generate().unwrap();
+    let address = GROUP.address.replace(":7411", ":7412");
+    let config = NodeConfig::new(dir.path().join("data"), &address, [&address]);
+    let node = Node::<Counter>::open_blocking(config.with_tls(secret.clone())).unwrap();
+
+    let file = dir.path().join("shared").display().to_string();
+    std::fs::write(&file, secret.expose()).unwrap();
+    let group = |arguments: &[&str], variable: Option<&Secret>| {
+        let mut command = Command::new(BINARY);
+        command.args(["group", "--peers", &address]).args(arguments);
+        command.envs(variable.map(|secret| ("OUTRIGGER_SECRET", secret.expose())));
+        outrigger_testkit::run(&mut command)
+    };
+
+    group(&["init", "--secret-file", &file], None).ok();
+    assert_eq!(node.blocking().write(1), Ok(1));
+    eventually("the state is shown", || group(&["state"], Some(&secret)).code == Some(0));
+
+    let wrong = Secret::generate().unwrap();
+    let inline = format!("--secret={}", secret.expose());
+    let refusals = [
+        (group(&["state"], Some(&wrong)), "does not use a secret that this side accepts"),
+        (group(&["state", "--secret-file", &file], Some(&secret)), "several ways"),
+        (group(&["state", "--secret-file", secret.expose()], None), "looks like a secret"),
+        (group(&["state", "--secret", secret.expose()], None), "--secret-file"),
+        (group(&["state", &inline], None), "--secret-file"),
+    ];
+    for (result, cause) in refusals {
+        let error = result.error(2);
+        assert!(error.contains(cause) && !error.contains(secret.expose()), "{error}");
+    }
+
+    assert!(!group(&["--help"], Some(&secret)).ok().contains(secret.expose()));
+    let log = GROUP.log();
+    assert!(log[log_before..].contains("shared secret") && !log.contains(secret.expose()));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outrigger_net::{Credentials, Tls};
+use outrigger_net::{Credentials, Tls, Trust};
 use outrigger_node::{CertificateAuthority, ProcessKind, Subject, credentials};
 use outrigger_testkit::Error;
 use outrigger_wal::InstanceId;
@@ -59,6 +59,7 @@ impl MirrorCredentials {
             key: PrivateKeyDer::Pkcs8(bytes(&self.key)?.into()),
             trusted_roots: certificates(&self.authority)?,
             revocation_lists: Vec::new(),
+            trust: Trust::PartyUri,
         };
         Tls::new(credentials).map_err(io::Error::other)
     }

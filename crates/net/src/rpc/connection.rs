@@ -295,9 +295,17 @@ async fn handshake(
     let mut connection = Connection::new(stream, idle_timeout, idle_timeout);
     let (sent, hello) = hello(target)?;
     let head = encode_frame(&sent, &hello)?;
-    connection.writer.send(head, Vec::new()).await?;
+    let sending = connection.writer.send(head, Vec::new()).await;
 
-    let Some(answer) = connection.reader.next().await? else {
+    // A server that rejects this side's certificate may close before the greeting is sent. Its
+    // alert explains more than the broken pipe.
+    let answer = connection.reader.next().await.map_err(|error| match tls {
+        Some(tls) => tls.explain_first_read(error),
+        None => error,
+    })?;
+    sending?;
+
+    let Some(answer) = answer else {
         return Err(RpcError::Closed);
     };
     if let Some(identity) = &identity {

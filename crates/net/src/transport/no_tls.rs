@@ -15,6 +15,10 @@ impl Tls {
         match *self {}
     }
 
+    pub(crate) fn explain_first_read(&self, _: Error) -> Error {
+        match *self {}
+    }
+
     pub(crate) async fn accept<S>(&self, _: S) -> Result<(SecureStream<S>, PeerIdentity), Error> {
         match *self {}
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::Credentials;
+use outrigger_net::{Credentials, Trust};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
@@ -82,6 +82,7 @@ impl CertificateAuthority {
             key: PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der())),
             trusted_roots: vec![self.issuer.der().clone()],
             revocation_lists: vec![self.list()],
+            trust: Trust::PartyUri,
         }
     }
 

@@ -1,9 +1,11 @@
 //! TLS for the embedder's own port, with the certificates of the group.
 
 use outrigger_net::PeerIdentity;
+use outrigger_net::rpc::Principal;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Node;
+use crate::identity::TlsConfig;
 use crate::identity::dev_ca::Subject;
 use crate::state_machine::ReplicatedState;
 use crate::{Error, ErrorKind};
@@ -13,13 +15,19 @@ impl<S: ReplicatedState> Node<S> {
     /// `protocol`, and returns the stream and the subject of the client's certificate. Needs the
     /// feature `tls`.
     ///
-    /// The node's certificate is not issued for a DNS name, so clients verify only its certificate
-    /// authority. Renewals and revocations take effect as they do between nodes.
+    /// - With ordinary certificates, the node shows its own, so clients can verify its name. It
+    ///   accepts the members (as [`Subject::Host`]), the operators and the
+    ///   [clients](crate::CertificateFiles::with_clients) that are listed.
+    /// - A certificate from `outrigger cert` is not issued for a DNS name, so clients verify only
+    ///   its certificate authority.
+    /// - A shared secret cannot authenticate clients, because it would make each an administrator.
+    ///
+    /// Renewals and revocations take effect as they do between nodes.
     ///
     /// # Errors
-    /// [`ErrorKind::Config`] without [`NodeConfig::tls`](super::NodeConfig::tls), and
-    /// [`ErrorKind::Refused`] if the client presents no valid certificate for this group. If the
-    /// connection closed or failed, [`Error::downcast_ref`] returns a [`std::io::Error`].
+    /// [`ErrorKind::Config`] unless [`NodeConfig::tls`](super::NodeConfig::tls) has certificates,
+    /// and [`ErrorKind::Refused`] if the client presents no valid certificate for this group. If
+    /// the connection closed or failed, [`Error::downcast_ref`] returns a [`std::io::Error`].
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. It has no time limit of its own.
@@ -28,15 +36,27 @@ impl<S: ReplicatedState> Node<S> {
         io: Io,
         protocol: &str,
     ) -> Result<(impl AsyncRead + AsyncWrite + Unpin + use<S, Io>, Subject), Error> {
-        let Some(tls) = self.shared.local.tls() else {
+        let local = &self.shared.local;
+        let Some(tls) = local.tls() else {
             return Err(Error::new(ErrorKind::Config, "this node has no certificate"));
         };
+        if local.config.tls.as_ref().is_some_and(TlsConfig::is_secret) {
+            return Err(Error::new(
+                ErrorKind::Config,
+                "a shared secret cannot authenticate clients",
+            )
+            .with_advice("use certificates, or secure your own port by other means"));
+        }
 
         let (stream, peer) =
             tls.accept_protocol(io, protocol.as_bytes()).await.map_err(failed_handshake)?;
 
         let subject = match peer {
             PeerIdentity::Host(host) | PeerIdentity::Instance { host, .. } => Subject::Host(host),
+            PeerIdentity::Member { name, principal: Principal::Operator } => {
+                Subject::Operator(name)
+            }
+            PeerIdentity::Member { name, .. } => Subject::Host(name),
             PeerIdentity::Operator(name) => Subject::Operator(name),
             PeerIdentity::Client(name) => Subject::Client(name),
             PeerIdentity::Reader(name) => Subject::Reader(name),

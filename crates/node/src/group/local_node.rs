@@ -24,7 +24,7 @@ use super::replica::build_id::BuildId;
 use super::replica::member::Member;
 use super::storage::directory::NodeFiles;
 use crate::error::Error;
-use crate::identity::{Certificates, ProcessKind};
+use crate::identity::{Certificates, HandshakeErrors, ProcessKind};
 use crate::node_core::{NodeStatus, Outlook};
 
 pub(crate) struct LocalNode {
@@ -46,7 +46,8 @@ pub(crate) struct LocalNode {
     pub(crate) write_permits: Semaphore,
     /// When another process last sent a request.
     pub(crate) asked_at: Mutex<Instant>,
-    certificates: Certificates,
+    pub(crate) handshake_errors: Arc<HandshakeErrors>,
+    pub(crate) certificates: Certificates,
     member: Mutex<Weak<Member>>,
     /// Shared with the store, which a reader may keep after the node has closed.
     lock: Weak<DirLock>,
@@ -66,7 +67,8 @@ impl LocalNode {
         let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
 
         Ok(Self {
-            certificates: Certificates::load(config.tls.as_deref(), kind)?,
+            certificates: Certificates::from_config(config.tls.as_ref(), kind)?,
+            handshake_errors: Arc::default(),
             write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
             build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,

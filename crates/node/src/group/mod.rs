@@ -86,7 +86,7 @@ pub use crate::state_machine::write::WriteError;
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let peers = ["db1:7000", "db2:7000", "db3:7000"];
 /// let config = NodeConfig::new("/var/lib/counter", "db1:7000", peers)
-///     // Only for a private network. Elsewhere, name the certificates with `with_tls`.
+///     // Only for a private network. Elsewhere, give `with_tls` a secret or certificates.
 ///     .with_plaintext(true);
 /// let node = Node::<Counter>::open(config).await?;
 /// # let is_first_start = true;
@@ -250,7 +250,10 @@ impl<S: ReplicatedState> Node<S> {
         match self.shared.local.inbox.request(Request::Init).await {
             Response::Done => Ok(()),
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),
-            Response::InDoubt(reason) => Err(Error::new(ErrorKind::Timeout, reason)),
+            Response::InDoubt(reason) => {
+                let reason = self.shared.local.handshake_errors.explain(reason);
+                Err(Error::new(ErrorKind::Timeout, reason))
+            }
             other => Err(unexpected_response(&other)),
         }
     }

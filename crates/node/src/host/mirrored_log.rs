@@ -25,7 +25,7 @@ use super::rebuild::{OpenStore, RebuildOptions};
 use super::replica_dir::read_identity;
 use super::{ReplicaDir, ReplicaHost, ReplicaParts, Unhealthy};
 use crate::error::{Error, ErrorKind};
-use crate::identity::{Certificates, ProcessKind, check_exposure};
+use crate::identity::{Certificates, ProcessKind, TlsConfig, check_tls};
 use crate::process::{blocking_task, build_runtime, random, release, spawn_thread};
 use crate::settings::{ReplicaSettings, Settings};
 
@@ -47,9 +47,9 @@ pub struct MirroredLogOptions {
     pub settings: ReplicaSettings,
     /// The options of the connections between replicas.
     pub tcp: TcpOptions,
-    /// The directory with this host's certificate, as for a node of a group. If it is set, the
+    /// A shared secret or certificates, as for a node of a group. If it is set, the
     /// replicas use TLS 1.3 and authenticate each other. Needs the feature `tls`. Default: none.
-    pub tls: Option<PathBuf>,
+    pub tls: Option<TlsConfig>,
     /// Whether the replica may listen on a non-loopback address without TLS. Any host that can
     /// reach the port can then read and change its data. Default `false`.
     pub plaintext: bool,
@@ -84,7 +84,7 @@ impl MirroredLogOptions {
 
     /// Sets [`tls`](field@Self::tls).
     #[must_use]
-    pub fn with_tls(self, tls: impl Into<PathBuf>) -> Self {
+    pub fn with_tls(self, tls: impl Into<TlsConfig>) -> Self {
         Self { tls: Some(tls.into()), ..self }
     }
 
@@ -94,7 +94,7 @@ impl MirroredLogOptions {
         }
 
         self.settings.check().map_err(|error| self.invalid(error))?;
-        check_exposure(std::slice::from_ref(&self.listen), self.tls.as_ref(), self.plaintext)
+        check_tls(&self.listen, self.tls.as_ref(), self.plaintext)
     }
 
     fn invalid(&self, cause: impl std::fmt::Display) -> Error {
@@ -214,7 +214,7 @@ impl<S: StateStore + 'static> MirroredLog<S> {
             let lock = locked.share_lock();
             let instance = locked.identity().instance;
             let certificates =
-                Certificates::load(options.tls.as_deref(), ProcessKind::Instance(instance))?;
+                Certificates::from_config(options.tls.as_ref(), ProcessKind::Instance(instance))?;
 
             let store_dir = locked.store_dir();
             let store = open_store(&store_dir).map_err(|error| Error::at(&store_dir, error))?;

@@ -9,11 +9,13 @@ use outrigger_net::rpc::RpcClient;
 use outrigger_net::{Credentials, Tls};
 use parking_lot::Mutex;
 
-use super::ProcessKind;
+use super::config::{CertificateFiles, Mode, TlsConfig};
 use super::directory::{FileStamps, IdentityDirectory};
 use super::expiry::Expiry;
 use super::revocations::Revocations;
-use crate::error::Error;
+use super::secret::{Secret, check_is_no_secret, warn_if_public};
+use super::{ProcessKind, derived_authority};
+use crate::error::{Error, ErrorKind};
 
 /// The interval between checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +32,7 @@ pub struct Certificates(Option<Arc<Loaded>>);
 struct Loaded {
     tls: Tls,
     expiry: Mutex<Option<Expiry>>,
-    revocations: Mutex<Revocations>,
+    revocations: Mutex<Option<Revocations>>,
     reload_failure: Mutex<Option<ReloadFailure>>,
 }
 
@@ -51,14 +53,57 @@ impl Certificates {
     /// The directory has no usable certificate for this kind of process.
     pub fn load(dir: Option<&Path>, kind: ProcessKind) -> Result<Self, Error> {
         let Some(dir) = dir else { return Ok(Self::default()) };
-        let (loaded, renewer) = CertificateRenewer::load(dir, kind)?;
+        Self::from_files(Source::directory(dir)?, kind)
+    }
+
+    /// Loads or derives the certificate of a node or of a command, if there is a configuration.
+    ///
+    /// # Errors
+    /// The configuration is invalid, or has no usable certificate for this kind of process.
+    pub fn from_config(config: Option<&TlsConfig>, kind: ProcessKind) -> Result<Self, Error> {
+        let Some(config) = config else { return Ok(Self::default()) };
+        match config.mode()? {
+            Mode::Directory(dir) => {
+                check_is_no_secret(dir)?;
+                Self::load(Some(dir), kind)
+            }
+            Mode::Secret(secret) => Self::from_secret(secret, kind),
+            Mode::SecretFile(path) => Self::from_secret(&Secret::from_file(path)?, kind),
+            Mode::SecretVariable(name) => Self::from_secret(&Secret::from_env(name)?, kind),
+            Mode::Files(files) => {
+                warn_if_public(&files.key);
+                Self::from_files(Source::Ordinary(Box::new(files.with_absolute_paths()?)), kind)
+            }
+        }
+    }
+
+    fn from_files(source: Source, kind: ProcessKind) -> Result<Self, Error> {
+        let (loaded, renewer) = CertificateRenewer::load(source, kind)?;
         if kind != ProcessKind::Command {
             let identity = loaded.tls.identity();
-            tracing::info!(%identity, dir = %dir.display(), "connections use TLS 1.3");
+            let path = renewer.source.path().display();
+            tracing::info!(%identity, %path, "connections use TLS 1.3");
             loaded.warn_before_expiry();
             crate::process::spawn_thread("identity", || renewer.run())?;
         }
         Ok(Self(Some(loaded)))
+    }
+
+    fn from_secret(secret: &Secret, kind: ProcessKind) -> Result<Self, Error> {
+        let credentials = derived_authority::credentials(secret, kind)
+            .map_err(|error| Error::caused_by(ErrorKind::System, error))?;
+        let tls =
+            Tls::new(credentials).map_err(|error| Error::caused_by(ErrorKind::System, error))?;
+        if kind != ProcessKind::Command {
+            tracing::info!("connections use TLS 1.3 with a shared secret");
+        }
+
+        Ok(Self(Some(Arc::new(Loaded {
+            tls,
+            expiry: Mutex::default(),
+            revocations: Mutex::default(),
+            reload_failure: Mutex::default(),
+        }))))
     }
 
     /// Returns the TLS context; `None` for plaintext.
@@ -79,16 +124,22 @@ impl Certificates {
         self.0.as_ref()?.expiry.lock().clone()
     }
 
-    /// Returns what the revocation list in use revokes; `None` for plaintext.
+    /// Returns what the revocation list in use revokes; `None` without an identity directory.
     #[must_use]
     pub fn revocations(&self) -> Option<Revocations> {
-        Some(*self.0.as_ref()?.revocations.lock())
+        *self.0.as_ref()?.revocations.lock()
     }
 
     /// Returns why the files cannot be loaded again, for as long as that lasts.
     #[must_use]
     pub fn reload_failure(&self) -> Option<ReloadFailure> {
         self.0.as_ref()?.reload_failure.lock().clone()
+    }
+
+    /// Returns what an administrator has to know of this certificate.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        let reason = self.reload_failure()?.reason;
+        Some(format!("it cannot reload its certificate files: {reason}"))
     }
 }
 
@@ -121,10 +172,67 @@ impl Loaded {
     }
 }
 
+/// The files from which a certificate is loaded.
+enum Source {
+    Directory(IdentityDirectory),
+    Ordinary(Box<CertificateFiles>),
+}
+
+/// What the files held when they were read.
+struct Contents {
+    credentials: Credentials,
+    expiry: Option<Expiry>,
+    revocations: Option<Revocations>,
+}
+
+impl Source {
+    fn directory(dir: &Path) -> Result<Self, Error> {
+        Ok(Self::Directory(IdentityDirectory::new(&crate::process::absolute(dir)?)))
+    }
+
+    fn path(&self) -> &Path {
+        match self {
+            Self::Directory(directory) => directory.path(),
+            Self::Ordinary(files) => &files.certificate,
+        }
+    }
+
+    fn stamp(&self) -> FileStamps {
+        match self {
+            Self::Directory(directory) => directory.stamp(),
+            Self::Ordinary(files) => files.stamp(),
+        }
+    }
+
+    fn read(&self, kind: ProcessKind) -> Result<Contents, Error> {
+        match self {
+            Self::Directory(directory) => {
+                let files = directory.read()?;
+                Ok(Contents {
+                    expiry: files.expiry(),
+                    revocations: Some(files.revocations()),
+                    credentials: files.credentials(kind, CERTIFICATE_LIFETIME)?,
+                })
+            }
+            Self::Ordinary(files) => {
+                let credentials = files.read(kind)?;
+                Ok(Contents { expiry: files.expiry(&credentials), revocations: None, credentials })
+            }
+        }
+    }
+
+    fn unusable(&self, error: &outrigger_net::Error) -> Error {
+        match self {
+            Self::Directory(directory) => directory.unusable(error),
+            Self::Ordinary(files) => files.unusable(error),
+        }
+    }
+}
+
 /// Renews the certificate of a process while it runs.
 struct CertificateRenewer {
     loaded: Weak<Loaded>,
-    directory: IdentityDirectory,
+    source: Source,
     kind: ProcessKind,
     /// The stamps of the files from which the certificate was made.
     stamp: FileStamps,
@@ -132,21 +240,21 @@ struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
-    fn load(dir: &Path, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
-        let directory = IdentityDirectory::new(&crate::process::absolute(dir)?);
+    fn load(source: Source, kind: ProcessKind) -> Result<(Arc<Loaded>, Self), Error> {
         // ORDER: the stamps are taken before the files are read, so that the next check notices a
         // concurrent change.
-        let stamp = directory.stamp();
-        let files = directory.read()?;
-        let expiry = Mutex::new(files.expiry());
-        let revocations = Mutex::new(files.revocations());
-        let credentials = files.credentials(kind, CERTIFICATE_LIFETIME)?;
-        let tls = Tls::new(credentials).map_err(|error| directory.unusable(&error))?;
+        let stamp = source.stamp();
+        let contents = source.read(kind)?;
 
-        let owner = Arc::new(Loaded { tls, expiry, revocations, reload_failure: Mutex::default() });
+        let owner = Arc::new(Loaded {
+            tls: Tls::new(contents.credentials).map_err(|error| source.unusable(&error))?,
+            expiry: Mutex::new(contents.expiry),
+            revocations: Mutex::new(contents.revocations),
+            reload_failure: Mutex::default(),
+        });
         let loaded = Arc::downgrade(&owner);
         let created = SystemTime::now();
-        Ok((owner, Self { loaded, directory, kind, stamp, created }))
+        Ok((owner, Self { loaded, source, kind, stamp, created }))
     }
 
     fn run(mut self) {
@@ -173,7 +281,7 @@ impl CertificateRenewer {
     /// Renews the certificate if it is old or the files have changed. Returns `None` if there is
     /// nothing to log.
     fn renew_if_due(&mut self, loaded: &Loaded) -> Option<Result<(), Error>> {
-        let stamp = self.directory.stamp();
+        let stamp = self.source.stamp();
 
         // If the clock was set back, the age is unknown, and the certificate is renewed.
         let is_young = self.created.elapsed().is_ok_and(|age| age < CERTIFICATE_LIFETIME / 2);
@@ -183,13 +291,10 @@ impl CertificateRenewer {
             return None;
         }
 
-        let renewed = self.directory.read().and_then(|files| {
-            let expiry = files.expiry();
-            let revocations = files.revocations();
-            let credentials = files.credentials(self.kind, CERTIFICATE_LIFETIME)?;
-            loaded.tls.renew(credentials).map_err(|error| self.directory.unusable(&error))?;
-            *loaded.expiry.lock() = expiry;
-            *loaded.revocations.lock() = revocations;
+        let renewed = self.source.read(self.kind).and_then(|contents| {
+            loaded.tls.renew(contents.credentials).map_err(|error| self.source.unusable(&error))?;
+            *loaded.expiry.lock() = contents.expiry;
+            *loaded.revocations.lock() = contents.revocations;
             Ok(())
         });
 
@@ -229,7 +334,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let host = Subject::Host("h1".to_owned());
         let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
-        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        let (loaded, mut renewer) =
+            CertificateRenewer::load(Source::directory(&path)?, ProcessKind::Agent)?;
         renewer.created -= CERTIFICATE_LIFETIME / 2;
         assert!(matches!(renewer.renew_if_due(&loaded), Some(Ok(()))));
         assert!(renewer.renew_if_due(&loaded).is_none());
@@ -242,7 +348,8 @@ mod tests {
         let authority = CertificateAuthority::open(dir.path())?;
         let host = Subject::Host("h1".to_owned());
         let path = authority.sign(&host, 365)?;
-        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        let (loaded, mut renewer) =
+            CertificateRenewer::load(Source::directory(&path)?, ProcessKind::Agent)?;
         assert!(renewer.renew_if_due(&loaded).is_none(), "nothing has changed");
 
         authority.sign(&host, 365)?;
@@ -263,7 +370,8 @@ mod tests {
         let path = authority.sign(&Subject::Host("h1".to_owned()), 365)?;
         authority.sign(&Subject::Client("app".to_owned()), 365)?;
         authority.revoke("client-app")?;
-        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        let (loaded, mut renewer) =
+            CertificateRenewer::load(Source::directory(&path)?, ProcessKind::Agent)?;
         let certificates = Certificates(Some(Arc::clone(&loaded)));
 
         let list = path.join(REVOKED_FILE);
@@ -288,7 +396,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let host = Subject::Host("h1".to_owned());
         let path = CertificateAuthority::open(dir.path())?.sign(&host, 365)?;
-        let (loaded, mut renewer) = CertificateRenewer::load(&path, ProcessKind::Agent)?;
+        let (loaded, mut renewer) =
+            CertificateRenewer::load(Source::directory(&path)?, ProcessKind::Agent)?;
 
         let aside = dir.path().join("aside");
         std::fs::rename(&path, &aside).unwrap();

@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::{Credentials, certificate_uri};
+use outrigger_net::{Credentials, Trust, certificate_uri};
 use outrigger_wal::disk::check_key;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -27,9 +27,12 @@ pub(super) const AUTHORITY_FILE: &str = "authority.pem";
 pub(super) const IDENTITY_FILE: &str = "identity.pem";
 pub(super) const REVOKED_FILE: &str = "revoked.pem";
 
-/// The state of the three files: time of the last change in seconds and nanoseconds, size, inode.
-/// A new owner or mode counts as a change, because it may keep the next process from starting.
-pub(super) type FileStamps = [Option<(i64, i64, u64, u64)>; 3];
+/// The state of a file: time of the last change in seconds and nanoseconds, size, inode. A new
+/// owner or mode counts as a change, because it may keep the next process from starting.
+type FileStamp = Option<(i64, i64, u64, u64)>;
+
+/// The state of the three files of an identity.
+pub(super) type FileStamps = [FileStamp; 3];
 
 /// A directory with an identity.
 #[derive(Clone, Debug)]
@@ -51,12 +54,12 @@ impl IdentityDirectory {
         Self { path: path.to_owned() }
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(super) fn stamp(&self) -> FileStamps {
-        [AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE].map(|name| {
-            let path = self.path.join(name);
-            let meta = path.metadata().or_else(|_| path.symlink_metadata()).ok()?;
-            Some((meta.ctime(), meta.ctime_nsec(), meta.len(), meta.ino()))
-        })
+        [AUTHORITY_FILE, IDENTITY_FILE, REVOKED_FILE].map(|name| file_stamp(&self.path.join(name)))
     }
 
     /// Returns the error for an identity that peers would reject.
@@ -129,6 +132,7 @@ impl IdentityFiles {
                     key,
                     trusted_roots: authority,
                     revocation_lists: revoked,
+                    trust: Trust::PartyUri,
                 });
             }
             (ProcessKind::Agent, Some(_)) => name.clone(),
@@ -159,8 +163,15 @@ impl IdentityFiles {
             key: private_key(&leaf.key),
             trusted_roots: authority,
             revocation_lists: revoked,
+            trust: Trust::PartyUri,
         })
     }
+}
+
+/// Follows links, so that it notices a link that was pointed at another file.
+pub(super) fn file_stamp(path: &Path) -> FileStamp {
+    let meta = path.metadata().or_else(|_| path.symlink_metadata()).ok()?;
+    Some((meta.ctime(), meta.ctime_nsec(), meta.len(), meta.ino()))
 }
 
 /// The file is optional. But a broken link, or a file without a list, is an error, because it would

@@ -16,11 +16,17 @@ pub const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 pub struct Expiry {
     /// The last moment at which it is valid.
     pub at: SystemTime,
-    /// The name in the certificate that ends then, such as `outrigger:host:sdw1`.
+    /// The name in the certificate that ends then, such as `outrigger:host:sdw1`. For an ordinary
+    /// certificate, this is the absolute path of its file.
     pub name: String,
 }
 
 impl Expiry {
+    pub(super) fn of_chain(chain: &[CertificateDer<'_>], name: String) -> Option<Self> {
+        let at = chain.iter().filter_map(Validity::read).map(|link| link.not_after).min()?;
+        Some(Self { at, name })
+    }
+
     /// Returns whether the end is at most 30 days away, or has passed.
     #[must_use]
     pub fn is_near(&self, now: SystemTime) -> bool {
@@ -39,10 +45,14 @@ impl Expiry {
 
 impl fmt::Display for Expiry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, name) = self.party().unwrap_or(("the", "authority"));
+        let owner = match self.party() {
+            Some((kind, name)) => format!("of {kind} {name}"),
+            None if self.name.starts_with('/') => format!("in {}", self.name),
+            None => "of the authority".to_owned(),
+        };
         let verb = if self.at < SystemTime::now() { "expired" } else { "expires" };
         let date = humantime::format_rfc3339_seconds(self.at);
-        write!(f, "the certificate of {kind} {name} {verb} on {date}")
+        write!(f, "the certificate {owner} {verb} on {date}")
     }
 }
 

@@ -30,6 +30,19 @@ pub(super) enum CertificateUse {
     Client,
 }
 
+/// How long a certificate is valid.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Life {
+    FromNow(Duration),
+    Unlimited,
+}
+
+impl From<Duration> for Life {
+    fn from(duration: Duration) -> Self {
+        Self::FromNow(duration)
+    }
+}
+
 /// A certificate with its key.
 pub(super) struct IssuedCertificate {
     pub(super) certificate: Certificate,
@@ -68,19 +81,19 @@ impl Signer {
         let name = certificate_uri(certificate)?;
         let key = KeyPair::try_from(key)?;
         // Issued certificates name the signer by its URI, as its own certificate does.
-        let (params, _) = params(&name, CertificateUse::Host, Duration::ZERO)?;
+        let (params, _) = params(&name, CertificateUse::Host, Life::Unlimited)?;
         Ok(Self { issuer: Issuer::new(params, key) })
     }
 
-    /// Creates a key and a certificate for it that is valid for `life` from now.
+    /// Creates a key and a certificate for it.
     pub(super) fn sign(
         &self,
         name: &str,
         usage: CertificateUse,
-        life: Duration,
+        life: impl Into<Life>,
     ) -> Result<IssuedCertificate, rcgen::Error> {
         let key = new_key()?;
-        let (params, serial) = params(name, usage, life)?;
+        let (params, serial) = params(name, usage, life.into())?;
         Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key, serial })
     }
 }
@@ -90,7 +103,14 @@ pub(super) fn create_authority(
     name: &str,
     life: Duration,
 ) -> Result<IssuedCertificate, rcgen::Error> {
-    let key = new_key()?;
+    authority_with_key(name, new_key()?, life.into())
+}
+
+pub(super) fn authority_with_key(
+    name: &str,
+    key: KeyPair,
+    life: Life,
+) -> Result<IssuedCertificate, rcgen::Error> {
     let (params, serial) = params(name, CertificateUse::Authority, life)?;
     Ok(IssuedCertificate { certificate: params.self_signed(&key)?, key, serial })
 }
@@ -109,7 +129,7 @@ pub(super) fn private_key(key: &KeyPair) -> PrivateKeyDer<'static> {
 fn params(
     name: &str,
     usage: CertificateUse,
-    life: Duration,
+    life: Life,
 ) -> Result<(CertificateParams, String), rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -127,8 +147,12 @@ fn params(
 
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
-    params.not_after = epoch + now.saturating_add(life);
+    (params.not_before, params.not_after) = match life {
+        Life::FromNow(life) => {
+            (epoch + now.saturating_sub(CLOCK_SKEW), epoch + now.saturating_add(life))
+        }
+        Life::Unlimited => (epoch, date_time_ymd(9999, 12, 31)),
+    };
 
     params.is_ca = match usage {
         CertificateUse::Authority => IsCa::Ca(BasicConstraints::Constrained(1)),

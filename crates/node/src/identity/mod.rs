@@ -1,9 +1,13 @@
 //! The TLS identity that a node or a process uses for all of its connections.
 //!
-//! An identity directory contains the authority's certificate, a certificate with its private key,
-//! and a revocation list. The agent and all instances on a host share that host's directory. Each
-//! of these processes uses the host's key to issue itself a one-day certificate, which it keeps in
-//! memory and renews.
+//! It has one of three sources ([`TlsConfig`]):
+//!
+//! - An identity directory contains the authority's certificate, a certificate with its private
+//!   key, and a revocation list. The agent and all instances on a host share that host's directory.
+//!   Each of these processes uses the host's key to issue itself a one-day certificate, which it
+//!   keeps in memory and renews.
+//! - From a shared secret, a node derives an authority, and issues itself the same certificates.
+//! - Ordinary certificates are used as they are.
 //!
 //! # Guarantees
 //! - Changed files are read again within one second. They apply to new connections; open
@@ -16,18 +20,27 @@
 //! `outrigger_net` verifies certificates, and its table of services says what each principal may
 //! do.
 
+#[cfg(feature = "clap")]
+mod arguments;
 #[cfg_attr(not(feature = "tls"), path = "plaintext.rs")]
 mod certificates;
+mod config;
+#[cfg(feature = "tls")]
+mod derived_authority;
 #[cfg(feature = "tls")]
 pub(crate) mod dev_ca;
 #[cfg(feature = "tls")]
 mod directory;
 #[cfg(feature = "tls")]
 mod expiry;
+mod handshake_errors;
 #[cfg(feature = "tls")]
 mod issue;
 #[cfg(feature = "tls")]
+mod ordinary;
+#[cfg(feature = "tls")]
 mod revocations;
+mod secret;
 
 use std::path::PathBuf;
 
@@ -36,13 +49,18 @@ use outrigger_wal::InstanceId;
 
 use crate::error::{Error, ErrorKind};
 
+#[cfg(feature = "clap")]
+pub use self::arguments::TlsArguments;
 pub use self::certificates::Certificates;
 #[cfg(feature = "tls")]
 pub use self::certificates::{ReloadFailure, credentials};
+pub use self::config::{CertificateFiles, TlsConfig};
 #[cfg(feature = "tls")]
 pub use self::expiry::{EXPIRY_WARNING, Expiry};
+pub(crate) use self::handshake_errors::HandshakeErrors;
 #[cfg(feature = "tls")]
 pub use self::revocations::Revocations;
+pub use self::secret::Secret;
 
 /// The kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,6 +73,22 @@ pub enum ProcessKind {
     Command,
     /// A client that keeps running, and so reads its certificate again when the files change.
     Gateway,
+}
+
+/// Checks the settings with which an embedder secures the port at `listen`.
+pub(crate) fn check_tls(
+    listen: &str,
+    tls: Option<&TlsConfig>,
+    plaintext: bool,
+) -> Result<(), Error> {
+    match tls {
+        Some(_) if plaintext => {
+            Err(Error::new(ErrorKind::Config, "set `tls` or `plaintext`, not both"))
+        }
+        Some(tls) => tls.mode().map(drop),
+        None => check_exposure(&[listen.to_owned()], None, plaintext)
+            .map_err(|error| error.with_advice("`tls` can also be a shared secret")),
+    }
 }
 
 /// Checks whether a process may listen without a certificate: on loopback addresses, or if an

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use outrigger_net::Tls;
 
-use super::ProcessKind;
-use crate::error::Error;
+use super::{ProcessKind, TlsConfig};
+use crate::error::{Error, ErrorKind};
 
 /// Stands for plaintext.
 #[derive(Clone, Default, Debug)]
@@ -17,10 +17,25 @@ impl Certificates {
     ///
     /// # Errors
     /// A directory is given, so the caller expects TLS.
-    pub fn load(dir: Option<&Path>, _: ProcessKind) -> Result<Self, Error> {
-        let Some(dir) = dir else { return Ok(Self(None)) };
-        Err(Error::config(dir, Error::NO_LINE, "this program cannot use certificates")
+    pub fn load(dir: Option<&Path>, kind: ProcessKind) -> Result<Self, Error> {
+        Self::from_config(dir.map(TlsConfig::from).as_ref(), kind)
+    }
+
+    /// Accepts only the absence of a configuration.
+    ///
+    /// # Errors
+    /// One is given, so the caller expects TLS.
+    pub fn from_config(config: Option<&TlsConfig>, _: ProcessKind) -> Result<Self, Error> {
+        if config.is_none() {
+            return Ok(Self(None));
+        }
+
+        Err(Error::new(ErrorKind::Config, "this program cannot use certificates or a secret")
             .with_advice("build it with the feature `tls` of `outrigger`"))
+    }
+
+    pub(crate) const fn trouble(&self) -> Option<String> {
+        None
     }
 
     /// Returns `None`.

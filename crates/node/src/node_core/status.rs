@@ -3,6 +3,7 @@
 //! [`NodeStatus`] is for the embedder. [`Outlook`] is the routing state that reads and writes use,
 //! so that they need not pass through the core.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,10 @@ pub struct NodeStatus {
     /// What the node waits for before it can work: the bootstrap of its group, a peer, the state of
     /// its primary, or a replica with the commits that its own disk has lost.
     pub waiting: Option<Waiting>,
+    /// The peers with which a handshake has failed in the last 10 s and not succeeded since, by
+    /// address. One side rejects the other's secret or certificate, or only one of them uses TLS.
+    /// While the node is `waiting`, that reason includes these errors.
+    pub handshake_errors: BTreeMap<String, Error>,
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
     /// The primary's client address, if it has one
@@ -173,6 +178,8 @@ impl NodeCore {
             role,
             group: self.vote.as_ref().map(Acceptor::cluster),
             waiting: self.with_failed_fetch(self.shown_waiting()),
+            // Only the owner of the connections knows these.
+            handshake_errors: BTreeMap::new(),
             primary: primary.cloned(),
             primary_client_address: self.primary_client_address(primary, role),
             epoch: config.map_or(0, |config| config.epoch.number),

@@ -89,7 +89,8 @@ impl Report {
 
         // ORDER: the servers are asked afterwards, so that a healthy one is never behind the state.
         let (state, nodes) = tokio::join!(service.state(), service.node.members());
-        report.check_certificate(&service.config.node.address, service.config.node.tls.as_deref());
+        let node = &service.config.node;
+        report.check_certificate(&node.address, node.tls.as_ref().and_then(|tls| tls.directory()));
         report.check_nodes(nodes);
         report.check_space(service).await;
 

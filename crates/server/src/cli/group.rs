@@ -4,10 +4,13 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use outrigger_net::rpc::RpcError;
-use outrigger_node::{GroupState, MemberKind, NewGeneration, NodeReport, NodeRole, build_runtime};
+use outrigger_node::{
+    Certificates, GroupState, MemberKind, NewGeneration, NodeReport, NodeRole, ProcessKind,
+    TlsArguments, build_runtime,
+};
 use outrigger_wal::Lsn;
 
-use super::admin_client::{Caller, DryRun, NO_CLUSTER, Timeouts};
+use super::admin_client::{DryRun, NO_CLUSTER, Timeouts};
 use super::page::{Cell, Label, Page, Row, UNTITLED};
 use crate::{Error, Verdict};
 
@@ -29,6 +32,8 @@ pub(super) struct Group {
     peers: Vec<String>,
     #[arg(from_global)]
     tls: Option<PathBuf>,
+    #[command(flatten)]
+    other_tls: TlsArguments,
     #[command(flatten)]
     dry_run: DryRun,
     #[command(flatten)]
@@ -81,13 +86,15 @@ enum Verb {
 
 impl Group {
     pub(super) fn run(self) -> Result<Verdict, Error> {
-        let caller = Caller::load(self.tls.as_deref())?;
+        let tls = self.other_tls.into_config(self.tls, None);
+        let caller = Certificates::from_config(tls.as_ref(), ProcessKind::Command)?;
         let limit = self.timeouts.stall();
         let runtime = build_runtime()?;
         let state =
             runtime.block_on(GroupState::read(&self.peers, caller.tls())).map_err(|error| {
                 error.with_advice(
-                    "give the nodes' own addresses with --peers, and --tls if they use it",
+                    "give the nodes' own addresses with --peers, and --secret-file or --tls if \
+                     they use TLS",
                 )
             })?;
         let plan = |steps: String| self.dry_run.stop_for(NO_CLUSTER, &steps, self.json);

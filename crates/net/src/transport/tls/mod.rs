@@ -8,6 +8,7 @@
 //! connections.
 
 mod read_limit;
+mod trust;
 mod verify;
 
 use std::fmt;
@@ -22,14 +23,14 @@ use rustls::pki_types::{
 };
 use rustls::server::NoServerSessionStorage;
 use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, ServerConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig, InconsistentKeys, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use webpki::KeyUsage;
 
 use self::read_limit::ReadLimited;
+pub use self::trust::{NameLists, Trust};
 pub use self::verify::certificate_uri;
-use self::verify::{Verifier, identity_of};
+use self::verify::{Purpose, Verifier};
 use crate::error::Error;
 use crate::peer_identity::{IdentityError, PeerIdentity};
 
@@ -41,8 +42,7 @@ pub type SecureStream<S> = TlsStream<ReadLimited<S>>;
 
 /// Certificates and key of one side, and the certificates that it trusts.
 pub struct Credentials {
-    /// This side's certificate, followed by its host's unless the certificate authority signed it
-    /// directly.
+    /// This side's certificate, followed by the intermediates up to the certificate authority.
     pub chain: Vec<CertificateDer<'static>>,
     /// Private key of the first certificate.
     pub key: PrivateKeyDer<'static>,
@@ -50,6 +50,8 @@ pub struct Credentials {
     pub trusted_roots: Vec<CertificateDer<'static>>,
     /// Revocation lists of the certificate authority.
     pub revocation_lists: Vec<CertificateRevocationListDer<'static>>,
+    /// Which party a certificate of the authority stands for.
+    pub trust: Trust,
 }
 
 impl fmt::Debug for Credentials {
@@ -68,6 +70,8 @@ struct ActiveIdentity {
     identity: PeerIdentity,
     verifier: Arc<Verifier>,
     server: Arc<ServerConfig>,
+    /// The server for other protocols, which also accepts listed clients.
+    other_server: ServerConfig,
     client: Arc<ClientConfig>,
 }
 
@@ -84,6 +88,18 @@ impl Credentials {
     /// # Errors
     /// [`Error::Credentials`] if they will not, with the cause.
     pub fn check(&self, ahead: Duration) -> Result<PeerIdentity, Error> {
+        self.check_for(Purpose::Client, ahead)
+    }
+
+    /// Checks that peers which dial this side will accept these certificates.
+    ///
+    /// # Errors
+    /// As for [`Credentials::check`].
+    pub fn check_as_server(&self) -> Result<(), Error> {
+        self.check_for(Purpose::Server, Duration::ZERO).map(drop)
+    }
+
+    fn check_for(&self, purpose: Purpose, ahead: Duration) -> Result<PeerIdentity, Error> {
         let verifier = Verifier::new(self, &provider())?;
         let (leaf, others) = self
             .chain
@@ -92,8 +108,16 @@ impl Credentials {
         let at = UnixTime::since_unix_epoch(
             Duration::from_secs(UnixTime::now().as_secs()).saturating_add(ahead),
         );
-        let found = verifier.check(leaf, others, at, KeyUsage::client_auth());
-        found.map_err(|error| Error::Credentials { text: explain(&error) })
+        let found = verifier.check(leaf, others, at, purpose);
+        found.map_err(|error| match error {
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)
+                if matches!(self.trust, Trust::Listed(_)) =>
+            {
+                let text = "its certificate is of another authority, or lacks an intermediate";
+                Error::Credentials { text: text.to_owned() }
+            }
+            error => unusable(&error, self),
+        })
     }
 }
 
@@ -145,8 +169,19 @@ impl Tls {
         // Neither sent nor checked: a certificate names a party, not a machine.
         let server_name = ServerName::try_from("outrigger")
             .map_err(|error| Error::Credentials { text: error.to_string() })?;
-        let stream = connector.connect(server_name, ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into(), &own)
+        let stream = connector.connect(server_name, ReadLimited::new(io)).await;
+        finish_handshake(stream.map_err(|error| own.failed(error))?.into(), &own)
+    }
+
+    /// Converts the error of the first read after [`Tls::connect`], which reports that the peer has
+    /// rejected this side.
+    pub(crate) fn explain_first_read(&self, error: Error) -> Error {
+        if let Error::Io { cause, .. } = &error
+            && let Some(alert @ rustls::Error::AlertReceived(_)) = tls_error(cause)
+        {
+            return Error::TlsHandshake { text: explain(alert, &self.current().verifier.trust) };
+        }
+        error
     }
 
     /// Performs the TLS handshake with a peer that connected, and returns the peer's identity.
@@ -160,7 +195,8 @@ impl Tls {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.accept_protocol(io, PROTOCOL).await
+        let own = self.current();
+        own.accept(io, Arc::clone(&own.server)).await
     }
 
     /// As [`Tls::accept`], for another protocol with this ALPN name.
@@ -176,11 +212,31 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let own = self.current();
-        let mut config = ServerConfig::clone(&own.server);
+        let mut config = own.other_server.clone();
         config.alpn_protocols = vec![protocol.to_vec()];
-        let acceptor = TlsAcceptor::from(Arc::new(config));
-        let stream = acceptor.accept(ReadLimited::new(io)).await.map_err(failed)?;
-        finish_handshake(stream.into(), &own)
+        own.accept(io, Arc::new(config)).await
+    }
+}
+
+impl ActiveIdentity {
+    async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        io: S,
+        config: Arc<ServerConfig>,
+    ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
+        let stream = TlsAcceptor::from(config).accept(ReadLimited::new(io)).await;
+        finish_handshake(stream.map_err(|error| self.failed(error))?.into(), self)
+    }
+
+    /// Converts the error of a failed handshake.
+    fn failed(&self, error: io::Error) -> Error {
+        match tls_error(&error) {
+            Some(inner) => Error::TlsHandshake { text: explain(inner, &self.verifier.trust) },
+            None if error.kind() == io::ErrorKind::InvalidData => {
+                Error::TlsHandshake { text: error.to_string() }
+            }
+            None => Error::Io { doing: "the TLS handshake", cause: error },
+        }
     }
 }
 
@@ -193,12 +249,16 @@ fn finish_handshake<S>(
     io.lift_limit();
     let chain = session.peer_certificates().unwrap_or_default();
     let identity = match chain.split_first() {
-        Some((leaf, others)) => identity_of(leaf, own.verifier.without_root(others).first()),
+        Some((leaf, others)) => own.verifier.identity_of(leaf, others),
         None => Err(IdentityError::NoCertificate),
     };
     let rejected = |error: IdentityError| Error::TlsHandshake { text: error.to_string() };
     let identity = identity.map_err(rejected)?;
-    own.identity.check_same_group(&identity).map_err(rejected)?;
+
+    // In the name of an ordinary certificate, an `@` introduces no group.
+    if !matches!(own.verifier.trust, Trust::Listed(_)) {
+        own.identity.check_same_group(&identity).map_err(rejected)?;
+    }
 
     Ok((stream, identity))
 }
@@ -221,48 +281,56 @@ fn provider() -> CryptoProvider {
 }
 
 fn configure(credentials: Credentials) -> Result<ActiveIdentity, Error> {
-    let invalid = |error: rustls::Error| Error::Credentials { text: explain(&error) };
+    let invalid = |error| unusable(&error, &credentials);
     let identity = credentials.check(Duration::ZERO)?;
     let provider = Arc::new(provider());
     let verifier = Arc::new(Verifier::new(&credentials, &provider)?);
-    let Credentials { chain, key, .. } = credentials;
-    let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&[&TLS13])
-        .map_err(invalid)?
-        .with_client_cert_verifier(Arc::clone(&verifier) as _)
-        .with_single_cert(chain.clone(), key.clone_key())
-        .map_err(invalid)?;
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
+    let own_protocol = Arc::new(Verifier::new(&credentials, &provider)?.without_listed_clients());
+
+    let other_server = server_config(&credentials, &provider, &verifier).map_err(invalid)?;
+    let mut server = server_config(&credentials, &provider, &own_protocol).map_err(invalid)?;
+    server.alpn_protocols = vec![PROTOCOL.to_vec()];
 
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(invalid)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
-        .with_client_auth_cert(chain, key)
+        .with_custom_certificate_verifier(own_protocol)
+        .with_client_auth_cert(credentials.chain.clone(), credentials.key.clone_key())
         .map_err(invalid)?;
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
     client.enable_sni = false;
-    Ok(ActiveIdentity { identity, verifier, server: Arc::new(server), client: Arc::new(client) })
+
+    let server = Arc::new(server);
+    Ok(ActiveIdentity { identity, verifier, server, other_server, client: Arc::new(client) })
 }
 
-/// Converts the error of a failed handshake; the TLS library's errors are inside those of the
-/// socket.
-fn failed(error: io::Error) -> Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match inner {
-        Some(inner) => Error::TlsHandshake { text: explain(inner) },
-        None if error.kind() == io::ErrorKind::InvalidData => {
-            Error::TlsHandshake { text: error.to_string() }
-        }
-        None => Error::Io { doing: "the TLS handshake", cause: error },
-    }
+fn server_config(
+    credentials: &Credentials,
+    provider: &Arc<CryptoProvider>,
+    verifier: &Arc<Verifier>,
+) -> Result<ServerConfig, rustls::Error> {
+    let mut server = ServerConfig::builder_with_provider(Arc::clone(provider))
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::clone(verifier) as _)
+        .with_single_cert(credentials.chain.clone(), credentials.key.clone_key())?;
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    server.send_tls13_tickets = 0;
+    Ok(server)
+}
+
+fn unusable(error: &rustls::Error, credentials: &Credentials) -> Error {
+    Error::Credentials { text: explain(error, &credentials.trust) }
+}
+
+/// Returns the error of the TLS library inside that of a socket.
+fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Returns the cause of a TLS error, and what to do about it.
-fn explain(error: &rustls::Error) -> String {
+fn explain(error: &rustls::Error, trust: &Trust) -> String {
     use rustls::Error as Tls;
 
     match error {
@@ -280,15 +348,39 @@ fn explain(error: &rustls::Error) -> String {
                 "its certificate is not valid yet; compare the clocks of both hosts".to_owned()
             }
             CertificateError::Revoked => "its certificate was revoked".to_owned(),
+            CertificateError::UnknownIssuer if matches!(trust, Trust::SharedSecret) => {
+                "it does not use a secret that this side accepts".to_owned()
+            }
             CertificateError::UnknownIssuer => "its certificate is of another authority".to_owned(),
             CertificateError::Other(cause) => {
                 format!("its certificate is not accepted: {}", cause.0)
             }
             cause => format!("its certificate is not accepted: {cause}"),
         },
-        Tls::AlertReceived(alert) => {
-            format!("it rejects this side: {alert:?}; its log has the cause")
+        Tls::AlertReceived(alert) => format!("it rejects this side: {}", rejection(*alert, trust)),
+        Tls::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            "the key does not belong to the certificate".to_owned()
         }
         error => error.to_string(),
     }
+}
+
+/// Returns why a peer has sent this alert.
+fn rejection(alert: AlertDescription, trust: &Trust) -> String {
+    let reason = match (alert, trust) {
+        (AlertDescription::UnknownCA, Trust::SharedSecret) => {
+            "it does not accept the secret that this side uses"
+        }
+        (AlertDescription::UnknownCA, _) => "it does not trust this side's authority",
+        (AlertDescription::CertificateExpired, _) => {
+            "by its clock, this side's certificate has expired or is not valid yet"
+        }
+        (AlertDescription::CertificateRevoked, _) => "this side's certificate was revoked",
+        // This side has checked everything else about its certificate itself.
+        (AlertDescription::CertificateUnknown, Trust::Listed(_)) => {
+            "it lists no name of this side's certificate among its members or operators"
+        }
+        _ => "its log has the cause",
+    };
+    format!("{reason} ({alert:?})")
 }

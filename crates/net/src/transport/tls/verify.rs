@@ -2,12 +2,12 @@
 //!
 //! Both sides of a connection apply the same rules:
 //!
-//! - The certificate authority signed the certificate, directly or through one certificate of a
-//!   host.
 //! - All certificates of the chain are within their validity, and none is revoked.
-//! - The certificate contains exactly one name of a [`PeerIdentity`].
+//! - The certificate authority signed the certificate, directly or through one certificate of a
+//!   host, and it contains exactly one name of a [`PeerIdentity`].
+//! - Or, with [`Trust::Listed`], the chain has any length, and the certificate has a listed name.
 //!
-//! Host names are neither checked nor resolved.
+//! Names are neither resolved nor compared with the peer's address.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,6 +25,7 @@ use webpki::{
 };
 
 use super::Credentials;
+use super::trust::{Trust, unlisted};
 use crate::error::Error;
 use crate::peer_identity::{IdentityError, PeerIdentity};
 
@@ -34,6 +35,14 @@ pub(super) struct Verifier {
     trusted_roots: Vec<TrustAnchor<'static>>,
     revocation_lists: Vec<CertRevocationList<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
+    pub(super) trust: Trust,
+}
+
+/// The side of a connection on which a certificate is shown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Purpose {
+    Client,
+    Server,
 }
 
 /// Reason for rejecting a certificate.
@@ -73,14 +82,17 @@ impl Verifier {
             trusted_roots,
             revocation_lists,
             algorithms: provider.signature_verification_algorithms,
+            trust: credentials.trust.clone(),
         })
     }
 
+    /// Returns the verifier for Outrigger's own protocol.
+    pub(super) fn without_listed_clients(self) -> Self {
+        Self { trust: self.trust.without_listed_clients(), ..self }
+    }
+
     /// Leaves out the authority's own certificate, which OpenSSL adds to the end of a chain.
-    pub(super) fn without_root<'a, 'b>(
-        &self,
-        chain: &'a [CertificateDer<'b>],
-    ) -> &'a [CertificateDer<'b>] {
+    fn without_root<'a, 'b>(&self, chain: &'a [CertificateDer<'b>]) -> &'a [CertificateDer<'b>] {
         if let Some((last, others)) = chain.split_last()
             && let Ok(anchor) = anchor_from_trusted_cert(last)
             && self.trusted_roots.contains(&anchor)
@@ -94,12 +106,12 @@ impl Verifier {
     pub(super) fn check(
         &self,
         leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
+        others: &[CertificateDer<'_>],
         now: UnixTime,
-        usage: KeyUsage,
+        purpose: Purpose,
     ) -> Result<PeerIdentity, rustls::Error> {
-        let parsed = EndEntityCert::try_from(leaf).map_err(refusal)?;
-        let intermediates = self.without_root(intermediates);
+        let parsed = EndEntityCert::try_from(leaf).map_err(|error| refusal(error, purpose))?;
+        let intermediates = self.without_root(others);
         let lists: Vec<_> = self.revocation_lists.iter().collect();
 
         // Only the certificate authority has revocation lists; certificates that a host signs are
@@ -112,6 +124,10 @@ impl Verifier {
                 .build()
         });
 
+        let usage = match purpose {
+            Purpose::Client => KeyUsage::client_auth(),
+            Purpose::Server => KeyUsage::server_auth(),
+        };
         let algorithms = self.algorithms.all;
         let trusted_roots = &self.trusted_roots;
         let path = parsed
@@ -124,25 +140,42 @@ impl Verifier {
                 revocation,
                 None,
             )
-            .map_err(refusal)?;
+            .map_err(|error| refusal(error, purpose))?;
 
-        if intermediates.len() > 1
-            || path.intermediate_certificates().count() != intermediates.len()
-        {
+        let is_ordinary = matches!(self.trust, Trust::Listed(_));
+        let is_through_one_host = intermediates.len() <= 1
+            && path.intermediate_certificates().count() == intermediates.len();
+        if !is_ordinary && !is_through_one_host {
             return Err(other("the chain contains more than one certificate of a host".to_owned()));
         }
-        identity_of(leaf, intermediates.first()).map_err(|error| other(error.to_string()))
+
+        let identity = self.identity_of(leaf, others).map_err(|error| other(error.to_string()))?;
+        let is_member = matches!(identity, PeerIdentity::Member { .. });
+        if is_ordinary && purpose == Purpose::Server && !is_member {
+            return Err(other(unlisted(&parsed).to_string()));
+        }
+        Ok(identity)
+    }
+
+    /// Returns the party that a verified chain names.
+    pub(super) fn identity_of(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Result<PeerIdentity, IdentityError> {
+        if let Trust::Listed(lists) = &self.trust {
+            return lists.identify(&parse(leaf)?);
+        }
+
+        let name = certificate_uri(leaf)?;
+        let issuer = self.without_root(others).first().map(certificate_uri).transpose()?;
+        PeerIdentity::from_uri(&name, issuer.as_deref())
     }
 }
 
-/// Returns the party that a verified chain names.
-pub(super) fn identity_of(
-    leaf: &CertificateDer<'_>,
-    issuer: Option<&CertificateDer<'_>>,
-) -> Result<PeerIdentity, IdentityError> {
-    let name = certificate_uri(leaf)?;
-    let issuer = issuer.map(certificate_uri).transpose()?;
-    PeerIdentity::from_uri(&name, issuer.as_deref())
+fn parse<'a>(certificate: &'a CertificateDer<'a>) -> Result<EndEntityCert<'a>, IdentityError> {
+    EndEntityCert::try_from(certificate)
+        .map_err(|error| IdentityError::Malformed { cause: error.to_string() })
 }
 
 /// Returns the URI in a certificate, without verifying the certificate.
@@ -150,8 +183,7 @@ pub(super) fn identity_of(
 /// # Errors
 /// The certificate contains no URI, or more than one.
 pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
-    let parsed = EndEntityCert::try_from(certificate)
-        .map_err(|error| IdentityError::Malformed { cause: error.to_string() })?;
+    let parsed = parse(certificate)?;
     let mut names = parsed.valid_uri_names();
     match (names.next(), names.next()) {
         (Some(name), None) => Ok(name.to_owned()),
@@ -161,12 +193,25 @@ pub fn certificate_uri(certificate: &CertificateDer<'_>) -> Result<String, Ident
 }
 
 /// Converts the error so that the peer receives the matching TLS alert.
-fn refusal(error: webpki::Error) -> rustls::Error {
+fn refusal(error: webpki::Error, purpose: Purpose) -> rustls::Error {
     match error {
         webpki::Error::CertExpired { .. } => CertificateError::Expired.into(),
         webpki::Error::CertNotValidYet { .. } => CertificateError::NotValidYet.into(),
         webpki::Error::CertRevoked => CertificateError::Revoked.into(),
-        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+        // Two authorities may have the same name.
+        webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
+            CertificateError::UnknownIssuer.into()
+        }
+        webpki::Error::RequiredEkuNotFoundContext(_) => {
+            let usage = if purpose == Purpose::Client { "clientAuth" } else { "serverAuth" };
+            other(format!("its extended key usage lacks {usage}"))
+        }
+        webpki::Error::CaUsedAsEndEntity => {
+            other("it is that of an authority, but must be a leaf (CA:FALSE)".to_owned())
+        }
+        webpki::Error::UnsupportedCertVersion => {
+            other("it is not X.509 version 3; issue it with a subject alternative name".to_owned())
+        }
         error => other(error.to_string()),
     }
 }
@@ -188,7 +233,7 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(leaf, others, now, KeyUsage::server_auth())?;
+        self.check(leaf, others, now, Purpose::Server)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -226,7 +271,7 @@ impl ClientCertVerifier for Verifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.check(leaf, others, now, KeyUsage::client_auth())?;
+        self.check(leaf, others, now, Purpose::Client)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -66,7 +66,7 @@ impl GroupState {
                 peers.join(","),
                 "no node answers",
                 causes.collect::<Vec<_>>().join("; "),
-                "use the nodes' own addresses, and a certificate if they use TLS",
+                "use the nodes' own addresses, and their secret or a certificate if they use TLS",
             ));
         };
 

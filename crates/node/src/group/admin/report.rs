@@ -129,7 +129,9 @@ impl NodeReport {
             min_in_sync: config.as_ref().map_or(0, |config| config.required_copies()),
             is_short_of_copies: config.as_deref().is_some_and(is_short_of_copies),
             is_primary,
-            trouble: trouble(&node).or_else(|| archive::trouble(local)),
+            trouble: trouble(&node)
+                .or_else(|| archive::trouble(local))
+                .or_else(|| local.certificates.trouble()),
             waiting: node.waiting.map(|waiting| waiting.reason),
             not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,

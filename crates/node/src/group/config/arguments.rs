@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{CommandFactory, FromArgMatches, Parser};
 
 use super::NodeConfig;
+use crate::identity::TlsArguments;
 
 /// One node of a group that fails over by itself
 #[derive(Parser)]
@@ -36,6 +37,11 @@ struct Arguments {
     /// The directory with the certificate of this host, as `outrigger cert` makes it
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
+    #[command(flatten)]
+    other_tls: TlsArguments,
+    /// Names in the ordinary certificates that may administer the group
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    tls_operators: Option<Vec<String>>,
     /// Listen on other addresses than loopback without certificates
     #[arg(long, conflicts_with = "tls")]
     plaintext: bool,
@@ -56,6 +62,9 @@ struct Arguments {
 impl NodeConfig {
     /// Reads the configuration from the command line. After `--help` or a usage error, it prints
     /// the usage and exits the process. Needs the feature `clap`.
+    ///
+    /// A shared secret comes from the file that `--secret-file` names, or from the environment
+    /// variable `OUTRIGGER_SECRET`, and never from the arguments themselves.
     #[must_use]
     pub fn from_args() -> Self {
         let matches = Arguments::command().after_help(example_help()).get_matches();
@@ -75,7 +84,7 @@ impl NodeConfig {
             }),
             replicas: given.replicas,
             min_in_sync: given.min_in_sync,
-            tls: given.tls,
+            tls: given.other_tls.into_config(given.tls, given.tls_operators),
             plaintext: given.plaintext,
             ..Self::new(given.dir, given.address, given.peers)
         }

@@ -19,6 +19,7 @@ use self::clock::Clock;
 use super::port::SuppliedListener;
 use super::storage::archive;
 use crate::error::Error;
+use crate::identity::{TlsConfig, check_tls};
 use crate::node_core::BootstrapTerms;
 use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::entry::MAX_HEAD_BYTES;
@@ -41,8 +42,8 @@ use crate::state_machine::write::MAX_MESSAGE_BYTES;
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The directory that holds all files of this node. If this path, `import` or `tls` is
-    /// relative, it is resolved when the node opens.
+    /// The directory that holds all files of this node. If this path, `import` or a path in `tls`
+    /// is relative, it is resolved when the node opens.
     pub data_dir: PathBuf,
     /// The address of this node, `host:port`, exactly as it appears in `peers`. With port 0, the
     /// node takes a free port at its first start and keeps it from then on;
@@ -138,12 +139,14 @@ pub struct NodeConfig {
     /// Default: none.
     #[serde(default)]
     pub client_address: Option<String>,
-    /// The directory with this host's certificate, as created by `outrigger cert`. If it is set,
-    /// the nodes use TLS 1.3 and authenticate each other. Needs the feature `tls`. Default: none.
+    /// A shared secret, ordinary certificates, or a host's directory from `outrigger cert`. If it
+    /// is set, the nodes use TLS 1.3 and authenticate each other. Needs the feature `tls`.
+    /// Default: none.
     #[serde(default)]
-    pub tls: Option<PathBuf>,
+    pub tls: Option<TlsConfig>,
     /// Whether the node may listen on a non-loopback address without TLS. Any host that can reach
-    /// the port can then read and write the state. Default `false`.
+    /// the port can then read and write the state. It cannot be combined with `tls`. Default
+    /// `false`.
     #[serde(default)]
     pub plaintext: bool,
     /// What a write waits for: `"durable"` (default), or `"applied"` on both replicas of a pair. A
@@ -302,7 +305,7 @@ impl NodeConfig {
         with_listen(listen: impl Into<String>) => Some(listen.into());
         with_client_address(client_address: impl Into<String>) => Some(client_address.into());
         with_previous_address(previous_address: impl Into<String>) => Some(previous_address.into());
-        with_tls(tls: impl Into<PathBuf>) => Some(tls.into());
+        with_tls(tls: impl Into<TlsConfig>) => Some(tls.into());
         with_plaintext(plaintext: bool) => plaintext;
         with_replicas(replicas: usize) => Some(replicas);
         with_min_in_sync(min_in_sync: u8) => Some(min_in_sync);
@@ -346,8 +349,7 @@ impl NodeConfig {
             return Err(self.invalid("a group begins with `import` or `restore`, not both"));
         }
 
-        let listen = [self.listen_address().to_owned()];
-        crate::identity::check_exposure(&listen, self.tls.as_ref(), self.plaintext)?;
+        check_tls(self.listen_address(), self.tls.as_ref(), self.plaintext)?;
 
         // Otherwise an empty node would notice bad archive settings only after joining a group.
         #[cfg(feature = "archive")]

@@ -6,6 +6,7 @@
 pub(super) mod inbox;
 pub(super) mod vote;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,7 +116,8 @@ impl Control {
             *self.local.outlook.write() = outlook;
         }
 
-        let status = self.core.status();
+        let status = self.status();
+        let status = &*status;
         self.local.status.send_if_modified(|shown| {
             // These change with every write, so they are updated without waking subscribers.
             shown.commit = status.commit;
@@ -128,6 +130,21 @@ impl Control {
             }
             is_new
         });
+    }
+
+    /// Returns the status of the core, with the causes for which peers do not answer it.
+    fn status(&self) -> Cow<'_, NodeStatus> {
+        let errors = &self.local.handshake_errors;
+        let handshake_errors = errors.current();
+        if handshake_errors.is_empty() {
+            return Cow::Borrowed(self.core.status());
+        }
+
+        let mut status = NodeStatus { handshake_errors, ..self.core.status().clone() };
+        if let Some(waiting) = &mut status.waiting {
+            waiting.reason = errors.explain(std::mem::take(&mut waiting.reason));
+        }
+        Cow::Owned(status)
     }
 
     fn perform(&mut self, action: Action) {
@@ -174,9 +191,14 @@ impl Control {
     fn ask(&self, Question { id, to, request, limit }: Question) {
         let tls = self.local.tls().cloned();
         let inbox = self.local.inbox.clone();
+        let handshake_errors = Arc::clone(&self.local.handshake_errors);
         tokio::spawn(async move {
             let answer = match NodeRequest::of_core(request) {
-                Some(request) => ask_within(tls.as_ref(), &to, &request, limit).await.ok(),
+                Some(request) => {
+                    let answer = ask_within(tls.as_ref(), &to, &request, limit).await;
+                    handshake_errors.record(&to.addresses, &answer);
+                    answer.ok()
+                }
                 None => None,
             };
             let response = answer.and_then(NodeResponse::into_core);
@@ -209,7 +231,9 @@ impl Control {
 
         let local = &self.local;
         let identity = directory::identity(&local.config, request.cluster, local.instance);
-        let connection = Arc::new(VoterConnection::new(identity, local.tls().cloned(), addresses));
+        let connection = VoterConnection::new(identity, local.tls().cloned(), addresses)
+            .reporting_to(Arc::clone(&local.handshake_errors));
+        let connection = Arc::new(connection);
         self.voters.insert(request.voter, Arc::clone(&connection));
         connection
     }

@@ -196,7 +196,8 @@ fn is_from_primary(local: &LocalNode, caller: &ClientHandle) -> bool {
         Some(PeerIdentity::Instance { id, .. }) => {
             local.shard_config().is_some_and(|config| config.primary == *id)
         }
-        // An administrator may choose a successor too, and without TLS callers are not identified.
+        // An administrator may choose a successor too. Without TLS, or with an ordinary
+        // certificate, nothing shows which instance calls.
         _ => true,
     }
 }

@@ -15,10 +15,14 @@ mod host;
 mod identity;
 mod majority;
 mod no_descriptors;
+#[cfg(feature = "tls")]
+mod ordinary_certificates;
 mod paused_time;
 mod port;
 mod rebuild;
 mod redo;
+#[cfg(feature = "tls")]
+mod secret;
 mod state;
 mod store;
 mod transfer;
