@@ -24,7 +24,7 @@
 //! | `archive` | [backups](guide::groups#backups) to a directory, and point-in-time restore |
 //! | `cloud` | `archive`, with S3, Google Cloud Storage and Azure |
 //! | `clap` | `NodeConfig::from_args`, a ready-made command line for a node |
-//! | `conformance` | [a test suite](guide::engine#test-it) for an engine's store |
+//! | `conformance` | test suites for [an engine's store](guide::engine#test-it) and for [a state that you own](guide::state#test-your-value) |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -51,7 +51,7 @@ pub use outrigger_wal::{ClusterId, Compress};
 pub mod store {
     pub use outrigger_node::NodeEntries;
     #[cfg(feature = "conformance")]
-    pub use outrigger_node::check_engine;
+    pub use outrigger_node::{check_engine, check_external};
     pub use outrigger_replica::{
         FileChunk, FilePosition, FileSource, FingerprintJob, Fingerprinter, Panic, RunError,
         Snapshot, StateStore, StoreCall, StoreError, StoreFault, StoreFile,

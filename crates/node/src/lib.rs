@@ -13,7 +13,7 @@
 //! | `tls` | loading, creating and renewing certificates |
 //! | `archive` | continuous archiving, and restoring a group from an archive |
 //! | `clap` | `NodeConfig::from_args`, a command line for a node |
-//! | `conformance` | `check_engine`, a test suite for an engine's store |
+//! | `conformance` | `check_engine` and `check_external`, test suites for an embedder's state |
 //! | `admin` | `GroupState`, which administers a group from another process |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -47,7 +47,7 @@ pub use group::Restore;
 #[cfg(feature = "admin")]
 pub use group::admin::group_state::{GroupState, NodeReport};
 #[cfg(feature = "conformance")]
-pub use group::conformance::check_engine;
+pub use group::conformance::{check_engine, check_external};
 pub use group::{ChangeFeed, MemberKind, MemberStatus, Node, NodeConfig, WriteError};
 pub use handle::{Blocking, PrimaryGuard, StateHandle, WriteOptions, Written};
 pub use host::data_dir::{create_dir, remove_entry};

@@ -135,13 +135,13 @@ pub(crate) fn copy_files(from: &Path, to: &Path) -> Result<(), StoreError> {
 
 /// The relative paths of the embedder's files and directories below a root, in order.
 #[derive(Default)]
-pub(super) struct Listing {
-    pub(super) files: Vec<PathBuf>,
-    pub(super) directories: Vec<PathBuf>,
+pub(crate) struct Listing {
+    pub(crate) files: Vec<PathBuf>,
+    pub(crate) directories: Vec<PathBuf>,
 }
 
 impl Listing {
-    pub(super) fn of(root: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn of(root: &Path) -> Result<Self, StoreError> {
         let mut listing = Self::default();
         let mut unlisted = vec![PathBuf::new()];
         while let Some(directory) = unlisted.pop() {

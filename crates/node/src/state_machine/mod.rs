@@ -46,6 +46,8 @@ pub(crate) use crate::sessions::WriteName;
 pub use context::ApplyContext;
 pub use encoding::copy_through_snapshot;
 pub use external::{External, ExternalStateMachine};
+#[cfg(feature = "conformance")]
+pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::copy_files;
 pub use in_memory::MachineStore;

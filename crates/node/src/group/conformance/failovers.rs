@@ -1,4 +1,4 @@
-//! Checks an engine across epochs, in a group of three replicas.
+//! Checks any kind of state across epochs, in a group of three replicas.
 //!
 //! A busy machine may cause extra failovers at any time. No step therefore assumes which node is
 //! the primary, and a step that fails because its epoch has ended is retried.
@@ -8,78 +8,72 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_replica::StateStore;
+use outrigger_replica::ReadLevel;
 
-use super::{PATIENCE, Subject, Verdict, expect_equal, wait_for};
+use super::{PATIENCE, Verdict, expect_equal, wait_for};
 use crate::group::replica::running::Running;
 use crate::host::store_check::is_marked_corrupt;
 use crate::node_core::{Failure, Request};
-use crate::{Engine, Node, NodeConfig, PrimaryGuard, StoreRef};
+use crate::{Node, NodeConfig, ReplicatedState};
 
 const TAKEOVER: Duration = Duration::from_secs(2);
 
-pub(super) fn check<S: StateStore, T: PartialEq + Debug>(
-    subject: &Subject<'_, S, T>,
-    dir: &Path,
-    peers: &[String],
-) -> Verdict {
-    let mut group = Group { subject, nodes: Vec::new() };
-    for (index, address) in peers.iter().enumerate() {
-        let config = NodeConfig::new(dir.join(format!("node-{index}")), address, peers)
-            .with_init(true)
-            .with_replicas(peers.len())
-            .with_takeover(TAKEOVER)
-            .with_write_timeout(PATIENCE);
-        group.open(config)?;
+pub(super) struct Group<'a, S: ReplicatedState, T> {
+    /// Called for each start of a node.
+    options: &'a dyn Fn() -> Verdict<S::Options>,
+    observe: &'a dyn Fn(&S::View) -> T,
+    nodes: Vec<Node<S>>,
+}
+
+impl<'a, S: ReplicatedState, T: PartialEq + Debug> Group<'a, S, T> {
+    pub(super) fn start(
+        dir: &Path,
+        peers: &[String],
+        options: &'a dyn Fn() -> Verdict<S::Options>,
+        observe: &'a dyn Fn(&S::View) -> T,
+    ) -> Verdict<Self> {
+        let mut group = Self { options, observe, nodes: Vec::new() };
+        for (index, address) in peers.iter().enumerate() {
+            let config = NodeConfig::new(dir.join(format!("node-{index}")), address, peers)
+                .with_init(true)
+                .with_replicas(peers.len())
+                .with_takeover(TAKEOVER)
+                .with_write_timeout(PATIENCE);
+            group.open(config)?;
+        }
+        Ok(group)
     }
 
-    let committed = group.commit()?;
-    group.interrupt_transaction()?;
-    group.expect_everywhere("a node after an interrupted transaction", &committed)?;
+    /// Compares the nodes after a failover, a restart and a rebuild. `commit` changes the state, and
+    /// returns it.
+    pub(super) fn check_failovers(&mut self, commit: impl Fn(&Self) -> Verdict<T>) -> Verdict {
+        let committed = commit(self)?;
+        let old_primary = self.lose_primary()?;
+        self.expect_everywhere("a node after a failover", &committed)?;
 
-    let committed = group.commit()?;
-    let old_primary = group.lose_primary()?;
-    group.expect_everywhere("a node after a failover", &committed)?;
+        let committed = commit(self)?;
+        let node = self.open(old_primary)?;
+        self.expect_everywhere("a node after the return of the old primary", &committed)?;
 
-    let committed = group.commit()?;
-    let node = group.open(old_primary)?;
-    group.expect_everywhere("a node after the return of the old primary", &committed)?;
+        self.rebuild(&node)?;
+        self.expect_everywhere("a node after a rebuild", &committed)?;
 
-    group.rebuild(&node)?;
-    group.expect_everywhere("a node after a rebuild", &committed)?;
+        let address = &node.shared.local.config.address;
+        self.wait_for("a switchover to the rebuilt node", || {
+            node.blocking().switch_over(address).ok()
+        })?;
+        let committed = commit(self)?;
+        self.expect_everywhere("a mirror of the rebuilt node", &committed)
+    }
 
-    let address = &node.shared.local.config.address;
-    group.wait_for("a switchover to the rebuilt node", || {
-        node.blocking().switch_over(address).ok()
-    })?;
-    let committed = group.commit()?;
-    group.expect_everywhere("a mirror of the rebuilt node", &committed)
-}
+    pub(super) fn nodes(&self) -> &[Node<S>] {
+        &self.nodes
+    }
 
-struct Group<'a, S: StateStore + 'static, T> {
-    subject: &'a Subject<'a, S, T>,
-    nodes: Vec<Node<Engine<S>>>,
-}
-
-impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
-    fn open(&mut self, config: NodeConfig) -> Verdict<Node<Engine<S>>> {
-        let node = Node::open_with_blocking(config, self.subject.engine.clone())?;
+    fn open(&mut self, config: NodeConfig) -> Verdict<Node<S>> {
+        let node = Node::open_with_blocking(config, (self.options)()?)?;
         self.nodes.push(node.clone());
         Ok(node)
-    }
-
-    fn commit(&self) -> Verdict<T> {
-        self.on_primary(|guard| self.subject.commit(guard))
-    }
-
-    /// Ends the epoch while a transaction has made its changes, and waits in its append.
-    fn interrupt_transaction(&self) -> Verdict {
-        let (outcome, ()) =
-            self.on_primary(|guard| self.subject.during_transaction(guard, || guard.step_down()))?;
-        match outcome {
-            Ok(()) => Err("`execute` has succeeded, although its append has failed".into()),
-            Err(_) => Ok(()),
-        }
     }
 
     /// Closes the primary without a switchover, and returns its configuration.
@@ -104,36 +98,30 @@ impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
     }
 
     /// Reports the node's store as corrupt, and waits until the node has replaced it.
-    fn rebuild(&self, node: &Node<Engine<S>>) -> Verdict {
+    fn rebuild(&self, node: &Node<S>) -> Verdict {
         let dir = &node.shared.local.config.data_dir;
         let old = self.wait_for("a replica to open", || current_replica(node))?;
 
-        node.handle().report_corruption("`check_engine` asks for a rebuild");
+        node.handle().report_corruption("the conformance test asks for a rebuild");
         self.wait_for("a rebuild", || {
             current_replica(node).filter(|new| !new.ptr_eq(&old) && !is_marked_corrupt(dir))
         })?;
         Ok(())
     }
 
-    fn expect_everywhere(&self, what: &str, committed: &T) -> Verdict {
+    pub(super) fn expect_everywhere(&self, what: &str, committed: &T) -> Verdict {
         for node in &self.nodes {
-            let found = self.wait_for("a read", || self.subject.read(node).ok())?;
-            expect_equal(what, &found, committed)?;
+            expect_equal(what, &self.read(node)?, committed)?;
         }
         Ok(())
     }
 
-    /// Runs `step` on the primary, and again on the next primary if a failover made it fail.
-    fn on_primary<R>(&self, step: impl Fn(&PrimaryGuard<Engine<S>>) -> Verdict<R>) -> Verdict<R> {
-        self.wait_for("a primary that commits", || {
-            let guard = self.nodes.iter().find_map(Node::try_primary)?;
-            let outcome = step(&guard);
-            (outcome.is_ok() || !has_epoch_ended(&guard)).then_some(outcome)
-        })?
+    pub(super) fn read(&self, node: &Node<S>) -> Verdict<T> {
+        self.wait_for("a read", || node.blocking().read(ReadLevel::Linearizable, self.observe).ok())
     }
 
     /// Repeats `attempt` until it returns a value, but fails at once if a node fails.
-    fn wait_for<R>(&self, what: &str, attempt: impl Fn() -> Option<R>) -> Verdict<R> {
+    pub(super) fn wait_for<R>(&self, what: &str, attempt: impl Fn() -> Option<R>) -> Verdict<R> {
         let outcome = wait_for(what, || match self.failure() {
             Some(failure) => Err(format!("a node has failed: {failure}").into()),
             None => Ok(attempt()),
@@ -146,26 +134,19 @@ impl<S: StateStore, T: PartialEq + Debug> Group<'_, S, T> {
     }
 }
 
-impl<S: StateStore, T> Drop for Group<'_, S, T> {
+impl<S: ReplicatedState, T> Drop for Group<'_, S, T> {
     fn drop(&mut self) {
         self.nodes.iter().for_each(close);
     }
 }
 
 /// The reference is weak, because a rebuild waits until the old store is no longer in use.
-fn current_replica<S: StateStore + 'static>(
-    node: &Node<Engine<S>>,
-) -> Option<Weak<Running<Engine<S>>>> {
+fn current_replica<S: ReplicatedState>(node: &Node<S>) -> Option<Weak<Running<S>>> {
     node.shared.running().as_ref().map(Arc::downgrade)
 }
 
-fn has_epoch_ended<S: StateStore + 'static>(guard: &PrimaryGuard<Engine<S>>) -> bool {
-    let Ok((store, replica)) = guard.store_and_replica() else { return true };
-    StoreRef::last_append(&store, &replica, guard.epoch).is_none()
-}
-
 /// Closes a node without the switchover that [`Node::shutdown`] performs.
-fn close<S: StateStore + 'static>(node: &Node<Engine<S>>) {
+fn close<S: ReplicatedState>(node: &Node<S>) {
     node.shared.closing.send_replace(true);
     node.block_on(node.shared.local.inbox.request(Request::Close));
 }

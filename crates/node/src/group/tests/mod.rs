@@ -78,14 +78,14 @@ impl<S: ReplicatedState> Node<S> {
     }
 }
 
-struct Group {
-    dir: TempDir,
-    peers: Vec<String>,
+pub(super) struct Group {
+    pub(super) dir: TempDir,
+    pub(super) peers: Vec<String>,
 }
 
 impl Group {
     /// Each group has loopback addresses of its own, so that no other socket can have its ports.
-    fn new(nodes: usize) -> Self {
+    pub(super) fn new(nodes: usize) -> Self {
         static GROUPS: AtomicU8 = AtomicU8::new(0);
         let (process, group) =
             (std::process::id() % 250 + 1, GROUPS.fetch_add(1, Ordering::Relaxed));

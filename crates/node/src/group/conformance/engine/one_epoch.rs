@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use outrigger_replica::{FingerprintJob, ReadLevel, StateStore, StoreError};
 use outrigger_wal::Lsn;
 
-use super::{PATIENCE, Subject, TRANSACTIONS_PER_STEP, Verdict, expect_equal, join};
+use super::{Subject, TRANSACTIONS_PER_STEP};
+use crate::group::conformance::{PATIENCE, Verdict, expect_equal, join};
 use crate::settings::DAY;
 use crate::state_machine::copy_files;
 use crate::{Engine, Node, NodeConfig, PrimaryGuard};
