@@ -1,16 +1,25 @@
 //! The queue example as real processes, which are killed under load: no job is lost or done twice,
-//! and leases hold and end across failovers.
+//! and leases hold and end across failovers. Its state also passes the conformance test.
+
+#[path = "../examples/queue/queue.rs"]
+#[expect(dead_code, reason = "only the server looks for leases that are due")]
+mod state;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::thread;
 
+use outrigger::ExternalStateMachine;
+use outrigger::store::check_external;
 use outrigger_testkit::{TIMEOUT, eventually};
 use serde_json::{Value, json};
 
-use crate::support::{Group, NODES};
+use self::state::{Command, Queue};
+use crate::support::{Group, NODES, unused_addresses};
 
 type Lease = (u64, String);
 
@@ -124,4 +133,43 @@ fn a_long_poll_gets_the_job_whose_lease_ends_after_a_failover() {
         taken == job
     });
     assert_eq!(eventually("the node answers", || ask(address, &json!({ "Done": lease }))), None);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_queue_passes_the_conformance_test() {
+    let push = |job: &str| Command::Push(job.to_owned());
+    let take = |lease_ms| Command::Take { lease_ms, wait_ms: 0 };
+
+    // Command number n has the LSN n, and each one takes a second.
+    let commands = [
+        push("done"),
+        take(60_000),
+        Command::Done(2),
+        push("expired"),
+        push("held"),
+        take(1_500),
+        take(u32::MAX),
+        Command::Expire,
+        Command::Done(6),
+    ];
+
+    let dir = tempfile::tempdir().unwrap();
+    let jobs = |queue: &Queue| queue.jobs().clone();
+    check_external(|_| Queue::default(), dir.path(), &unused_addresses(), &commands, jobs).unwrap();
+}
+
+#[test]
+fn a_long_poll_ends_when_a_restore_brings_a_job() {
+    let dir = tempfile::tempdir().unwrap();
+    let jobs = serde_json::from_value(json!({ "ready": ["mail"], "leases": {} })).unwrap();
+    let queue = Queue::default();
+    queue.save(jobs, dir.path()).unwrap();
+
+    let mut context = Context::from_waker(Waker::noop());
+    let mut long_poll = pin!(queue.wait_for_job());
+    assert!(long_poll.as_mut().poll(&mut context).is_pending());
+
+    queue.restore(dir.path()).unwrap();
+    assert!(long_poll.poll(&mut context).is_ready());
 }
