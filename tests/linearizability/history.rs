@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use todc_utils::{Action, Specification, WGLChecker};
 
-use super::server::{Outcome, Request, ask};
+use super::server::{Message, Outcome, Request, ask};
 use crate::support::NODES;
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,15 @@ impl Specification for Register {
 const fn written(request: Request) -> Option<u64> {
     match request {
         Request::Swap(value) | Request::SwapOnce { value, .. } => Some(value),
-        Request::Read | Request::LocalRead => None,
+        _ => None,
+    }
+}
+
+/// Reads through the server's own handle promise the same as [`Request::Read`].
+const fn promise(request: Request) -> Request {
+    match request {
+        Request::HandleRead(_) | Request::ReadAcrossRebuild(_) => Request::Read,
+        _ => request,
     }
 }
 
@@ -65,7 +73,8 @@ impl History {
     /// Asks a node and records the outcome. A named write that is in doubt is repeated on the other
     /// nodes, and counts as one operation.
     pub(crate) fn call(&self, node: usize, request: Request, limit: Duration) -> Option<u64> {
-        let ask = |node: usize| ask(&self.nodes[node % NODES], self.register, request, limit);
+        let message = Message::Client { register: self.register, request };
+        let ask = |node: usize| ask(&self.nodes[node % NODES], message, limit);
         let call_time = unique();
         let mut outcome = ask(node);
         if let (Request::SwapOnce { .. }, Outcome::InDoubt) = (request, outcome) {
@@ -103,8 +112,9 @@ impl History {
     /// their listing if they are not linearizable.
     pub(crate) fn check(&self, reads: Request) -> Result<usize, String> {
         let mut operations = self.operations.lock().unwrap().clone();
-        operations
-            .retain(|operation| operation.request == reads || written(operation.request).is_some());
+        operations.retain(|operation| {
+            promise(operation.request) == reads || written(operation.request).is_some()
+        });
 
         let mut first_seen = BTreeMap::new();
         for operation in &operations {
@@ -150,7 +160,7 @@ impl History {
     }
 }
 
-const fn found(outcome: Outcome) -> Option<u64> {
+pub(crate) const fn found(outcome: Outcome) -> Option<u64> {
     if let Outcome::Found(value) = outcome { Some(value) } else { None }
 }
 

@@ -1,6 +1,7 @@
 //! Clients of three real processes record what they see under kills, pauses, partitions and changes
 //! of the members, and `todc-utils` checks that it is linearizable, by the algorithm of Wing, Gong
-//! and Lowe that Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults.
+//! and Lowe that Porcupine uses too. `OUTRIGGER_FAULTS` sets the number of faults. There is
+//! one test for a state in memory, and one for a state that the server owns.
 //!
 //! Each fault has a register of its own, because the checker's memory grows with the square of a
 //! history's length.
@@ -8,6 +9,7 @@
 mod history;
 mod network;
 mod server;
+mod table;
 
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -16,9 +18,10 @@ use std::{env, fs, thread};
 
 use outrigger_testkit::{TIMEOUT, eventually};
 
-use self::history::{History, unique};
+use self::history::{History, found, unique};
 use self::network::Network;
-use self::server::Request;
+use self::server::{Kind, Message, Request, ask};
+use self::table::Guard;
 use crate::support::{Group, NODES, unused_addresses};
 
 /// With a configuration in this variable, the test's executable is a node.
@@ -38,6 +41,8 @@ enum Fault {
     CutOneLink,
     /// The node loses its files, and returns as a new member in the place of its old self.
     Replace,
+    /// The node restores a snapshot into the value that it is serving, during a read of that value.
+    Rebuild(Guard),
 }
 
 /// Each fault, and whether it hits the primary or a mirror.
@@ -54,38 +59,63 @@ const FAULTS: [(Fault, bool); 10] = [
     (Fault::Replace, false),
 ];
 
+/// The further faults of a state that the server owns.
+const REBUILDS: [(Fault, bool); 4] = [
+    (Fault::Rebuild(Guard::Counter), false),
+    (Fault::Rebuild(Guard::Closure), true),
+    (Fault::Rebuild(Guard::Counter), true),
+    (Fault::Rebuild(Guard::Closure), false),
+];
+
 #[test]
 #[ignore = "slow"]
 fn histories_under_faults_are_linearizable_unless_reads_are_local() {
+    check_histories(Kind::InMemory, &FAULTS);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_state_that_the_server_owns_is_linearizable_also_through_its_own_handle() {
+    check_histories(Kind::External, &[&REBUILDS[..], &FAULTS].concat());
+}
+
+#[expect(clippy::print_stdout, reason = "the soak shows how many operations were checked")]
+fn check_histories(kind: Kind, schedule: &[(Fault, bool)]) {
     if let Ok(config) = env::var(NODE_CONFIG) {
-        return server::serve(serde_json::from_str(&config).unwrap()).unwrap();
+        return server::serve(kind, serde_json::from_str(&config).unwrap()).unwrap();
     }
 
-    let faults = env::var("OUTRIGGER_FAULTS").map_or(FAULTS.len(), |count| count.parse().unwrap());
+    let faults =
+        env::var("OUTRIGGER_FAULTS").map_or(schedule.len(), |count| count.parse().unwrap());
     let listen = unused_addresses();
     let mut group = Group::start({
         let listen = listen.clone();
-        move |group, node| node_command(group, node, &listen[node])
+        move |group, node| node_command(kind, group, node, &listen[node])
     });
     let network = Network::start(&group, listen);
 
     let mut has_rejected = false;
-    for (round, (fault, hits_primary)) in FAULTS.into_iter().cycle().enumerate() {
+    for (round, (fault, hits_primary)) in schedule.iter().copied().cycle().enumerate() {
         // On an overloaded machine, an isolated node may not have answered within `PATIENCE`.
         if round >= faults && has_rejected {
             break;
         }
 
-        assert!(round < faults + 4 * FAULTS.len(), "no isolated node answers a local read");
+        assert!(round < faults + 4 * schedule.len(), "no isolated node answers a local read");
         let history = History::new(group.clients.clone(), round);
         thread::scope(|scope| {
-            let _clients = start_clients(scope, &history);
+            let _clients = start_clients(kind, scope, &history);
             let primary = group.settled_primary();
             let victim = if hits_primary { primary } else { (primary + 1) % NODES };
-            inject(fault, victim, &mut group, &network, &history);
+            match kind {
+                Kind::InMemory => inject(fault, victim, &mut group, &network, &history),
+                Kind::External => {
+                    inject_with_restore(fault, victim, &mut group, &network, &history)
+                }
+            }
         });
 
-        let name = format!("round {round}, {fault:?}, primary: {hits_primary}");
+        let name = format!("{kind:?}, round {round}, {fault:?}, primary: {hits_primary}");
         match history.check(Request::Read) {
             Ok(operations) => println!("{name}: {operations} operations are linearizable"),
             Err(listing) => panic!("{listing}{name}: these operations are not linearizable"),
@@ -99,7 +129,7 @@ fn histories_under_faults_are_linearizable_unless_reads_are_local() {
     }
 }
 
-fn node_command(group: &Group, node: usize, listen: &str) -> Command {
+fn node_command(kind: Kind, group: &Group, node: usize, listen: &str) -> Command {
     let config = serde_json::json!({
         "data_dir": group.data_dir(node),
         "address": group.peers[node],
@@ -114,14 +144,31 @@ fn node_command(group: &Group, node: usize, listen: &str) -> Command {
         "retain_bytes": 0,
     });
 
+    let test = match kind {
+        Kind::InMemory => "histories_under_faults_are_linearizable",
+        Kind::External => "a_state_that_the_server_owns_is_linearizable",
+    };
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--include-ignored", "--nocapture", "histories_under_faults_are_linearizable"]);
+    command.args(["--include-ignored", "--nocapture", test]);
     command.env(NODE_CONFIG, config.to_string()).stdout(Stdio::null());
     command
 }
 
 /// Starts two writers and a reader at each node, which stop when the senders are dropped.
-fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> Vec<Sender<()>> {
+fn start_clients<'a>(
+    kind: Kind,
+    scope: &'a thread::Scope<'a, '_>,
+    history: &'a History,
+) -> Vec<Sender<()>> {
+    let reads: &[Request] = match kind {
+        Kind::InMemory => &[Request::Read],
+        Kind::External => &[
+            Request::Read,
+            Request::HandleRead(Guard::Closure),
+            Request::HandleRead(Guard::Counter),
+        ],
+    };
+
     let start = |client| {
         let (running, stop) = channel();
         let session = unique();
@@ -132,7 +179,7 @@ fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> 
                 let request = match client / NODES {
                     0 => Request::Swap(unique()),
                     1 => Request::SwapOnce { session, value: unique() },
-                    _ => Request::Read,
+                    _ => reads[fastrand::usize(..reads.len())],
                 };
                 history.call(client % NODES, request, PATIENCE);
             }
@@ -140,6 +187,32 @@ fn start_clients<'a>(scope: &'a thread::Scope<'a, '_>, history: &'a History) -> 
         running
     };
     (0..3 * NODES).map(start).collect()
+}
+
+/// As [`inject`], and proves that a restart or a rebuild has restored a snapshot.
+fn inject_with_restore(
+    fault: Fault,
+    victim: usize,
+    group: &mut Group,
+    network: &Network,
+    history: &History,
+) {
+    let address = group.clients[victim].clone();
+
+    let earlier_restores = match fault {
+        Fault::Kill | Fault::KillAll => {
+            tell(&address, Message::TakeSnapshot);
+            0
+        }
+        Fault::Rebuild(_) => tell(&address, Message::CountRestores),
+        _ => return inject(fault, victim, group, network, history),
+    };
+
+    inject(fault, victim, group, network, history);
+    eventually("a snapshot is restored", || {
+        tell(&address, Message::CountRestores) > earlier_restores
+    });
+    eventually("a read succeeds", || history.call(victim, Request::Read, TIMEOUT));
 }
 
 /// Keeps up a fault until the others have served without its victim, and then heals it.
@@ -166,6 +239,15 @@ fn inject(fault: Fault, victim: usize, group: &mut Group, network: &Network, his
         Fault::Pause => group.pause(victim),
         Fault::Isolate => network.cut(group, &[[victim, second], [victim, third]]),
         Fault::CutOneLink => network.cut(group, &[[victim, second]]),
+        Fault::Rebuild(guard) => {
+            // The value and the snapshot that replaces it then both have this round's register.
+            for address in &group.clients {
+                tell(address, Message::TakeSnapshot);
+            }
+
+            let read = Request::ReadAcrossRebuild(guard);
+            eventually("a read across a rebuild succeeds", || history.call(victim, read, TIMEOUT));
+        }
     }
 
     write_through(third);
@@ -178,7 +260,7 @@ fn inject(fault: Fault, victim: usize, group: &mut Group, network: &Network, his
 
     match fault {
         Fault::Kill => group.restart(victim),
-        Fault::KillAll => {}
+        Fault::KillAll | Fault::Rebuild(_) => {}
         Fault::Replace => {
             fs::remove_dir_all(group.data_dir(victim)).unwrap();
             group.restart(victim);
@@ -191,4 +273,8 @@ fn inject(fault: Fault, victim: usize, group: &mut Group, network: &Network, his
     for node in 0..NODES {
         eventually("a read succeeds", || history.call(node, Request::Read, TIMEOUT));
     }
+}
+
+fn tell(address: &str, message: Message) -> u64 {
+    eventually("the node answers", || found(ask(address, message, TIMEOUT)))
 }

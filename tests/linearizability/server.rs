@@ -7,8 +7,19 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::time::Duration;
 
-use outrigger::{Node, NodeConfig, ReadLevel, StateMachine, WriteError, WriteOptions};
+use outrigger::{
+    External, Node, NodeConfig, ReadLevel, ReplicatedState, StateMachine, WriteError, WriteOptions,
+};
 use serde::{Deserialize, Serialize};
+
+use super::table::{Guard, Table};
+
+/// The kind of state that holds the registers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Kind {
+    InMemory,
+    External,
+}
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Registers(BTreeMap<usize, u64>);
@@ -32,6 +43,21 @@ pub(crate) enum Request {
     },
     Read,
     LocalRead,
+    /// A linearizable read through the server's own handle to its [`Table`].
+    HandleRead(Guard),
+    /// As `HandleRead`, but the node's rebuild begins in the middle of it.
+    ReadAcrossRebuild(Guard),
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Message {
+    Client {
+        register: usize,
+        request: Request,
+    },
+    TakeSnapshot,
+    /// Asks how often this process has restored its [`Table`].
+    CountRestores,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -42,32 +68,67 @@ pub(crate) enum Outcome {
     InDoubt,
 }
 
-pub(crate) fn serve(config: NodeConfig) -> io::Result<()> {
+pub(crate) fn serve(kind: Kind, config: NodeConfig) -> io::Result<()> {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let address = SocketAddr::from_abstract_name(config.client_address.as_ref().unwrap())?;
-    let node = Node::<Registers>::open_blocking(config).unwrap();
-    for client in UnixListener::bind_addr(&address)?.incoming() {
-        let node = node.clone();
-        let mut client = client?;
-        std::thread::spawn(move || {
-            let (register, request) = serde_json::from_reader(BufReader::new(&client))?;
-            client.write_all(&serde_json::to_vec(&execute(&node, register, request))?)
-        });
+
+    match kind {
+        Kind::InMemory => {
+            let node = Node::<Registers>::open_blocking(config).unwrap();
+            let get = |registers: &Registers, register| *registers.0.get(&register).unwrap_or(&0);
+            listen(&address, &|message| execute(&node, get, message))
+        }
+        Kind::External => {
+            let table = Table::default();
+            let node = Node::open_with_blocking(config, table.clone()).unwrap();
+            listen(&address, &|message| execute_on_table(&node, &table, message))
+        }
     }
-    Ok(())
 }
 
-fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome {
+fn listen(address: &SocketAddr, execute: &(dyn Fn(Message) -> Outcome + Sync)) -> io::Result<()> {
+    std::thread::scope(|scope| {
+        for client in UnixListener::bind_addr(address)?.incoming() {
+            let mut client = client?;
+            scope.spawn(move || {
+                let message = serde_json::from_reader(BufReader::new(&client))?;
+                client.write_all(&serde_json::to_vec(&execute(message))?)
+            });
+        }
+        Ok(())
+    })
+}
+
+fn execute_on_table(node: &Node<External<Table>>, table: &Table, message: Message) -> Outcome {
+    let found = match message {
+        Message::Client { register, request: Request::HandleRead(guard) } => {
+            table.read(node, register, guard, || ())
+        }
+        Message::Client { register, request: Request::ReadAcrossRebuild(guard) } => {
+            table.read(node, register, guard, || table.provoke_restore(node, guard))
+        }
+        Message::TakeSnapshot => node.blocking().take_snapshot().map(|()| 0),
+        Message::CountRestores => Ok(table.restores()),
+        Message::Client { .. } => return execute(node, Table::get, message),
+    };
+    found.map_or(Outcome::NoEffect, Outcome::Found)
+}
+
+fn execute<S: ReplicatedState<Command = (usize, u64), Reply = u64>>(
+    node: &Node<S>,
+    get: fn(&S::View, usize) -> u64,
+    message: Message,
+) -> Outcome {
+    let Message::Client { register, request } = message else { panic!("there is no table") };
     let read = |level| {
-        let found = node
-            .blocking()
-            .read(level, move |registers| registers.0.get(&register).map_or(0, |value| *value));
+        let found = node.blocking().read(level, |state| get(state, register));
         found.map_or(Outcome::NoEffect, Outcome::Found)
     };
 
     let written = match request {
         Request::Read => return read(ReadLevel::Linearizable),
         Request::LocalRead => return read(ReadLevel::Local),
+        Request::HandleRead(_) | Request::ReadAcrossRebuild(_) => panic!("there is no table"),
         Request::Swap(value) => node.blocking().write((register, value)),
         Request::SwapOnce { session, value } => {
             let once = WriteOptions::new().once(session.into(), value);
@@ -82,12 +143,12 @@ fn execute(node: &Node<Registers>, register: usize, request: Request) -> Outcome
     }
 }
 
-pub(crate) fn ask(address: &str, register: usize, request: Request, limit: Duration) -> Outcome {
+pub(crate) fn ask(address: &str, message: Message, limit: Duration) -> Outcome {
     let address = SocketAddr::from_abstract_name(address).unwrap();
     let Ok(mut server) = UnixStream::connect_addr(&address) else { return Outcome::NoEffect };
     let mut exchange = || -> io::Result<Outcome> {
         server.set_read_timeout(Some(limit))?;
-        server.write_all(&serde_json::to_vec(&(register, request))?)?;
+        server.write_all(&serde_json::to_vec(&message)?)?;
         server.shutdown(Shutdown::Write)?;
         Ok(serde_json::from_reader(BufReader::new(&server))?)
     };
