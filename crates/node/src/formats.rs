@@ -5,10 +5,10 @@ use outrigger_replica::format_check::{Format, Outcome, Version, in_scratch, numb
 use outrigger_wal::disk::write_private;
 use outrigger_wal::format::Record;
 
-use crate::engine::parts::{Assembly, PART_BYTES, split};
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
 use crate::host::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
+use crate::parts::{Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
 use crate::state_machine::formats::{command_record, record};

@@ -30,6 +30,7 @@ mod identity;
 // Public only for the simulator.
 #[doc(hidden)]
 pub mod node_core;
+mod parts;
 mod primary_silence;
 mod process;
 mod release;

@@ -1,6 +1,5 @@
 //! Support for replicating a storage engine that generates its own redo records.
 
-pub(crate) mod parts;
 mod store;
 #[cfg(test)]
 pub(crate) mod test_ledger;

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use outrigger_replica::{
-    FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError, StoreHooks, batches,
+    FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError, StoreHooks,
 };
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Record;
 use outrigger_wal::{Epoch, Lsn, LsnRange};
 use parking_lot::Mutex;
 
-use super::parts::{self, Assembly, PART_BYTES};
+use crate::parts::{self, PART_BYTES, Reassembly};
 use crate::state_machine::{Replies, Seen};
 
 type Open<S> = Box<dyn Fn() -> Result<S, StoreError> + Send + Sync>;
@@ -45,9 +45,7 @@ enum Slot<S> {
 /// An engine's store, from when it is opened until it is dropped.
 struct Instance<S> {
     store: S,
-    assembly: Mutex<Assembly>,
-    /// How far the log has been passed to it. The store stays before a record that is incomplete.
-    position: AtomicU64,
+    parts: Reassembly,
     /// How far its predecessor had come. Before that LSN its state is old, and may be fuzzy.
     replay_end: Lsn,
     /// The epoch in which it runs ahead. All records from then on are its own.
@@ -129,20 +127,6 @@ impl<S: StateStore> EngineStore<S> {
             Slot::Retired(_) | Slot::Empty => None,
         }
     }
-
-    fn move_to(&self, instance: &Instance<S>, assembly: &Assembly, to: Lsn) {
-        if to <= instance.position() {
-            return;
-        }
-
-        // A checkpoint inside a record would lose its first parts.
-        let complete = assembly.incomplete_from().unwrap_or(to);
-        if complete > instance.store.applied() {
-            instance.store.advance(complete);
-        }
-        instance.position.store(to.0, Ordering::Release);
-        self.applied.store(to.0, Ordering::Release);
-    }
 }
 
 impl<S: StateStore> StoreHooks for EngineStore<S> {
@@ -191,11 +175,8 @@ impl<S: StateStore> StoreHooks for EngineStore<S> {
     }
 
     fn on_epoch_applied(&self, start: Lsn) {
-        let Some(instance) = self.instance() else { return };
-        let mut assembly = instance.assembly.lock();
-        if assembly.incomplete_from().is_some_and(|from| from < start) {
-            *assembly = Assembly::default();
-            instance.store.advance(instance.position());
+        if let Some(instance) = self.instance() {
+            instance.parts.on_epoch_applied(&instance.store, start);
         }
     }
 }
@@ -203,27 +184,21 @@ impl<S: StateStore> StoreHooks for EngineStore<S> {
 impl<S: StateStore + 'static> StateStore for EngineStore<S> {
     fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
         let instance = self.instance().ok_or(StoreError::Reopening)?;
-        let is_own = instance.ahead_in.get().is_some();
+        let store = &instance.store;
 
-        // The run comes again after a shortage, so the assembly changes only with the store.
-        let mut assembly = instance.assembly.lock();
-        let mut next_assembly = assembly.clone();
-        let mut records = Vec::new();
-        for batch in batches(run, instance.position())? {
-            let complete = next_assembly.push(batch)?;
-            records.extend(complete.filter(|_| !is_own).map(Record::from));
-        }
+        instance.parts.apply(store, run, |complete| {
+            let is_own = instance.ahead_in.get().is_some();
+            if is_own {
+                return Ok(());
+            }
 
-        let applied = instance.store.applied();
-        records.retain(|record| record.end > applied);
-        if !records.is_empty() {
-            instance.store.apply(&records)?;
-        }
+            let applied = store.applied();
+            let records = complete.into_iter().map(Record::from);
+            let records: Vec<_> = records.filter(|record| record.end > applied).collect();
+            if records.is_empty() { Ok(()) } else { store.apply(&records) }
+        })?;
 
-        *assembly = next_assembly;
-        if let Some(last) = run.last() {
-            self.move_to(&instance, &assembly, last.end);
-        }
+        self.applied.store(instance.position().0, Ordering::Release);
         Ok(())
     }
 
@@ -233,7 +208,8 @@ impl<S: StateStore + 'static> StateStore for EngineStore<S> {
 
     fn advance(&self, to: Lsn) {
         if let Some(instance) = self.instance() {
-            self.move_to(&instance, &instance.assembly.lock(), to);
+            instance.parts.advance(&instance.store, to);
+            self.applied.store(instance.position().0, Ordering::Release);
         }
     }
 
@@ -309,9 +285,8 @@ impl<S> fmt::Debug for EngineStore<S> {
 impl<S: StateStore> Instance<S> {
     fn new(store: S, replay_end: Lsn) -> Arc<Self> {
         Arc::new(Self {
-            position: store.applied().0.into(),
+            parts: Reassembly::new(&store),
             store,
-            assembly: Mutex::default(),
             replay_end,
             ahead_in: OnceLock::new(),
             appending: Mutex::default(),
@@ -323,7 +298,7 @@ impl<S: StateStore> Instance<S> {
     }
 
     fn position(&self) -> Lsn {
-        Lsn(self.position.load(Ordering::Acquire))
+        self.parts.position()
     }
 
     fn is_retired(&self) -> bool {

@@ -9,8 +9,8 @@ use outrigger_wal::format::{Record, RecordFlag};
 use outrigger_wal::{Epoch, Lsn};
 
 use super::EngineStore;
-use super::parts::{PART_BYTES, split};
 use super::test_ledger::{Leak, Ledger, hashes};
+use crate::parts::{PART_BYTES, split};
 
 const EPOCH: Epoch = Epoch { number: 1, nonce: 1 };
 

@@ -7,10 +7,10 @@ use outrigger_testkit::eventually_async;
 
 use super::{Counters, Group, add, bootstrap_config, wait_for_role};
 use crate::Engine;
-use crate::engine::parts::{PART_BYTES, split};
 use crate::engine::test_ledger::{Leak, Ledger, hashes};
 use crate::group::admin::report::NodeReport;
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
+use crate::parts::{PART_BYTES, split};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

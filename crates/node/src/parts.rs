@@ -1,0 +1,164 @@
+//! Splits large records to fit the log's size limit, and reassembles them for replay. Both an
+//! engine's redo and a state machine's commands are logged in this way.
+//!
+//! A small record is logged unchanged. A large record is split into parts, like the FIRST, MIDDLE
+//! and LAST records of LevelDB's log. Each part is an atomic batch of two log records: a tag byte,
+//! and the payload. Nothing else in a node appends batches, so no other record is mistaken for a
+//! part. The tag also serves as the format version: a new layout needs higher tag values.
+//!
+//! The parts of a record are consecutive in the log, but the last ones may be missing, as after a
+//! failover. The incomplete record is then discarded when the next epoch or record begins.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use outrigger_replica::{StateStore, StoreError, batches};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::{Record, RecordFlag};
+use parking_lot::Mutex;
+
+const FIRST: &[u8] = &[1];
+const MIDDLE: &[u8] = &[2];
+const LAST: &[u8] = &[3];
+
+/// The size of a part's payload. The smallest segment allows twice as much.
+pub(crate) const PART_BYTES: usize = 128 << 10;
+
+/// Returns the batches of a record that is larger than [`PART_BYTES`].
+pub(crate) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
+    debug_assert!(record.len() > PART_BYTES);
+    let last = record.len().div_ceil(PART_BYTES) - 1;
+    record.chunks(PART_BYTES).enumerate().map(move |(number, payload)| match number {
+        0 => [FIRST, payload],
+        _ if number == last => [LAST, payload],
+        _ => [MIDDLE, payload],
+    })
+}
+
+/// A record, in the pieces in which it was logged.
+#[derive(Debug)]
+pub(crate) enum Logged {
+    Whole(Record),
+    InParts { lsn: Lsn, end: Lsn, payloads: Vec<Bytes> },
+}
+
+impl From<Logged> for Record {
+    fn from(logged: Logged) -> Self {
+        match logged {
+            Logged::Whole(record) => record,
+            Logged::InParts { lsn, end, payloads } => {
+                Self { lsn, end, flag: RecordFlag::Record, body: payloads.concat().into() }
+            }
+        }
+    }
+}
+
+/// Collects the parts of a record until its last one has come.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Assembly {
+    start: Option<Lsn>,
+    payloads: Vec<Bytes>,
+}
+
+impl Assembly {
+    /// Takes the next batch of the log, and returns the record that it completes.
+    pub(crate) fn push(&mut self, batch: &[Record]) -> Result<Option<Logged>, StoreError> {
+        match (batch, self.start) {
+            ([record], _) => {
+                *self = Self::default();
+                Ok(Some(Logged::Whole(record.clone())))
+            }
+            ([kind, payload], _) if kind.body == FIRST => {
+                *self = Self { start: Some(kind.lsn), payloads: vec![payload.body.clone()] };
+                Ok(None)
+            }
+            ([kind, payload], Some(_)) if kind.body == MIDDLE => {
+                self.payloads.push(payload.body.clone());
+                Ok(None)
+            }
+            ([kind, payload], Some(lsn)) if kind.body == LAST => {
+                let mut payloads = std::mem::take(self).payloads;
+                payloads.push(payload.body.clone());
+                Ok(Some(Logged::InParts { lsn, end: payload.end, payloads }))
+            }
+            ([kind, _], _) if kind.body > LAST => Err(StoreError::Command {
+                lsn: kind.lsn,
+                cause: "it was written by a newer release; upgrade this replica".to_owned(),
+            }),
+            _ => Err(StoreError::Command {
+                lsn: batch.first().map_or(Lsn::ZERO, |first| first.lsn),
+                cause: "it is not the beginning of a record; the store's checkpoint must not lie \
+                        inside one"
+                    .to_owned(),
+            }),
+        }
+    }
+}
+
+/// Passes the log to a store as whole records, and keeps the store's applied LSN before a record
+/// that is incomplete. A checkpoint inside a record would lose its first parts.
+#[derive(Debug)]
+pub(crate) struct Reassembly {
+    assembly: Mutex<Assembly>,
+    position: AtomicU64,
+}
+
+impl Reassembly {
+    pub(crate) fn new(store: &dyn StateStore) -> Self {
+        Self { assembly: Mutex::default(), position: store.applied().0.into() }
+    }
+
+    /// Returns how far the log has been passed to this, which may be inside a record.
+    pub(crate) fn position(&self) -> Lsn {
+        Lsn(self.position.load(Ordering::Acquire))
+    }
+
+    /// Calls `apply` with the records that `run` completes, and then advances the store.
+    pub(crate) fn apply(
+        &self,
+        store: &dyn StateStore,
+        run: &[Record],
+        apply: impl FnOnce(Vec<Logged>) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        // The run comes again after a shortage, so the assembly changes only with the store.
+        let mut assembly = self.assembly.lock();
+        let mut next_assembly = assembly.clone();
+        let mut complete = Vec::new();
+        for batch in batches(run, self.position())? {
+            complete.extend(next_assembly.push(batch)?);
+        }
+        apply(complete)?;
+
+        *assembly = next_assembly;
+        if let Some(last) = run.last() {
+            self.move_to(store, &assembly, last.end);
+        }
+        Ok(())
+    }
+
+    /// As [`StateStore::advance`].
+    pub(crate) fn advance(&self, store: &dyn StateStore, to: Lsn) {
+        self.move_to(store, &self.assembly.lock(), to);
+    }
+
+    /// Discards an incomplete record from before the epoch that begins at `start`.
+    pub(crate) fn on_epoch_applied(&self, store: &dyn StateStore, start: Lsn) {
+        let mut assembly = self.assembly.lock();
+        if assembly.start.is_some_and(|from| from < start) {
+            *assembly = Assembly::default();
+            store.advance(self.position());
+        }
+    }
+
+    fn move_to(&self, store: &dyn StateStore, assembly: &Assembly, to: Lsn) {
+        if to <= self.position() {
+            return;
+        }
+
+        let complete = assembly.start.unwrap_or(to);
+        if complete > store.applied() {
+            store.advance(complete);
+        }
+        self.position.store(to.0, Ordering::Release);
+    }
+}
