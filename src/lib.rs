@@ -35,11 +35,11 @@ pub use outrigger_net::TcpOptions;
 pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
-    ApplyContext, Blocking, ChangeFeed, Engine, Error, ErrorKind, External, ExternalStateMachine,
-    Failure, MemberKind, MemberStatus, NewGeneration, NoCommand, Node, NodeConfig, NodeRole,
-    NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard, Readiness, ReplicatedState,
-    Staleness, StateHandle, StateMachine, StateMismatch, StoreRef, Waiting, WaitingFor, WriteError,
-    WriteOptions, Written,
+    ApplyContext, Blocking, ChangeFeed, CommandEncoding, Engine, Error, ErrorKind, External,
+    ExternalStateMachine, Failure, MemberKind, MemberStatus, NewGeneration, NoCommand, Node,
+    NodeConfig, NodeRole, NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard,
+    Readiness, ReplicatedState, Staleness, StateHandle, StateMachine, StateMismatch, StoreRef,
+    Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,

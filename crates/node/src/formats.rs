@@ -11,7 +11,7 @@ use crate::host::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
 use crate::parts::{Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
-use crate::state_machine::formats::{command_record, record};
+use crate::state_machine::formats::{cbor_command_record, command_record, record};
 
 /// Returns the formats that come from a peer.
 #[inline]
@@ -28,6 +28,7 @@ pub fn requests() -> Vec<Format> {
 pub fn stored() -> Vec<Format> {
     vec![
         command_record(),
+        cbor_command_record(),
         Format::by_contents("record_parts", write_parts, read_parts).version(Version::BeforeEnd(2)),
         Format::by_contents("release", || Ok("0.1.0\n".into()), read_release),
         Format::by_contents("owner", write_owner, read_owner).version(Version::Elsewhere),

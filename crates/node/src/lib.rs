@@ -82,9 +82,9 @@ pub use process::{build_runtime, random, replica_error, spawn_thread};
 pub use release::{Release, ReleaseRequest, check_release, record_release, serve_release};
 pub use sessions::{Known, SessionLimits, Sessions, WriteName};
 pub use state_machine::{
-    ApplyContext, External, ExternalStateMachine, MachineStore, NodeEntries, OnDisk,
-    OnDiskStateMachine, OnDiskStore, ReplicatedState, Replies, Seen, StateMachine,
-    copy_through_snapshot, large_map,
+    ApplyContext, CommandCodec, CommandEncoding, DrivenStore, External, ExternalStateMachine,
+    MachineStore, NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, Replies,
+    Seen, StateMachine, copy_through_snapshot, large_map,
 };
 pub use voter_client::{VoterClient, VoterConnection, VoterEvent};
 pub use voter_host::{VoterHost, vote_slots};

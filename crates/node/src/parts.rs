@@ -35,6 +35,10 @@ pub(crate) fn split(record: &[u8]) -> impl Iterator<Item = [&[u8]; 2]> {
     })
 }
 
+pub(crate) fn is_last_part(batch: &[Record]) -> bool {
+    matches!(batch, [kind, _] if kind.body == LAST)
+}
+
 /// A record, in the pieces in which it was logged.
 #[derive(Debug)]
 pub(crate) enum Logged {
@@ -61,6 +65,13 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
+    /// Returns whether a batch is a later part of a record whose first part was not pushed. Only a
+    /// reader that has begun inside a record meets one.
+    pub(crate) fn lacks_start_of(&self, batch: &[Record]) -> bool {
+        let is_later_part = matches!(batch, [kind, _] if kind.body == MIDDLE || kind.body == LAST);
+        is_later_part && self.start.is_none()
+    }
+
     /// Takes the next batch of the log, and returns the record that it completes.
     pub(crate) fn push(&mut self, batch: &[Record]) -> Result<Option<Logged>, StoreError> {
         match (batch, self.start) {
@@ -111,6 +122,13 @@ impl Reassembly {
     /// Returns how far the log has been passed to this, which may be inside a record.
     pub(crate) fn position(&self) -> Lsn {
         Lsn(self.position.load(Ordering::Acquire))
+    }
+
+    /// Returns whether a run may go straight to the store, because it neither has a part nor
+    /// follows an incomplete record.
+    pub(crate) fn can_bypass(&self, run: &[Record]) -> bool {
+        self.assembly.lock().start.is_none()
+            && run.iter().all(|record| record.flag == RecordFlag::Record)
     }
 
     /// Calls `apply` with the records that `run` completes, and then advances the store.

@@ -230,6 +230,8 @@ impl<S: ReplicatedState> UserState for Replica<S> {
 
         let label = format!("{}.{}", write.client, write.sequence);
         let command = draw(&mut Rng::new(self.run.seed).fork(&label));
+        let command = S::CODEC.copy_through_log(&command).map_err(|error| error.to_string())?;
+
         let mut seen = self.run.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let mut context = ApplyContext::new(lsn, 1, UNIX_EPOCH + Duration::from_millis(lsn.0 / 4));
         context.is_replay = seen.replies.contains_key(&lsn);

@@ -265,7 +265,7 @@ impl Arguments {
         if self.restores {
             restore::run_restore(
                 &self.config,
-                &|directory| Ok(Arc::new(S::open_store(directory, &options)?)),
+                &|directory| Ok(S::driven(Arc::new(S::open_store(directory, &options)?))),
                 None,
             )?;
             return Ok(Stop::Terminated);
@@ -290,7 +290,8 @@ impl Arguments {
         let open = |directory: &Path, _: &InstanceConfig| {
             let store = Arc::new(S::open_store(directory, &options)?);
             let requests = Requests { store: Arc::clone(&store), serve: Arc::clone(&serve) };
-            let store_hooks = S::hooks(&store);
+            let store = S::driven(store);
+            let store_hooks = Some(Arc::clone(&store) as _);
             Ok(Application { store, store_hooks, requests: Arc::new(requests), follow_marks: None })
         };
         let mode = if self.init { StartMode::Init } else { StartMode::Existing };
@@ -303,7 +304,8 @@ impl Arguments {
         options: Arc<S::Options>,
     ) -> RebuildOptions {
         let open_store = Arc::new(move |directory: &Path| {
-            S::open_store(directory, &options).map(|store| Arc::new(store) as Arc<dyn StateStore>)
+            S::open_store(directory, &options)
+                .map(|store| S::driven(Arc::new(store)) as Arc<dyn StateStore>)
         });
 
         RebuildOptions::new(self.from.clone(), open_store)

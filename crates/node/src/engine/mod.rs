@@ -10,13 +10,15 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
+use outrigger_replica::{Replica, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::{DirLock, make_dir};
 use serde::{Deserialize, Serialize};
 
 pub use self::store::{EngineStore, StoreRef};
-use crate::state_machine::{ReplicatedState, Replies, Seen, copy_files};
+use crate::state_machine::{
+    CommandCodec, CommandEncoding, DrivenStore, ReplicatedState, Replies, Seen, copy_files,
+};
 
 type Open<S> = dyn Fn(&Path) -> Result<S, StoreError> + Send + Sync;
 
@@ -90,6 +92,7 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
     type Reader = StoreRef<S>;
 
     const HAS_COMMANDS: bool = false;
+    const CODEC: CommandCodec<NoCommand, ()> = CommandCodec::new(CommandEncoding::Postcard);
 
     fn open_store(dir: &Path, engine: &Arc<Self>) -> Result<EngineStore<S>, StoreError> {
         make_dir(dir)?;
@@ -122,8 +125,8 @@ impl<S: StateStore + 'static> ReplicatedState for Engine<S> {
         store.lock = Some(lock);
     }
 
-    fn hooks(store: &Arc<EngineStore<S>>) -> Option<Arc<dyn StoreHooks>> {
-        Some(Arc::clone(store) as _)
+    fn driven(store: Arc<EngineStore<S>>) -> Arc<dyn DrivenStore> {
+        store
     }
 
     fn reader(store: &Arc<EngineStore<S>>, replica: &Replica) -> Option<StoreRef<S>> {

@@ -12,14 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use outrigger_replica::{BlockRange, ReplicaSource, TransferResponse, read_blocks};
+use outrigger_replica::{
+    BlockRange, Replica, ReplicaSource, TransferResponse, batches, read_blocks,
+};
 use outrigger_wal::Lsn;
-use outrigger_wal::format::{Block, BlockError, RecordFlag};
+use outrigger_wal::format::{Block, BlockError, Record, RecordFlag};
 use tokio::time::{Instant, timeout};
 
 use super::replica::running::Running;
 use super::{Node, blocking_task};
 use crate::node_core::Timeouts;
+use crate::parts::{Assembly, is_last_part};
 use crate::process::on_runtime;
 use crate::state_machine::{ReplicatedState, entry};
 use crate::{Error, ErrorKind};
@@ -46,12 +49,31 @@ struct Batch<C> {
     next: Position,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone)]
 struct Position {
-    /// The feed skips the commands up to this LSN.
+    /// The feed skips the commands that end up to this LSN.
     seen: Lsn,
-    /// The start of a block at or before `seen`.
+    /// `None` until the feed has begun to read.
+    scan: Option<Scan>,
+}
+
+/// One pass over the log, from a start that may lie inside a large command.
+#[derive(Clone)]
+struct Scan {
+    start: Lsn,
+    /// The start of the next block to read, at or before [`Position::seen`].
     block: Lsn,
+    assembly: Assembly,
+}
+
+impl Scan {
+    /// Begins with the segment of `at`, or with the log if that is later. Bytes within a command
+    /// may look like a block, so reading starts at a known block boundary.
+    fn from_segment_of(at: Lsn, replica: &Replica) -> Self {
+        let segment = Lsn(at.0 - at.0 % replica.identity().segment_bytes);
+        let start = segment.max(replica.log_start());
+        Self { start, block: start, assembly: Assembly::default() }
+    }
 }
 
 impl<S: ReplicatedState> Node<S> {
@@ -63,7 +85,7 @@ impl<S: ReplicatedState> Node<S> {
     /// [named write](super::WriteOptions::once) is delivered once.
     #[must_use]
     pub fn subscribe(&self, from: Lsn) -> ChangeFeed<S> {
-        let next = Position { seen: from, block: Lsn::ZERO };
+        let next = Position { seen: from, scan: None };
         let batch = Batch { commands: VecDeque::new(), next };
         ChangeFeed { node: self.clone(), batch, next_batch: None, has_ended: false }
     }
@@ -101,9 +123,9 @@ impl<S: ReplicatedState> ChangeFeed<S> {
             }
 
             // The feed owns the pending read, so a cancelled `recv` loses no progress.
-            let pending = self
-                .next_batch
-                .get_or_insert_with(|| Box::pin(next_batch(self.node.clone(), self.batch.next)));
+            let pending = self.next_batch.get_or_insert_with(|| {
+                Box::pin(next_batch(self.node.clone(), self.batch.next.clone()))
+            });
             let batch = ready!(pending.as_mut().poll(context));
             self.next_batch = None;
             self.batch = batch?;
@@ -129,7 +151,7 @@ impl<S: ReplicatedState> Unpin for ChangeFeed<S> {}
 
 impl<S: ReplicatedState> fmt::Debug for ChangeFeed<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChangeFeed").field("next", &self.batch.next).finish_non_exhaustive()
+        f.debug_struct("ChangeFeed").field("seen", &self.batch.next.seen).finish_non_exhaustive()
     }
 }
 
@@ -149,7 +171,8 @@ async fn next_batch<S: ReplicatedState>(
 
         // A strong reference in a feed that nobody polls would keep the store from being rebuilt.
         let source = Arc::downgrade(&running);
-        let batch = blocking_task(move || read_batch(&running, from)).await;
+        let position = from.clone();
+        let batch = blocking_task(move || read_batch(&running, position)).await;
 
         // A node closes its replica without waiting for feeds, so an error from a closed replica
         // does not mean that the log is corrupt. On the next pass, `changed` waits for a new
@@ -192,7 +215,7 @@ async fn staleness<S: ReplicatedState>(node: &Node<S>) -> Error {
 /// Reads and decodes the next applied commands. This blocks on the disk.
 fn read_batch<S: ReplicatedState>(
     running: &Running<S>,
-    Position { seen, block }: Position,
+    Position { seen, scan }: Position,
 ) -> Result<Batch<S::Command>, Error> {
     let replica = running.member.replica();
     let start = replica.log_start();
@@ -200,18 +223,25 @@ fn read_batch<S: ReplicatedState>(
         return Err(not_retained(seen));
     }
 
-    // Bytes within a command may look like a block, so reading starts at a known block boundary.
-    let segment = Lsn(seen.0 - seen.0 % replica.identity().segment_bytes);
-    let mut at = block.max(segment).max(start);
+    let scan = scan.filter(|scan| scan.block >= start);
+    let mut scan = scan.unwrap_or_else(|| Scan::from_segment_of(seen, replica));
+    let logged = read_records(running, &mut scan.block)?;
+
     let mut records = Vec::new();
-    for block in applied_blocks(running, at)? {
-        for record in block.records().map_err(|error| unreadable(at, error))? {
-            let record = record.map_err(|error| unreadable(at, error))?;
-            if record.flag != RecordFlag::Void && record.end > seen {
-                records.push(record);
+    for batch in batches(&logged, Lsn::ZERO)? {
+        let end = batch.last().map_or(Lsn::ZERO, |last| last.end);
+        if !scan.assembly.lacks_start_of(batch) {
+            let complete = scan.assembly.push(batch)?;
+            records.extend(complete.filter(|_| end > seen).map(Record::from));
+        } else if is_last_part(batch) && end > seen {
+            // The command began before this scan. The next one covers twice as much log.
+            if scan.start <= start {
+                return Err(not_retained(seen));
             }
+            let earlier = Lsn(scan.start.0.saturating_sub(end.since(scan.start)));
+            let next = Position { seen, scan: Some(Scan::from_segment_of(earlier, replica)) };
+            return Ok(Batch { commands: VecDeque::new(), next });
         }
-        at = block.end();
     }
 
     // A retried named write may be logged twice, and only the store knows which record it skipped.
@@ -221,11 +251,29 @@ fn read_batch<S: ReplicatedState>(
     let mut commands = VecDeque::new();
     for (record, is_skipped) in records.iter().zip(skipped) {
         if !is_skipped {
-            let (_, command) = entry::decode(record)?;
+            let (_, command) = entry::decode(&S::CODEC, record)?;
             commands.push_back((record.end, command));
         }
     }
-    Ok(Batch { commands, next: Position { seen: seen.max(at), block: at } })
+    Ok(Batch { commands, next: Position { seen: seen.max(scan.block), scan: Some(scan) } })
+}
+
+/// Returns the records of the next applied blocks, and moves `at` past those blocks.
+fn read_records<S: ReplicatedState>(
+    running: &Running<S>,
+    at: &mut Lsn,
+) -> Result<Vec<Record>, Error> {
+    let mut records = Vec::new();
+    for block in applied_blocks(running, *at)? {
+        for record in block.records().map_err(|error| unreadable(*at, error))? {
+            let record = record.map_err(|error| unreadable(*at, error))?;
+            if record.flag != RecordFlag::Void {
+                records.push(record);
+            }
+        }
+        *at = block.end();
+    }
+    Ok(records)
 }
 
 /// Reads a batch of applied blocks, starting with the block at `from`.

@@ -198,6 +198,8 @@ impl<S: ReplicatedState> Node<S> {
 
         let options = Arc::new(options);
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
+        storage::encoding::settle(&config.data_dir, &files, S::CODEC.encoding)?;
+
         let standing = files.standing.clone();
         let (inbox, messages) = Inbox::new();
         let control = TaskThread::start("node")?;
@@ -422,9 +424,9 @@ impl<S: ReplicatedState> Shared<S> {
         }
 
         let _permit = self.local.write_permits.try_acquire().or(Err(WriteError::Overloaded))?;
-        let command = encode_command(&command, self.local.config.max_command_bytes)?;
+        let command = encode_command::<S>(&command, self.local.config.max_command_bytes)?;
         let deadline = Instant::now() + self.local.config.write_timeout;
-        let command = command.as_slice();
+        let command = &command;
 
         write_with_retries(name, deadline, || async move {
             if let Some(running) = self.running()

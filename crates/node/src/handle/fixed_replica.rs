@@ -93,8 +93,8 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
                 return Err(WriteError::OlderReplica { required: required_version, lowest: 0 });
             }
 
-            let OpenState { replica, store, .. } = &*self.state;
-            let command = encode_command(&command, MAX_MESSAGE_BYTES)?;
+            let OpenState { replica, store, appender, .. } = &*self.state;
+            let command = encode_command::<S>(&command, MAX_MESSAGE_BYTES)?;
             let own = Write { command: &command, name, forwarded: None };
             let deadline = Instant::now() + TIMEOUT;
 
@@ -103,7 +103,7 @@ impl<S: ReplicatedState> Owner<S> for FixedReplica<S> {
                     return Err(WriteError::EpochEnded);
                 }
                 let wait = Wait { level: SyncLevel::Durable, deadline, execution };
-                Ok(write::<S>(replica, store, epoch, SystemTime::now(), own, wait).await)
+                Ok(write::<S>(appender, store, epoch, SystemTime::now(), own, wait).await)
             };
             write_with_retries(name, deadline, attempt).await
         })

@@ -28,6 +28,7 @@ pub use self::blocking::Blocking;
 pub use self::primary_guard::PrimaryGuard;
 pub(crate) use self::retries::write_with_retries;
 pub use self::write_options::{WriteOptions, Written};
+use crate::state_machine::appender::CommandAppender;
 use crate::{Error, ErrorKind, ReplicatedState, WriteError};
 
 /// Pause before a write or a read is tried again.
@@ -143,13 +144,15 @@ pub(crate) trait Owner<S: ReplicatedState>: Send + Sync {
 pub(crate) struct OpenState<S: ReplicatedState> {
     replica: Replica,
     store: Arc<S::Store>,
+    pub(crate) appender: Arc<CommandAppender>,
     /// Whether the store has had everything that was committed at some time since it was opened.
     caught_up: AtomicBool,
 }
 
 impl<S: ReplicatedState> OpenState<S> {
     pub(crate) fn new(replica: Replica, store: Arc<S::Store>) -> Arc<Self> {
-        Arc::new(Self { replica, store, caught_up: AtomicBool::new(false) })
+        let appender = Arc::new(CommandAppender::new(replica.clone()));
+        Arc::new(Self { replica, store, appender, caught_up: AtomicBool::new(false) })
     }
 
     pub(crate) fn has_caught_up(&self) -> bool {

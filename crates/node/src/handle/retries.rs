@@ -43,6 +43,12 @@ pub(crate) async fn write_with_retries<R, F: Future<Output = Result<Attempt<R>, 
             Attempt::OlderReplica { lowest, .. } => {
                 format!("a node has gone back to version {lowest} of the commands")
             }
+            Attempt::TooLarge { bytes, limit } if !may_be_written => {
+                return Err(WriteError::TooLarge { bytes, limit });
+            }
+            Attempt::TooLarge { limit, .. } => {
+                format!("the new primary accepts commands of only {limit} bytes")
+            }
             Attempt::NotWritten(reason) | Attempt::InvalidCommand(reason) => reason,
             Attempt::InDoubt(reason) => {
                 may_be_written = true;

@@ -84,11 +84,17 @@ fn join_step(me: &Description, others: &Survey) -> Option<EntryStep> {
 
     // All replicas store the same blocks at the same LSNs, which requires equal segments.
     let members = others.values().filter(|node| node.group() == Some(group));
-    let mut sizes = members.map(|node| node.terms.segment_bytes);
+    let mut sizes = members.clone().map(|node| node.terms.segment_bytes);
     if let Some(bytes) = sizes.find(|bytes| *bytes != me.terms.segment_bytes) {
         return Some(EntryStep::Blocked(format!(
             "group {group} has other segments; set `segment_bytes` to {bytes}"
         )));
+    }
+
+    // A replica with another encoding could apply no command, and none of its own would be applied.
+    let mut encodings = members.map(|node| node.terms.encoding);
+    if let Err(mismatch) = encodings.try_for_each(|found| me.terms.encoding.check(found)) {
+        return Some(EntryStep::Blocked(mismatch.to_string()));
     }
 
     Some(EntryStep::Join { group, accepted })
@@ -137,6 +143,11 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
         None if other.address != address => {
             format!("the node at {address} has the address {}; correct the peers", other.address)
         }
+        None if other.terms.encoding != me.terms.encoding => format!(
+            "{address} encodes commands as {}, but this node uses {}; run programs with the same \
+             `ENCODING` on all nodes",
+            other.terms.encoding, me.terms.encoding
+        ),
         None if other.terms != me.terms => format!(
             "{address} differs from this node in `peers`, `replicas`, `min_in_sync`, \
              `segment_bytes`, `import` or `restore`; give all nodes of a new group the same values"

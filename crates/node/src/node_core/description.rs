@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::NodeCore;
 use super::conditions::StateMismatch;
 use super::requests::Pending;
+use crate::state_machine::CommandEncoding;
 
 /// The only shard of a group.
 pub(crate) const SHARD: ShardId = ShardId(0);
@@ -100,6 +101,9 @@ pub struct BootstrapTerms {
     pub restore: Option<u64>,
     /// A node that joins later has to agree in this one, too.
     pub segment_bytes: u64,
+    /// And in this one.
+    #[serde(default)]
+    pub encoding: CommandEncoding,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -179,6 +179,12 @@ impl NodeCore {
             return Some(MemberStep::Refuse("the node belongs to another group"));
         }
 
+        if node.terms.encoding != self.options.terms.encoding {
+            return Some(MemberStep::Refuse(
+                "the node encodes commands differently; run a program with the group's `ENCODING`",
+            ));
+        }
+
         if added == Some(MemberKind::Replica)
             && (node.waits_for_apply || self.options.waits_for_apply)
             && is_third_replica(&value.config, node)

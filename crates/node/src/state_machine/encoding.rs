@@ -1,8 +1,8 @@
-//! The encodings of an embedder's types: CBOR for the state, `postcard` for commands and replies.
+//! CBOR for an embedder's types: always for the state, and for commands and replies
+//! [on request](super::codec).
 //!
 //! A snapshot outlives the release that wrote it, so it describes itself: fields and variants are
-//! stored by name. Commands and replies are encoded for every write, where CBOR would cost more
-//! than 5 % of the write rate (docs/design/performance.md).
+//! stored by name.
 
 use std::io::{self, BufRead, ErrorKind, Read, Write};
 
@@ -14,31 +14,11 @@ use super::fingerprint::fingerprint;
 use super::large_map::abridged;
 use super::unknown_fields::{self, UnknownFields};
 
-/// Encodes a command or a reply.
-pub(crate) fn encode_message(message: &impl Serialize) -> postcard::Result<Vec<u8>> {
-    postcard::to_stdvec(message)
-}
+/// The least size of the decoder's buffer. It reads a string of indefinite length in pieces, and
+/// makes no progress if a character does not fit.
+const MIN_BUFFER_BYTES: usize = 64;
 
-/// Why bytes are not a command or a reply of this program.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MessageError {
-    #[error(transparent)]
-    Malformed(#[from] postcard::Error),
-    #[error("{0} bytes are left over, as if another release had added a field")]
-    BytesLeftOver(usize),
-}
-
-/// Decodes a command or a reply, which must use all bytes. A replica that ignored a field that it
-/// does not know would silently differ from those that apply it.
-pub(crate) fn decode_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
-    let (message, rest) = postcard::take_from_bytes(bytes)?;
-    if !rest.is_empty() {
-        return Err(MessageError::BytesLeftOver(rest.len()));
-    }
-    Ok(message)
-}
-
-/// Why a state cannot be encoded or decoded.
+/// Why a state or a message cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StateError {
     #[error(transparent)]
@@ -107,9 +87,27 @@ pub(super) fn decode_earlier_state<T: DeserializeOwned>(
     decode(encoded, max_string_bytes).map(|Partial(state)| state)
 }
 
-/// The decoder takes only a type, so these two stand for the values of [`UnknownFields`].
+/// Decodes a command or a reply from the start of `bytes`, and leaves the rest there. Whatever
+/// lengths the bytes claim, the memory that this takes is proportional to their number.
+pub(super) fn decode_cbor_message<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, StateError> {
+    // A collection may reserve memory for as many elements as it is told to expect.
+    let Extents { longest_string, declared_items } = extents(*bytes)?;
+    if declared_items > bytes.len() as u64 {
+        return Err(invalid("it declares more elements than it has bytes"));
+    }
+    decode(bytes, longest_string).map(|Exact(message)| message)
+}
+
+/// The decoder takes only a type, so these stand for the values of [`UnknownFields`].
 struct Complete<T>(T);
 struct Partial<T>(T);
+struct Exact<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Exact<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        unknown_fields::deserialize(deserializer, UnknownFields::RefuseUnlessNull).map(Self)
+    }
+}
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Complete<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -127,7 +125,8 @@ fn decode<T: DeserializeOwned>(encoded: impl Read, max_string_bytes: u64) -> Res
     use ciborium::de::Error;
 
     // The decoder refuses a borrowed string that does not fit into its buffer.
-    let mut buffer = vec![0; usize::try_from(max_string_bytes).map_err(invalid)?];
+    let max_string_bytes = usize::try_from(max_string_bytes).map_err(invalid)?;
+    let mut buffer = vec![0; max_string_bytes.max(MIN_BUFFER_BYTES)];
     ciborium::de::from_reader_with_buffer(encoded, &mut buffer).map_err(|error| match error {
         Error::Io(cause) if cause.kind() != ErrorKind::UnexpectedEof => StateError::Io(cause),
         Error::Semantic(_, reason) => StateError::Invalid(reason),
@@ -136,10 +135,22 @@ fn decode<T: DeserializeOwned>(encoded: impl Read, max_string_bytes: u64) -> Res
     })
 }
 
-/// Returns the length of the longest text or byte string in a stream of CBOR (RFC 8949, section 3).
-/// Whatever the bytes are, that is no more than their number.
-pub(super) fn longest_string(mut encoded: impl BufRead) -> io::Result<u64> {
+/// Returns the length of the longest text or byte string in a stream of CBOR. Whatever the bytes
+/// are, that is no more than their number.
+pub(super) fn longest_string(encoded: impl BufRead) -> io::Result<u64> {
+    Ok(extents(encoded)?.longest_string)
+}
+
+struct Extents {
+    longest_string: u64,
+    /// The sum of the lengths that all arrays and maps declare.
+    declared_items: u64,
+}
+
+/// Measures a stream of CBOR (RFC 8949, section 3) without decoding it.
+fn extents(mut encoded: impl BufRead) -> io::Result<Extents> {
     let mut longest = 0;
+    let mut declared_items = 0_u64;
     while let Some(&initial) = encoded.fill_buf()?.first() {
         encoded.consume(1);
         let (mut argument, argument_bytes) = match initial & 0x1F {
@@ -149,6 +160,11 @@ pub(super) fn longest_string(mut encoded: impl BufRead) -> io::Result<u64> {
         };
         for byte in encoded.by_ref().bytes().take(argument_bytes) {
             argument = (argument << 8) | u64::from(byte?);
+        }
+
+        let is_collection = matches!(initial >> 5, 4 | 5);
+        if is_collection {
+            declared_items = declared_items.saturating_add(argument);
         }
 
         // The parts of all other items are items themselves.
@@ -161,7 +177,7 @@ pub(super) fn longest_string(mut encoded: impl BufRead) -> io::Result<u64> {
             longest = longest.max(argument - string.limit());
         }
     }
-    Ok(longest)
+    Ok(Extents { longest_string: longest, declared_items })
 }
 
 /// Returns the state that a replica would have after a restart from a snapshot of `state`.

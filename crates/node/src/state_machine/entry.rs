@@ -1,21 +1,21 @@
 //! The log record of a state machine command: a version byte, a header with metadata, and the
-//! encoded command.
+//! encoded command. The highest bit of the version byte is set if the command is CBOR.
 
 use std::time::SystemTime;
 
 use outrigger_net::CodecError;
 use outrigger_replica::StoreError;
 use outrigger_wal::format::Record;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{MessageError, decode_message, encode_message};
+use super::codec::{CommandCodec, CommandEncoding, MessageError};
 use super::replies::ReplyId;
 use crate::sessions::WriteName;
 
 const VERSION: u8 = 2;
+const CBOR_FLAG: u8 = 0x80;
 /// A record is at most this much larger than its command.
-pub(crate) const MAX_HEAD_BYTES: usize = 128;
+pub(super) const MAX_HEAD_BYTES: usize = 128;
 
 /// What a record says of its command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,32 +41,62 @@ impl Stamp {
 }
 
 /// Encodes a record with an encoded command.
-pub(super) fn encode(head: &Head, command: &[u8]) -> Result<Vec<u8>, postcard::Error> {
+pub(super) fn encode(
+    encoding: CommandEncoding,
+    head: &Head,
+    command: &[u8],
+) -> Result<Vec<u8>, postcard::Error> {
     let mut record = Vec::with_capacity(MAX_HEAD_BYTES + command.len());
-    record.push(VERSION);
+    record.push(match encoding {
+        CommandEncoding::Postcard => VERSION,
+        CommandEncoding::Cbor => VERSION | CBOR_FLAG,
+    });
     let mut record = postcard::to_extend(head, record)?;
     record.extend_from_slice(command);
     Ok(record)
 }
 
-pub(crate) fn decode<C: DeserializeOwned>(record: &Record) -> Result<(Head, C), StoreError> {
+/// As [`encode`], but refuses a command that cannot be decoded. In the log, it would stop every
+/// replica.
+pub(super) fn encode_checked<C, R>(
+    codec: &CommandCodec<C, R>,
+    head: &Head,
+    command: &[u8],
+) -> Result<Vec<u8>, MessageError> {
+    codec.command.decode(command)?;
+    Ok(encode(codec.encoding, head, command)?)
+}
+
+pub(crate) fn decode<C, R>(
+    codec: &CommandCodec<C, R>,
+    record: &Record,
+) -> Result<(Head, C), StoreError> {
     let unreadable =
         |error: MessageError| failure(record, &format!("the command cannot be decoded: {error}"));
-    let (version, body) =
+    let (first, body) =
         record.body.split_first().ok_or_else(|| failure(record, "the record is empty"))?;
-    if *version != VERSION {
-        let error = CodecError::UnknownVersion { found: *version, known: VERSION };
+    let version = first & !CBOR_FLAG;
+    if version != VERSION {
+        let error = CodecError::UnknownVersion { found: version, known: VERSION };
         return Err(failure(record, &error.to_string()));
     }
 
+    let is_cbor = first & CBOR_FLAG != 0;
+    let found = if is_cbor { CommandEncoding::Cbor } else { CommandEncoding::Postcard };
+    codec.encoding.check(found).map_err(|error| failure(record, &error.to_string()))?;
+
     let (head, command) =
         postcard::take_from_bytes(body).map_err(|error| unreadable(error.into()))?;
-    Ok((head, catch_panic(record, || decode_message(command))?.map_err(unreadable)?))
+    Ok((head, catch_panic(record, || codec.command.decode(command))?.map_err(unreadable)?))
 }
 
 /// Encodes the reply of a named write.
-pub(super) fn encode_reply(record: &Record, reply: &impl Serialize) -> Result<Vec<u8>, StoreError> {
-    catch_panic(record, || encode_message(reply))?
+pub(super) fn encode_reply<C, R>(
+    codec: &CommandCodec<C, R>,
+    record: &Record,
+    reply: &R,
+) -> Result<Vec<u8>, StoreError> {
+    catch_panic(record, || codec.reply.encode(reply))?
         .map_err(|error| failure(record, &error.to_string()))
 }
 

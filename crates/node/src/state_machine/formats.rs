@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::codec::{CommandCodec, CommandEncoding};
 use super::context::ReplayEnd;
-use super::encoding::encode_message;
 use super::entry::{self, Head};
 use super::external::backlog::{read_frame, write_frame};
 use super::external::snapshot::Manifest;
@@ -49,13 +49,32 @@ pub fn snapshots() -> Vec<Format> {
     ]
 }
 
+const POSTCARD: CommandCodec<Machine, ()> = CommandCodec::new(CommandEncoding::Postcard);
+const CBOR: CommandCodec<Machine, ()> = CommandCodec::new(CommandEncoding::Cbor);
+
 pub(crate) fn command_record() -> Format {
     Format::exact(
         "command",
         samples::<(Head, Machine)>,
-        |(head, command)| Ok(entry::encode(head, &encode_message(command)?)?.into()),
-        |body| Ok(entry::decode(&record(body.clone()))?),
+        |record| write_command(&POSTCARD, record),
+        |body| Ok(entry::decode(&POSTCARD, &record(body.clone()))?),
     )
+}
+
+pub(crate) fn cbor_command_record() -> Format {
+    Format::exact(
+        "cbor_command",
+        samples::<(Head, Machine)>,
+        |record| write_command(&CBOR, record),
+        |body| Ok(entry::decode(&CBOR, &record(body.clone()))?),
+    )
+}
+
+fn write_command(
+    codec: &CommandCodec<Machine, ()>,
+    (head, command): &(Head, Machine),
+) -> Outcome<Bytes> {
+    Ok(entry::encode(codec.encoding, head, &codec.command.encode(command)?)?.into())
 }
 
 pub(crate) const fn record(body: Bytes) -> Record {
@@ -101,8 +120,9 @@ fn write_entries() -> Outcome<Bytes> {
     // The sample has an ended client session and a skipped record. Only a write makes an open one
     // due.
     let mut history: History = sample("history");
-    let named_write = entry::encode(&sample("head"), &[])?;
-    history.apply(&record(named_write.into()), &ReplayEnd::default(), |()| Ok(7_u8))?;
+    let named_write = entry::encode(CommandEncoding::Postcard, &sample("head"), &[])?;
+    let codec = CommandCodec::new(CommandEncoding::Postcard);
+    history.apply(&codec, &record(named_write.into()), &ReplayEnd::default(), |()| Ok(7_u8))?;
 
     let mut entries = NodeEntries::from([(MARK.to_vec(), applied_mark(sample("applied"), 0))]);
     for (key, value) in history.drain_changed() {

@@ -1,5 +1,5 @@
 //! Replicated bookkeeping that accompanies the embedder's state: client sessions, the time of the
-//! latest command, and the records that were skipped as duplicates.
+//! latest command, the encoding of commands, and the records that were skipped as duplicates.
 //!
 //! This history is derived from the log alone and is part of every snapshot, so it is the same on
 //! all replicas. An on-disk store keeps it under keys that start with a zero byte. Besides the
@@ -9,6 +9,7 @@
 //! |---|---|
 //! | 4 | the time of the latest command |
 //! | 5, end of a record that was skipped | nothing |
+//! | 6 | the encoding of commands and replies: 0 for postcard, 1 for CBOR |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -17,9 +18,9 @@ use bytes::Bytes;
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::codec::{CommandCodec, CommandEncoding};
 use super::context::{ApplyContext, ReplayEnd};
 use super::entry::{self, Head};
 use super::replies::WriteReply;
@@ -31,6 +32,7 @@ pub(super) const MAX_SKIPPED: usize = 1 << 16;
 
 const TIME_KEY: &[u8] = &[0, 4];
 const SKIPPED_PREFIX: &[u8] = &[0, 5];
+const ENCODING_KEY: &[u8] = &[0, 6];
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct History {
@@ -41,6 +43,13 @@ pub(super) struct History {
     /// The ends of the latest records that repeated a named write. The change feed has to leave
     /// them out, and cannot tell them from the others by reading the log.
     skipped: BTreeSet<u64>,
+    /// The encoding of the commands so far, and of the replies in `sessions`; `None` before the
+    /// first command.
+    #[serde(default)]
+    encoding: Option<CommandEncoding>,
+    /// Whether a store on disk has the entry of `encoding`.
+    #[serde(skip)]
+    is_encoding_stored: bool,
     /// A store on disk has the entries of `skipped` up to this one.
     #[serde(skip)]
     stored_until: u64,
@@ -50,19 +59,27 @@ pub(super) struct History {
 }
 
 impl History {
+    /// Refuses a history that was written with another encoding. A store calls this when it opens,
+    /// so that it neither misreads a reply nor becomes a primary whose commands stop the others.
+    pub(super) fn check_encoding(&self, own: CommandEncoding) -> Result<(), StoreError> {
+        own.check(self.encoding.unwrap_or(own)).map_err(StoreError::other)
+    }
+
     /// Gives the command of a record to `apply`, unless it must not take effect again. The head
     /// that is returned has the time which the command saw.
-    pub(super) fn apply<C: DeserializeOwned, R: Serialize + DeserializeOwned>(
+    pub(super) fn apply<C, R>(
         &mut self,
+        codec: &CommandCodec<C, R>,
         record: &Record,
         replay_end: &ReplayEnd,
         apply: impl FnOnce(C) -> Result<R, StoreError>,
     ) -> Result<(Head, WriteReply<R>), StoreError> {
-        let (mut head, command) = entry::decode(record)?;
+        let (mut head, command) = entry::decode(codec, record)?;
+        self.encoding = Some(codec.encoding);
         self.micros = self.micros.max(head.stamp.micros);
         head.stamp.micros = self.micros;
 
-        if let Some(reply) = WriteReply::of_repeated(&self.sessions, head.name) {
+        if let Some(reply) = WriteReply::of_repeated(&codec.reply, &self.sessions, head.name) {
             self.skipped.insert(record.end.0);
             if self.skipped.len() > MAX_SKIPPED
                 && let Some(oldest) = self.skipped.pop_first()
@@ -78,7 +95,7 @@ impl History {
         let context = ApplyContext { lsn: record.end, epoch: head.stamp.epoch, time, is_replay };
         let reply = entry::catch_panic(record, || context.scope(|| apply(command)))??;
         if let Some(name) = head.name {
-            let encoded = entry::encode_reply(record, &reply)?;
+            let encoded = entry::encode_reply(codec, record, &reply)?;
             self.sessions.insert(name, record.lsn, encoded, SESSION_LIMITS);
         }
         Ok((head, WriteReply::Reply(reply)))
@@ -97,6 +114,12 @@ impl History {
         changes.insert(TIME_KEY.into(), Some(Bytes::copy_from_slice(&self.micros.to_be_bytes())));
         changes.extend(self.forgotten.drain(..).map(|end| (key(end), None)));
 
+        if let Some(encoding) = self.encoding
+            && !std::mem::replace(&mut self.is_encoding_stored, true)
+        {
+            changes.insert(ENCODING_KEY.into(), Some(stored_encoding(encoding).into()));
+        }
+
         for &end in self.skipped.range(self.stored_until.saturating_add(1)..) {
             changes.insert(key(end), Some(Bytes::new()));
             self.stored_until = end;
@@ -114,9 +137,23 @@ impl History {
         } else if let Some(end) = key.strip_prefix(SKIPPED_PREFIX).and_then(number) {
             self.skipped.insert(end);
             self.stored_until = end;
+        } else if key == ENCODING_KEY
+            && let Some(encoding) = [CommandEncoding::Postcard, CommandEncoding::Cbor]
+                .into_iter()
+                .find(|encoding| stored_encoding(*encoding) == value)
+        {
+            self.encoding = Some(encoding);
+            self.is_encoding_stored = true;
         } else {
             self.sessions.import(key, value)?;
         }
         Ok(())
+    }
+}
+
+const fn stored_encoding(encoding: CommandEncoding) -> &'static [u8] {
+    match encoding {
+        CommandEncoding::Postcard => &[0],
+        CommandEncoding::Cbor => &[1],
     }
 }

@@ -70,12 +70,13 @@ fn time_does_not_go_back_after_a_restart_or_a_rebuild() {
 #[test]
 fn a_skipped_record_that_is_forgotten_never_counts_as_applied() {
     let head = Head { reply: super::ReplyId::default(), name: NAME, stamp: Stamp::default() };
+    let codec = super::CommandCodec::new(super::CommandEncoding::Postcard);
     let mut history = History::default();
     let mut pairs = BTreeMap::new();
     for ends in [1..=5, 6..=MAX_SKIPPED as u64 + 2] {
         for end in ends {
-            let record = record(end, entry::encode(&head, &[]).unwrap());
-            history.apply(&record, &ReplayEnd::default(), |()| Ok(())).unwrap();
+            let record = record(end, entry::encode(codec.encoding, &head, &[]).unwrap());
+            history.apply(&codec, &record, &ReplayEnd::default(), |()| Ok(())).unwrap();
         }
         pairs.extend(history.drain_changed());
     }

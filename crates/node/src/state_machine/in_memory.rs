@@ -14,13 +14,13 @@ use outrigger_wal::format::Record;
 use parking_lot::{RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
-use super::StateMachine;
 use super::clone_thread::CloneThread;
 use super::encoding::decode_state;
 use super::fingerprint::fingerprint;
 use super::history::History;
 use super::snapshot_file::{Checked, SnapshotFile};
 use super::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
+use super::{CommandCodec, ReplicatedState, StateMachine};
 
 /// How long commands wait for readers at least, before they go on with a clone of the state.
 const READER_PATIENCE: Duration = Duration::from_millis(10);
@@ -133,6 +133,8 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
     type Command = S::Command;
     type Reply = S::Reply;
     type Value = Current<S>;
+
+    const CODEC: CommandCodec<S::Command, S::Reply> = <S as ReplicatedState>::CODEC;
 
     fn apply<'a>(
         store: &MachineStore<S>,

@@ -1,11 +1,18 @@
 //! State machines in memory, on disk or owned by the application, with replies, exactly-once
 //! writes, and snapshots.
 
+pub(crate) mod appender;
 #[cfg(test)]
 mod clone_tests;
 mod clone_thread;
+mod codec;
+#[cfg(test)]
+mod codec_tests;
 mod context;
-pub(crate) mod encoding;
+mod driven;
+#[cfg(test)]
+mod driven_tests;
+mod encoding;
 pub(crate) mod entry;
 pub(crate) mod external;
 mod file_snapshot;
@@ -36,14 +43,16 @@ pub(crate) mod write;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError, StoreHooks};
+use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use crate::sessions::WriteName;
+pub use codec::{CommandCodec, CommandEncoding};
 pub use context::ApplyContext;
+pub use driven::DrivenStore;
 pub use encoding::copy_through_snapshot;
 pub use external::{External, ExternalStateMachine};
 #[cfg(feature = "conformance")]
@@ -99,6 +108,11 @@ pub trait StateMachine:
     /// disk, a primary or an archive ([`StoreError::NewerState`]), and must read all lower ones.
     const STATE_VERSION: u32 = 0;
 
+    /// How commands and replies are encoded. Default: postcard. Choose [`CommandEncoding::Cbor`] if
+    /// they contain `serde_json::Value`, untagged enums, or flattened or skipped fields. A group
+    /// cannot change this after its bootstrap.
+    const ENCODING: CommandEncoding = CommandEncoding::Postcard;
+
     /// Whether [`WriteOptions::inline`](crate::WriteOptions::inline) may call `apply` on a writer's
     /// thread. Default `false`: `apply` then runs only on a thread of the node, where it may block
     /// and call `Handle::block_on`.
@@ -138,6 +152,10 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     const MAY_APPLY_INLINE: bool = false;
 
+    /// Encodes and decodes commands and replies.
+    #[doc(hidden)]
+    const CODEC: CommandCodec<Self::Command, Self::Reply>;
+
     /// Opens the store in a directory, and creates the directory if it does not exist. The
     /// directory may hold a copy, so nothing outside it changes.
     ///
@@ -174,10 +192,11 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn keep_locked(store: &mut Self::Store, lock: Arc<DirLock>);
 
-    /// Returns the hooks of an engine's store.
+    /// Returns the store to which the log must be applied. It passes only whole records on to
+    /// `store`, and holds the parts of an incomplete one, so each open store needs just one.
     #[doc(hidden)]
-    fn hooks(_: &Arc<Self::Store>) -> Option<Arc<dyn StoreHooks>> {
-        None
+    fn driven(store: Arc<Self::Store>) -> Arc<dyn DrivenStore> {
+        Arc::new(driven::CommandStore::new(store))
     }
 
     /// Returns `None` while the store is being reopened.
@@ -228,6 +247,7 @@ impl<S: StateMachine> ReplicatedState for S {
     type Reader = Arc<MachineStore<S>>;
 
     const MAY_APPLY_INLINE: bool = S::APPLIES_INLINE;
+    const CODEC: CommandCodec<S::Command, S::Reply> = CommandCodec::new(S::ENCODING);
 
     fn open_store(dir: &Path, _: &Arc<()>) -> Result<MachineStore<S>, StoreError> {
         MachineStore::open(dir)
@@ -267,6 +287,7 @@ impl<M: OnDiskStateMachine> ReplicatedState for OnDisk<M> {
     type Reader = Arc<OnDiskStore<M>>;
 
     const MAY_APPLY_INLINE: bool = M::APPLIES_INLINE;
+    const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 
     fn open_store(dir: &Path, options: &Arc<M::Options>) -> Result<OnDiskStore<M>, StoreError> {
         OnDiskStore::open(dir, options)

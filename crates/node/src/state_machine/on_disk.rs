@@ -24,6 +24,7 @@ use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
 use super::replies::Replies;
 use super::upkeep::Upkeep;
+use super::{CommandEncoding, ReplicatedState};
 
 /// The key of the mark.
 pub(super) const MARK: &[u8] = &[0];
@@ -67,6 +68,10 @@ pub trait OnDiskStateMachine: Send + Sync + Sized + 'static {
     /// It is one of the node's entries, so it is checked and recorded right after
     /// [`open`](Self::open), which must leave a schema that it does not know unchanged.
     const STATE_VERSION: u32 = 0;
+
+    /// How commands and replies are encoded, as
+    /// [`StateMachine::ENCODING`](super::StateMachine::ENCODING). Default: postcard.
+    const ENCODING: CommandEncoding = CommandEncoding::Postcard;
 
     /// Whether a writer's thread may run transactions, as
     /// [`StateMachine::APPLIES_INLINE`](super::StateMachine::APPLIES_INLINE). Default `false`.
@@ -209,6 +214,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         file_snapshot::unmark_new(dir)?;
 
         let history = history_of(&entries)?;
+        history.check_encoding(M::ENCODING)?;
         Ok(Self {
             machine,
             dir: dir.to_owned(),
@@ -314,7 +320,12 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
         let mut end = live.applied;
         for record in records {
             let apply = |command| M::apply(&mut transaction, command);
-            replies.push(live.history.apply(record, &self.replay_end, apply)?);
+            replies.push(live.history.apply(
+                &OnDisk::<M>::CODEC,
+                record,
+                &self.replay_end,
+                apply,
+            )?);
             end = record.end;
         }
 

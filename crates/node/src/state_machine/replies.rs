@@ -9,11 +9,10 @@ use std::time::{Duration, SystemTime};
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{MessageError, decode_message};
-use super::entry::{self, Head, Stamp};
+use super::codec::MessageCodec;
+use super::entry::{Head, Stamp};
 use crate::sessions::{Known, Sessions, WriteName};
 
 /// Replies that callers wait for. A reply is `None` until its command is applied.
@@ -48,9 +47,10 @@ pub(crate) enum WriteReply<R> {
     SessionEnded,
 }
 
-impl<R: DeserializeOwned> WriteReply<R> {
+impl<R> WriteReply<R> {
     /// Returns the reply of a write that must not take effect again.
     pub(super) fn of_repeated(
+        codec: &MessageCodec<R>,
         sessions: &Sessions<Vec<u8>>,
         name: Option<WriteName>,
     ) -> Option<Self> {
@@ -59,9 +59,7 @@ impl<R: DeserializeOwned> WriteReply<R> {
             Known::Forgotten => Some(Self::Forgotten),
             Known::SessionEnded { .. } => Some(Self::SessionEnded),
             // An earlier release may have written a reply that this one cannot read.
-            Known::Decided(reply) => {
-                Some(decode_message(reply).map_or(Self::Forgotten, Self::Reply))
-            }
+            Known::Decided(reply) => Some(codec.decode(reply).map_or(Self::Forgotten, Self::Reply)),
         }
     }
 }
@@ -94,16 +92,17 @@ impl<R> Replies<R> {
         ReplyTicket { waiting: Arc::clone(&self.waiting), id, is_taken: false }
     }
 
-    /// Encodes the record of a command, and keeps a place for its reply.
+    /// Encodes the record of a command in postcard, and keeps a place for its reply.
     #[cfg(test)]
-    pub(crate) fn prepare<C: DeserializeOwned>(
+    pub(crate) fn prepare<C: Serialize + serde::de::DeserializeOwned>(
         &self,
         name: Option<WriteName>,
         stamp: Stamp,
         command: &[u8],
-    ) -> Result<(ReplyTicket<R>, Vec<u8>), MessageError> {
+    ) -> Result<(ReplyTicket<R>, Vec<u8>), super::codec::MessageError> {
         let ticket = self.reserve(None);
-        let record = ticket.record::<C>(name, stamp, command)?;
+        let codec = const { super::CommandCodec::<C, ()>::new(super::CommandEncoding::Postcard) };
+        let record = super::entry::encode_checked(&codec, &ticket.head(name, stamp), command)?;
         Ok((ticket, record))
     }
 
@@ -126,18 +125,9 @@ impl<R> ReplyTicket<R> {
         self.id
     }
 
-    /// Encodes the record of the command whose reply this is.
-    ///
-    /// # Errors
-    /// The command cannot be decoded. In the log, it would stop every replica.
-    pub(crate) fn record<C: DeserializeOwned>(
-        &self,
-        name: Option<WriteName>,
-        stamp: Stamp,
-        command: &[u8],
-    ) -> Result<Vec<u8>, MessageError> {
-        decode_message::<C>(command)?;
-        Ok(entry::encode(&Head { reply: self.id, name, stamp }, command)?)
+    /// Returns the head for the record of the command whose reply this is.
+    pub(super) const fn head(&self, name: Option<WriteName>, stamp: Stamp) -> Head {
+        Head { reply: self.id, name, stamp }
     }
 
     /// Returns the reply; `None` if the command was not applied here.

@@ -11,9 +11,8 @@ use outrigger_wal::Lsn;
 use outrigger_wal::disk::DirLock;
 use outrigger_wal::format::Record;
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
+use super::codec::CommandCodec;
 use super::context::ReplayEnd;
 use super::history::History;
 use super::replies::Replies;
@@ -21,10 +20,12 @@ use super::upkeep::Upkeep;
 
 /// What differs between a state machine in memory and one that the application owns.
 pub trait MachineKind: Send + Sync + Sized + 'static {
-    type Command: DeserializeOwned;
-    type Reply: Serialize + DeserializeOwned + Send + 'static;
+    type Command;
+    type Reply: Send + 'static;
     /// What changes under the same lock as the [`Progress`].
     type Value: Send + Sync + 'static;
+
+    const CODEC: CommandCodec<Self::Command, Self::Reply>;
 
     /// Applies batches that are valid and new. A shortage must leave everything unchanged, and any
     /// other error makes the store unusable.
@@ -133,6 +134,8 @@ impl<K: MachineKind> SnapshotStore<K> {
         history: History,
         saved: Saved,
     ) -> Result<Self, StoreError> {
+        history.check_encoding(K::CODEC.encoding)?;
+
         let progress = Progress { history, applied: saved.at };
         let latest = Latest::default();
         latest.set(saved);
@@ -158,7 +161,8 @@ impl<K: MachineKind> SnapshotStore<K> {
         mut apply: impl FnMut(K::Command) -> Result<K::Reply, StoreError>,
     ) -> Result<(), StoreError> {
         for record in batch {
-            let (head, reply) = progress.history.apply(record, &self.replay_end, &mut apply)?;
+            let (head, reply) =
+                progress.history.apply(&K::CODEC, record, &self.replay_end, &mut apply)?;
             self.replies.hand_out(&head, record.end, reply);
         }
 

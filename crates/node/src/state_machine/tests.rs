@@ -14,7 +14,7 @@ use super::entry::Stamp;
 use super::{MachineStore, StateMachine, WriteName, WriteReply};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Accounts(BTreeMap<u64, u64>);
+pub(super) struct Accounts(pub(super) BTreeMap<u64, u64>);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {

@@ -1,4 +1,4 @@
-//! A deserializer that refuses to skip a part of the state.
+//! A deserializer that refuses to skip a part of a state or of a command.
 //!
 //! Serde skips a field that a struct does not know, and gives a missing one its default. A program
 //! that reads a snapshot with a renamed field would therefore lose the field without an error.
@@ -17,10 +17,13 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// What to do with a field that the type does not know, and whose value is not empty or zero.
+/// What to do with a field that the type does not know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum UnknownFields {
+    /// Refuse it, unless its value is empty or zero.
     Refuse,
+    /// Refuse it, unless it is `None`. In a command, even `Some(false)` tells `apply` something.
+    RefuseUnlessNull,
     Skip,
 }
 
@@ -87,7 +90,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Checked<'_, D> {
 
         if pass.unknown_fields == UnknownFields::Skip {
             self.inner.deserialize_ignored_any(IgnoredAny)?;
-        } else if !self.inner.deserialize_any(IsEmpty { tag })? {
+        } else if !self.inner.deserialize_any(IsEmpty { tag, rule: pass.unknown_fields })? {
             let name = pass.latest_name.borrow();
             return Err(de::Error::custom(format_args!(
                 "`{owner}` has no field `{name}`, whose value would be lost"
@@ -308,12 +311,19 @@ struct IsEmpty {
     /// `#[serde(tag = "...")]` on a struct writes the struct's name into a first field, which it
     /// never reads.
     tag: Option<&'static str>,
+    rule: UnknownFields,
+}
+
+impl IsEmpty {
+    fn accepts_defaults(&self) -> bool {
+        self.rule != UnknownFields::RefuseUnlessNull
+    }
 }
 
 macro_rules! is_default {
     ($($method:ident($type:ty);)*) => {$(
         fn $method<E: de::Error>(self, value: $type) -> Result<bool, E> {
-            Ok(value == <$type>::default())
+            Ok(self.accepts_defaults() && value == <$type>::default())
         }
     )*};
 }
@@ -334,15 +344,15 @@ impl<'de> Visitor<'de> for IsEmpty {
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Result<bool, E> {
-        Ok(value.is_empty() || self.tag == Some(value))
+        Ok((self.accepts_defaults() && value.is_empty()) || self.tag == Some(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<bool, A::Error> {
-        Ok(elements.next_element::<IgnoredAny>()?.is_none())
+        Ok(self.accepts_defaults() && elements.next_element::<IgnoredAny>()?.is_none())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<bool, A::Error> {
-        Ok(entries.next_key::<IgnoredAny>()?.is_none())
+        Ok(self.accepts_defaults() && entries.next_key::<IgnoredAny>()?.is_none())
     }
 
     /// The CBOR decoder presents a tagged value as an enum.

@@ -1,15 +1,19 @@
 //! Executes a state machine write on the primary, and defines the errors of writes.
 
+use std::ops::Deref;
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use outrigger_replica::{ReadLevel, ReadToken, Replica, ReplicaError, SyncLevel};
+use bytes::Bytes;
+use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, ReplicaError, SyncLevel};
 use outrigger_wal::Epoch;
-use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 
-use super::encoding::encode_message;
-use super::entry::Stamp;
+use super::appender::{AppendError, Appended, CommandAppender};
+use super::entry::{self, Head, Stamp};
 use super::{ReplicatedState, ReplyId, WriteName, WriteReply};
+use crate::parts::PART_BYTES;
+use crate::process::blocking_task;
 
 /// Why a write was not answered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -58,14 +62,11 @@ pub enum WriteError {
     )]
     SessionEnded,
     /// The command cannot be encoded, or the primary cannot decode it. Nothing was written, and
-    /// repeating the write does not help.
-    #[error(
-        "the command cannot be encoded and decoded again ({reason}); a command cannot contain \
-         `serde_json::Value`, untagged enums or flattened fields, and the primary's release has to \
-         know it"
-    )]
+    /// repeating the write does not help. `serde_json::Value`, untagged enums, and flattened or
+    /// skipped fields need [`CommandEncoding::Cbor`](crate::CommandEncoding::Cbor).
+    #[error("the command cannot be encoded and decoded again: {reason}")]
     InvalidCommand {
-        /// What the codec has reported.
+        /// What the codec has reported, and the cure.
         reason: String,
     },
     /// The write [requires a version](crate::WriteOptions::require_version) of the commands that
@@ -81,7 +82,8 @@ pub enum WriteError {
         /// The lowest version in the group.
         lowest: u32,
     },
-    /// The command is too large, so it can never be written.
+    /// The command exceeds [`max_command_bytes`](crate::NodeConfig::max_command_bytes) on this node
+    /// or on the primary. Nothing was written.
     #[error("the command has {bytes} bytes, more than the limit of {limit}")]
     TooLarge {
         /// The size of the encoded command.
@@ -108,14 +110,46 @@ pub enum WriteError {
 /// The bytes of a command or a reply that fit into one message between nodes.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1_000_000;
 
-pub(crate) fn encode_command(
-    command: &impl Serialize,
+/// The bytes of a command. Sharing them takes an allocation, which pays off only for large ones.
+pub(crate) enum EncodedCommand {
+    Owned(Vec<u8>),
+    Shared(Bytes),
+}
+
+impl EncodedCommand {
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        match self {
+            Self::Owned(bytes) => Bytes::copy_from_slice(bytes),
+            Self::Shared(bytes) => bytes.clone(),
+        }
+    }
+}
+
+impl Deref for EncodedCommand {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Owned(bytes) => bytes,
+            Self::Shared(bytes) => bytes,
+        }
+    }
+}
+
+pub(crate) fn encode_command<S: ReplicatedState>(
+    command: &S::Command,
     limit: usize,
-) -> Result<Vec<u8>, WriteError> {
-    let encoded = encode_message(command)
-        .map_err(|error| WriteError::InvalidCommand { reason: error.to_string() })?;
-    let bytes = encoded.len();
-    if bytes > limit { Err(WriteError::TooLarge { bytes, limit }) } else { Ok(encoded) }
+) -> Result<EncodedCommand, WriteError> {
+    let encoded = S::CODEC
+        .command
+        .encode(command)
+        .map_err(|error| WriteError::InvalidCommand { reason: S::CODEC.explain(&error) })?;
+
+    match encoded.len() {
+        bytes if bytes > limit => Err(WriteError::TooLarge { bytes, limit }),
+        bytes if bytes > PART_BYTES => Ok(EncodedCommand::Shared(encoded.into())),
+        _ => Ok(EncodedCommand::Owned(encoded)),
+    }
 }
 
 /// Result of one attempt to write.
@@ -129,6 +163,10 @@ pub(crate) enum Attempt<R> {
     OlderReplica {
         required: u32,
         lowest: u32,
+    },
+    TooLarge {
+        bytes: usize,
+        limit: usize,
     },
     NotWritten(String),
     InDoubt(String),
@@ -147,10 +185,19 @@ impl<R> Attempt<R> {
     }
 }
 
+impl<R> From<AppendError> for Attempt<R> {
+    fn from(error: AppendError) -> Self {
+        match error {
+            AppendError::Full => Self::Overloaded,
+            error => Self::NotWritten(error.to_string()),
+        }
+    }
+}
+
 /// An encoded command, and what identifies its write.
 #[derive(Clone, Copy)]
 pub(crate) struct Write<'a> {
-    pub(crate) command: &'a [u8],
+    pub(crate) command: &'a EncodedCommand,
     pub(crate) name: Option<WriteName>,
     /// The id under which the node that has forwarded it waits for the reply too.
     pub(crate) forwarded: Option<ReplyId>,
@@ -172,7 +219,7 @@ pub(crate) struct Wait {
 
 /// Writes an encoded command with the stamp `time`, if this replica is the primary of `epoch`.
 pub(crate) async fn write<S: ReplicatedState>(
-    replica: &Replica,
+    appender: &Arc<CommandAppender>,
     store: &S::Store,
     epoch: Epoch,
     time: SystemTime,
@@ -181,20 +228,35 @@ pub(crate) async fn write<S: ReplicatedState>(
 ) -> Attempt<S::Reply> {
     let stamp = Stamp::new(epoch.number, time);
     let ticket = S::replies(store).reserve(forwarded);
-    let record = match ticket.record::<S::Command>(name, stamp, command) {
-        Ok(record) => record,
-        Err(error) => return Attempt::InvalidCommand(error.to_string()),
-    };
-    let pending = match replica.append_batch_in(Some(epoch), &[&record]) {
-        Ok(pending) => pending.with_level(level),
-        Err(ReplicaError::Log(outrigger_wal::Error::Full { .. })) => return Attempt::Overloaded,
-        Err(error) => return Attempt::NotWritten(error.to_string()),
+    let head = ticket.head(name, stamp);
+    let replica = &appender.replica;
+
+    // The waits are boxed, because they would otherwise enlarge the future of every write.
+    let pending = if appender.needs_parts(command) {
+        match Box::pin(append_large::<S>(appender, epoch, head, command, deadline)).await {
+            Ok(pending) => pending,
+            Err(attempt) => return attempt,
+        }
+    } else {
+        let record = match entry::encode_checked(&S::CODEC, &head, command) {
+            Ok(record) => record,
+            Err(error) => return Attempt::InvalidCommand(S::CODEC.explain(&error)),
+        };
+        let appended = match appender.append(epoch, record) {
+            Appended::Now(appended) => appended,
+            Appended::Later(queued) => match Box::pin(timeout_at(deadline, queued)).await {
+                Ok(Ok(appended)) => appended,
+                _ => return Attempt::InDoubt("it still waits behind a large command".to_owned()),
+            },
+        };
+        match (appended, execution) {
+            (Ok(pending), Execution::Inline) if S::MAY_APPLY_INLINE => pending.inline(),
+            (Ok(pending), Execution::Inline | Execution::Background) => pending,
+            (Err(error), _) => return error.into(),
+        }
     };
 
-    let pending = match execution {
-        Execution::Inline if S::MAY_APPLY_INLINE => pending.inline(),
-        Execution::Inline | Execution::Background => pending,
-    };
+    let pending = pending.with_level(level);
     let applied = async {
         if level > SyncLevel::Durable && !pending.committed().await.is_committed() {
             return Err(ReplicaError::NotPrimary);
@@ -231,4 +293,25 @@ pub(crate) async fn write<S: ReplicatedState>(
         Some(reply) => Attempt::applied(reply, token),
         None => Attempt::InDoubt("the state machine gave no reply".to_owned()),
     }
+}
+
+/// Checks and appends a command that needs parts, on a thread for blocking work. A forwarded write
+/// would otherwise hold up the node's own tasks. The work goes on if the future is dropped.
+async fn append_large<S: ReplicatedState>(
+    appender: &Arc<CommandAppender>,
+    epoch: Epoch,
+    head: Head,
+    command: &EncodedCommand,
+    deadline: Instant,
+) -> Result<PendingCommit, Attempt<S::Reply>> {
+    let appender = Arc::clone(appender);
+    let command = command.to_bytes();
+    let deadline = std::time::Instant::now() + deadline.saturating_duration_since(Instant::now());
+
+    blocking_task(move || {
+        let record = entry::encode_checked(&S::CODEC, &head, &command)
+            .map_err(|error| Attempt::InvalidCommand(S::CODEC.explain(&error)))?;
+        Ok(appender.append_in_parts(epoch, &record, deadline)?)
+    })
+    .await
 }

@@ -295,8 +295,8 @@ impl GroupSim {
             peers: self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
             replicas: self.plan.replicas,
             min_in_sync: self.control.plan.min_in_sync,
-            restore: None,
             segment_bytes: SEGMENT_BYTES,
+            ..BootstrapTerms::default()
         };
 
         NodeOptions {

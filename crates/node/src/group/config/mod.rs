@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use outrigger_net::{TcpOptions, split_address};
 use outrigger_replica::SyncLevel;
-use outrigger_wal::format::{is_segment_bytes, max_record_bytes};
+use outrigger_wal::format::is_segment_bytes;
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::identity::{TlsConfig, check_tls};
 use crate::node_core::BootstrapTerms;
 use crate::settings::{ReplicaSettings, Settings};
-use crate::state_machine::entry::MAX_HEAD_BYTES;
+use crate::state_machine::CommandEncoding;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
 /// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
@@ -116,8 +116,10 @@ pub struct NodeConfig {
     /// it. Further ones fail at once with `WriteError::Overloaded`. Default 16,384.
     #[serde(default = "max_pending_writes")]
     pub max_pending_writes: usize,
-    /// The largest encoded command that this node accepts, in bytes. It must be at least 128 bytes
-    /// less than both a quarter of `segment_bytes` and 16 MiB. Default 1,000,000.
+    /// The largest encoded command that this node accepts, in bytes: from its own callers, and as
+    /// the primary from other nodes. It may change at any restart, because a node applies committed
+    /// commands of any size. A command takes about five times its size in memory while it is
+    /// written. Default 1,000,000.
     #[serde(default = "max_command_bytes")]
     pub max_command_bytes: usize,
     /// The newest version of your commands that this program can apply. Raise it in each release
@@ -156,8 +158,8 @@ pub struct NodeConfig {
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
     /// The size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an empty log has
-    /// two segments, and a command must fit into a quarter of one. All nodes need the same value,
-    /// which cannot change after bootstrap. Default 4 MiB.
+    /// two segments. All nodes need the same value, which cannot change after bootstrap. Default
+    /// 4 MiB.
     #[serde(default = "segment_bytes")]
     pub segment_bytes: u64,
     /// The options of the sockets that carry the log.
@@ -333,10 +335,6 @@ impl NodeConfig {
         with_restore(restore: super::Restore) => Some(restore);
     }
 
-    pub(super) fn largest_command(&self) -> usize {
-        (max_record_bytes(self.segment_bytes) as usize).saturating_sub(MAX_HEAD_BYTES)
-    }
-
     /// Validates the configuration, and returns the first error that it finds.
     pub(super) fn check(&self) -> Result<(), Error> {
         self.check_peers()?;
@@ -405,12 +403,6 @@ impl NodeConfig {
         if self.max_pending_writes == 0 {
             return Err(self.invalid("`max_pending_writes` must be at least 1"));
         }
-
-        let most = self.largest_command();
-        if self.max_command_bytes > most {
-            let cause = format!("`max_command_bytes` exceeds {most}, the most that the log allows");
-            return Err(self.invalid(cause));
-        }
         Ok(())
     }
 
@@ -443,14 +435,19 @@ impl NodeConfig {
         }
     }
 
-    pub(super) fn bootstrap_terms(&self) -> BootstrapTerms {
-        let restore = archive::restore_hash(self).or(self.import_hash());
+    /// Returns a hash of what is restored or imported; `None` if a new group begins empty.
+    pub(super) fn first_state(&self) -> Option<u64> {
+        archive::restore_hash(self).or(self.import_hash())
+    }
+
+    pub(super) fn bootstrap_terms(&self, encoding: CommandEncoding) -> BootstrapTerms {
         BootstrapTerms {
             peers: self.peers.clone(),
             replicas: self.replicas.unwrap_or(usize::MAX).min(self.peers.len()),
             min_in_sync: self.min_in_sync,
-            restore,
+            restore: self.first_state(),
             segment_bytes: self.segment_bytes,
+            encoding,
         }
     }
 }

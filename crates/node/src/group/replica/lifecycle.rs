@@ -109,7 +109,7 @@ impl<S: ReplicatedState> Shared<S> {
             client_address: config.client_address.clone(),
             instance: self.local.instance,
             replica_group: self.local.group(),
-            terms: config.bootstrap_terms(),
+            terms: config.bootstrap_terms(S::CODEC.encoding),
             command_version: config.command_version,
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
@@ -433,7 +433,9 @@ fn close_for_replacement<S: ReplicatedState>(running: &Running<S>, outvoted_at: 
 
 pub(crate) fn store_opener<S: ReplicatedState>(options: &Arc<S::Options>) -> OpenStore {
     let options = Arc::clone(options);
-    Arc::new(move |dir: &Path| Ok(Arc::new(StoreError::catch(|| S::open_store(dir, &options))?)))
+    Arc::new(move |dir: &Path| {
+        StoreError::catch(|| Ok(S::driven(Arc::new(S::open_store(dir, &options)?)) as _))
+    })
 }
 
 fn log_progress(progress: &RebuildProgress<'_>) {

@@ -176,11 +176,13 @@ fn open_host<S: ReplicatedState>(
     options.core.log.spare_segments = config.spare_segments();
     options.metrics = crate::group::metrics::of_replica(locked.identity().cluster);
     options.core.max_apply_lag_bytes = config.max_apply_lag_bytes;
-    options.store_hooks = S::hooks(store);
+
+    let store = S::driven(Arc::clone(store));
+    options.store_hooks = Some(Arc::clone(&store) as _);
 
     let parts = ReplicaParts {
         options,
-        store: Arc::clone(store) as _,
+        store,
         config_store: Arc::clone(config_store) as _,
         services: requests.services(),
         connections: None,

@@ -8,7 +8,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use outrigger_wal::Epoch;
-use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -22,9 +21,10 @@ use crate::group::rpc::requests::{NodeRequests, NodeService};
 use crate::handle::{OpenState, no_replica};
 use crate::host::ReplicaDir;
 use crate::node_core::StateMismatch;
-use crate::state_machine::encoding::encode_message;
-use crate::state_machine::write::{Attempt, Execution, MAX_MESSAGE_BYTES, Wait, Write, write};
-use crate::state_machine::{ReplicatedState, WriteName};
+use crate::state_machine::write::{
+    Attempt, EncodedCommand, Execution, MAX_MESSAGE_BYTES, Wait, Write, write,
+};
+use crate::state_machine::{CommandEncoding, ReplicatedState, WriteName};
 
 pub(crate) struct Running<S: ReplicatedState> {
     pub(crate) state: Arc<OpenState<S>>,
@@ -105,7 +105,7 @@ impl<S: ReplicatedState> Running<S> {
 
         let began = Instant::now();
         let attempt =
-            write::<S>(self.member.replica(), &self.store, epoch, time, command, wait).await;
+            write::<S>(&self.state.appender, &self.store, epoch, time, command, wait).await;
         if let Attempt::Replied(..) = attempt {
             self.commit_seconds.record(began.elapsed());
         }
@@ -118,8 +118,18 @@ impl<S: ReplicatedState> Running<S> {
         name: Option<WriteName>,
         required_version: u32,
         forwarding: Option<Forwarding>,
-        command: &[u8],
+        encoding: CommandEncoding,
+        command: EncodedCommand,
     ) -> NodeResponse {
+        // Bytes in another encoding might be decoded, as another command.
+        if let Err(mismatch) = encoding.check(S::CODEC.encoding) {
+            return NodeResponse::Refused(mismatch.to_string());
+        }
+        let limit = self.member.local.config.max_command_bytes;
+        if command.len() > limit {
+            return NodeResponse::TooLarge { bytes: command.len(), limit };
+        }
+
         let deadline = Instant::now() + self.member.local.config.write_timeout;
         let Some(epoch) = self.serving_epoch() else {
             return NodeResponse::NotWritten("the primary does not serve".to_owned());
@@ -135,10 +145,10 @@ impl<S: ReplicatedState> Running<S> {
         };
 
         let forwarded = forwarding.map(|forwarding| forwarding.reply);
-        let command = Write { command, name, forwarded };
+        let command = Write { command: &command, name, forwarded };
         let attempt =
             self.write(epoch, command, required_version, deadline, Execution::Background).await;
-        response_of(attempt)
+        response_of::<S>(attempt)
     }
 }
 
@@ -148,18 +158,20 @@ impl<S: ReplicatedState> NodeService for Running<S> {
         name: Option<WriteName>,
         required_version: u32,
         forwarding: Option<Forwarding>,
+        encoding: CommandEncoding,
         command: bytes::Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>> {
-        Box::pin(
-            async move { self.write_forwarded(name, required_version, forwarding, &command).await },
-        )
+        let command = EncodedCommand::Shared(command);
+        Box::pin(async move {
+            self.write_forwarded(name, required_version, forwarding, encoding, command).await
+        })
     }
 }
 
 /// Converts the outcome of a forwarded write into the response for its sender.
-fn response_of<R: Serialize>(attempt: Attempt<R>) -> NodeResponse {
+fn response_of<S: ReplicatedState>(attempt: Attempt<S::Reply>) -> NodeResponse {
     match attempt {
-        Attempt::Replied(reply, token) => match encode_message(&reply) {
+        Attempt::Replied(reply, token) => match S::CODEC.reply.encode(&reply) {
             Ok(reply) if reply.len() <= MAX_MESSAGE_BYTES => {
                 NodeResponse::Written(reply.into(), token.into())
             }
@@ -176,6 +188,7 @@ fn response_of<R: Serialize>(attempt: Attempt<R>) -> NodeResponse {
         Attempt::OlderReplica { required, lowest } => {
             NodeResponse::OlderReplica { required, lowest }
         }
+        Attempt::TooLarge { bytes, limit } => NodeResponse::TooLarge { bytes, limit },
         Attempt::NotWritten(reason) => NodeResponse::NotWritten(reason),
         Attempt::InDoubt(reason) => NodeResponse::InDoubt(reason),
     }

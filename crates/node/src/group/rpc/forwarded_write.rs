@@ -9,17 +9,14 @@
 //!
 //! The node also takes the reply from its own replica if the primary's does not fit into a message.
 
-use bytes::Bytes;
 use outrigger_replica::{ReadToken, Replica, SyncLevel};
 use outrigger_wal::Lsn;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout_at};
 
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::Shared;
-use crate::state_machine::encoding::decode_message;
-use crate::state_machine::write::Attempt;
+use crate::state_machine::write::{Attempt, EncodedCommand};
 use crate::state_machine::{ReplicatedState, ReplyId, ReplyTicket, WriteName};
 
 /// What the primary needs to know so that the forwarding node can find a write in its own log.
@@ -45,16 +42,17 @@ impl<S: ReplicatedState> Shared<S> {
         &self,
         name: Option<WriteName>,
         required_version: u32,
-        command: &[u8],
+        command: &EncodedCommand,
         deadline: Instant,
     ) -> Attempt<S::Reply> {
         let watch = self.watch_log(name);
         let forwarding = watch.as_ref().map(LogWatch::forwarding);
-        let command = Bytes::copy_from_slice(command);
-        let request = NodeRequest::Write { name, required_version, forwarding, command };
+        let encoding = S::CODEC.encoding;
+        let command = command.to_bytes();
+        let request = NodeRequest::Write { name, required_version, forwarding, encoding, command };
 
         let answer = self.forwarder.forward(&self.local, &request, deadline);
-        let Some(mut watch) = watch else { return attempt_of(answer.await) };
+        let Some(mut watch) = watch else { return attempt_of::<S>(answer.await) };
 
         // The log is consulted only after the epoch has ended. Until then, the primary's answer is
         // faster and cheaper.
@@ -66,7 +64,7 @@ impl<S: ReplicatedState> Shared<S> {
         };
         let attempt = tokio::select! {
             biased;
-            answer = answer => attempt_of(answer),
+            answer = answer => attempt_of::<S>(answer),
             Some(outcome) = learned => return outcome,
         };
 
@@ -131,9 +129,9 @@ impl<R> LogWatch<R> {
     }
 }
 
-fn attempt_of<R: DeserializeOwned>(response: NodeResponse) -> Attempt<R> {
+fn attempt_of<S: ReplicatedState>(response: NodeResponse) -> Attempt<S::Reply> {
     match response {
-        NodeResponse::Written(reply, token) => match decode_message(&reply) {
+        NodeResponse::Written(reply, token) => match S::CODEC.reply.decode(&reply) {
             Ok(reply) => Attempt::Replied(reply, token.into()),
             Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
         },
@@ -144,6 +142,7 @@ fn attempt_of<R: DeserializeOwned>(response: NodeResponse) -> Attempt<R> {
         NodeResponse::OlderReplica { required, lowest } => {
             Attempt::OlderReplica { required, lowest }
         }
+        NodeResponse::TooLarge { bytes, limit } => Attempt::TooLarge { bytes, limit },
         NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
         NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
         _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),

@@ -4,6 +4,7 @@
 //! address refuses the connection. All requests share one connection and one attempt to open it,
 //! because a failover under load would otherwise open a connection for each pending write.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use outrigger_net::Tls;
 use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{MutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::command_parts::split;
@@ -24,6 +25,8 @@ use crate::node_core::NodeStatus;
 const LAST_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause after an attempt to connect has failed, before the next one can begin.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
+/// How many parts of a command may be unanswered. Other requests queue behind no more than these.
+const UNANSWERED_PARTS: usize = 16;
 
 type ConnectOutcome = Result<Arc<RpcConnection>, RpcError>;
 
@@ -32,14 +35,27 @@ pub(crate) struct Forwarder {
     tasks: Handle,
     tls: Option<Tls>,
     latest: Mutex<Option<ConnectAttempt>>,
-    /// Keeps the parts of two commands from interleaving.
-    sending_parts: Mutex<()>,
+    /// Held from the first part of a command until its answer, so that the parts of two commands do
+    /// not interleave, and such commands wait here instead of in the primary's memory.
+    large_command: tokio::sync::Mutex<()>,
 }
 
 struct ConnectAttempt {
     target: RpcTarget,
     /// `None` while it is in progress.
     outcome: watch::Receiver<Option<ConnectOutcome>>,
+}
+
+/// Why a request, or its last part, was not sent.
+enum Unsent {
+    TooLarge { bytes: usize, limit: usize },
+    Failed(String),
+}
+
+impl From<RpcError> for Unsent {
+    fn from(error: RpcError) -> Self {
+        Self::Failed(error.to_string())
+    }
 }
 
 impl ConnectAttempt {
@@ -55,7 +71,7 @@ impl ConnectAttempt {
 
 impl Forwarder {
     pub(crate) fn new(tasks: Handle, tls: Option<Tls>) -> Self {
-        Self { tasks, tls, latest: Mutex::default(), sending_parts: Mutex::default() }
+        Self { tasks, tls, latest: Mutex::default(), large_command: tokio::sync::Mutex::default() }
     }
 
     /// Sends a request to the primary that `local` knows, and waits for the answer.
@@ -92,9 +108,25 @@ impl Forwarder {
         };
 
         // The connection is kept until the answer arrives, even if a newer one replaces it.
-        let pending = match self.send(&connection, request) {
-            Ok(pending) => pending,
-            Err(error) => return NodeResponse::NotWritten(error.to_string()),
+        let sent = match split(request) {
+            None => send(&connection, request).map(|pending| (pending, None)),
+            Some(parts) => tokio::select! {
+                biased;
+                sent = Box::pin(timeout_at(deadline, self.send_parts(&connection, parts))) => {
+                    let late = "the primary has not received the command in time";
+                    sent.unwrap_or_else(|_| Err(Unsent::Failed(late.to_owned())))
+                }
+                () = wait_until_replaced(local, &primary, &mut status) => {
+                    Err(Unsent::Failed("another node has become the primary".to_owned()))
+                }
+            },
+        };
+        let (pending, _turn) = match sent {
+            Ok(sent) => sent,
+            Err(Unsent::TooLarge { bytes, limit }) => {
+                return NodeResponse::TooLarge { bytes, limit };
+            }
+            Err(Unsent::Failed(reason)) => return NodeResponse::NotWritten(reason),
         };
 
         // From here on, a failure leaves the request in doubt. A frozen primary would hold the
@@ -121,18 +153,33 @@ impl Forwarder {
         }
     }
 
-    /// Sends a request, in several parts if it is too large for one.
-    fn send(&self, to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, RpcError> {
-        let Some(parts) = split(request) else {
-            return to.request(request.service(), request.encode()?);
-        };
-
-        let _one_at_a_time = self.sending_parts.lock();
-        let mut last = None;
+    /// Sends the parts of a command, and returns the response to the last one. It does not wait
+    /// after that part, so nothing was written if the future is dropped.
+    async fn send_parts(
+        &self,
+        to: &RpcConnection,
+        parts: impl Iterator<Item = NodeRequest>,
+    ) -> Result<(PendingResponse, Option<MutexGuard<'_, ()>>), Unsent> {
+        let turn = self.large_command.lock().await;
+        let mut unanswered = VecDeque::<PendingResponse>::new();
         for part in parts {
-            last = Some(to.request(part.service(), part.encode()?)?);
+            if unanswered.len() == UNANSWERED_PARTS
+                && let Some(oldest) = unanswered.pop_front()
+            {
+                match NodeResponse::decode(&oldest.wait().await?) {
+                    Ok(NodeResponse::PartReceived) => {}
+                    Ok(NodeResponse::TooLarge { bytes, limit }) => {
+                        return Err(Unsent::TooLarge { bytes, limit });
+                    }
+                    _ => return Err(Unsent::Failed("the primary refused a part".to_owned())),
+                }
+            }
+            unanswered.push_back(send(to, &part)?);
         }
-        last.ok_or(RpcError::Cancelled { reason: "the command has no parts" })
+
+        let last =
+            unanswered.pop_back().ok_or(RpcError::Cancelled { reason: "it has no parts" })?;
+        Ok((last, Some(turn)))
     }
 
     async fn connect(&self, target: &RpcTarget) -> ConnectOutcome {
@@ -165,6 +212,10 @@ impl Forwarder {
         });
         outcome
     }
+}
+
+fn send(to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, Unsent> {
+    Ok(to.request(request.service(), request.encode().map_err(RpcError::from)?)?)
 }
 
 /// Waits until this node no longer regards `primary` as its primary.

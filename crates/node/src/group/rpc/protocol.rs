@@ -16,7 +16,7 @@ use super::forwarded_write::Forwarding;
 use crate::error::Error;
 use crate::group::admin::report::NodeReport;
 use crate::node_core::{Description, ForceRequest, MemberChange, NewGeneration, Request, Response};
-use crate::state_machine::WriteName;
+use crate::state_machine::{CommandEncoding, WriteName};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum NodeRequest {
@@ -26,6 +26,9 @@ pub(crate) enum NodeRequest {
         name: Option<WriteName>,
         required_version: u32,
         forwarding: Option<Forwarding>,
+        /// The encoding of the command, and the one in which the sender expects the reply.
+        #[serde(default, skip_serializing_if = "CommandEncoding::is_default")]
+        encoding: CommandEncoding,
         command: Bytes,
     },
     WritePart(CommandPart),
@@ -120,6 +123,13 @@ pub(crate) enum NodeResponse {
     Report(Box<NodeReport>),
     /// The node that is to be removed is not a member.
     NoMember,
+    /// The command exceeds the primary's `max_command_bytes`.
+    TooLarge {
+        bytes: usize,
+        limit: usize,
+    },
+    /// A part of a command has arrived, and the next one is expected.
+    PartReceived,
 }
 
 /// Why the removal of a node that is not a member fails.

@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::command_parts::PartialCommands;
+use super::command_parts::{PartialCommands, Received};
 use super::forwarded_write::Forwarding;
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::admin::report::NodeReport;
 use crate::group::local_node::LocalNode;
 use crate::group::owner::read_index;
 use crate::node_core::{Input, Request};
-use crate::state_machine::WriteName;
+use crate::state_machine::{CommandEncoding, WriteName};
 
 /// Accepts forwarded writes, so that [`NodeRequests`] need not know the type of the state.
 pub(crate) trait NodeService: Send + Sync {
@@ -31,6 +31,7 @@ pub(crate) trait NodeService: Send + Sync {
         name: Option<WriteName>,
         required_version: u32,
         forwarding: Option<Forwarding>,
+        encoding: CommandEncoding,
         command: Bytes,
     ) -> Pin<Box<dyn Future<Output = NodeResponse> + Send>>;
 }
@@ -133,19 +134,20 @@ impl NodeRequests {
             }
             NodeRequest::Fence(fence) => self.pass_to_core(reply, Request::Fence(fence)),
             NodeRequest::Init => self.pass_to_core(reply, Request::Init),
-            NodeRequest::Write { name, required_version, forwarding, command } => {
+            NodeRequest::Write { name, required_version, forwarding, encoding, command } => {
                 let Some(service) = self.service.get().and_then(Weak::upgrade) else {
                     return reply.send(&no_open_replica());
                 };
                 self.respond_later(
                     reply,
-                    service.write_encoded(name, required_version, forwarding, command),
+                    service.write_encoded(name, required_version, forwarding, encoding, command),
                 );
             }
             NodeRequest::WritePart(part) => {
-                match self.partial_commands.add(part, reply.caller(), &self.tasks) {
-                    Some(write) => self.answer(write, reply),
-                    None => reply.send(&NodeResponse::NotWritten("a part is missing".to_owned())),
+                let limit = local.config.max_command_bytes;
+                match self.partial_commands.add(part, limit, reply.caller(), &self.tasks) {
+                    Received::Complete(write) => self.answer(write, reply),
+                    Received::Answered(response) => reply.send(&response),
                 }
             }
             NodeRequest::ReadIndex => {

@@ -200,8 +200,7 @@ fn check_empty(config: &NodeConfig, open_store: &OpenStore) -> Result<(), Error>
     let store = dir.join("store");
 
     // Opening a store creates it, but a restore or an import needs its place to stay vacant.
-    let awaits_state =
-        config.bootstrap_terms().restore.is_some() && DataPart::store(dir).is_vacant();
+    let awaits_state = config.first_state().is_some() && DataPart::store(dir).is_vacant();
     let has_state = if awaits_state {
         false
     } else {
@@ -314,7 +313,7 @@ fn init_replica(config: &NodeConfig, instance: InstanceId, vote: &Acceptor) -> R
         }
 
         // An empty primary would hide that the state was lost with the disk of the store.
-        if config.bootstrap_terms().restore.is_some() {
+        if config.first_state().is_some() {
             let advice = "empty the directories of all nodes, and start them again";
             return Err(Error::path(dir, "has lost its restored or imported state", advice));
         }

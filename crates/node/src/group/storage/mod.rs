@@ -3,4 +3,5 @@
 #[cfg_attr(not(feature = "archive"), path = "no_archive.rs")]
 pub(super) mod archive;
 pub(super) mod directory;
+pub(super) mod encoding;
 pub(super) mod import;

@@ -352,12 +352,8 @@ async fn an_overloaded_primary_refuses_writes_through_any_node_until_it_has_room
 #[tokio::test]
 async fn commands_up_to_the_configured_size_are_written_through_any_node() {
     let group = Group::new(3);
-    let largest = config(&group, 0).largest_command();
     let limit = 2 << 20;
-    let unfit = Node::<Journal>::open(config(&group, 0).with_max_command_bytes(largest + 1)).await;
-    assert_eq!(unfit.unwrap_err().kind(), ErrorKind::Config);
-    let nodes =
-        start(&group, |it| it.with_segment_bytes(16 << 20).with_max_command_bytes(limit)).await;
+    let nodes = start(&group, |it| it.with_max_command_bytes(limit)).await;
     let mut feed = nodes[2].subscribe(Lsn::ZERO);
     // The length takes three bytes.
     let command: Bytes = (0..251).cycle().take(limit - 2).collect();

@@ -122,7 +122,8 @@ async fn a_node_changes_nothing_for_a_caller_that_has_not_named_it_and_its_group
         name: None,
         required_version: 0,
         forwarding: None,
-        command: encode_command(&add("a"), 100).unwrap().into(),
+        encoding: crate::CommandEncoding::Postcard,
+        command: encode_command::<Counters>(&add("a"), 100).unwrap().to_bytes(),
     };
     let remove = NodeRequest::Change(MemberChange::Remove { address: "127.0.0.1:1".to_owned() });
     let names = [

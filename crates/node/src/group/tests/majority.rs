@@ -263,6 +263,7 @@ async fn a_primary_refuses_a_forwarded_write_that_was_meant_for_an_earlier_epoch
             name: None,
             required_version: 0,
             forwarding,
+            encoding: crate::CommandEncoding::Postcard,
             command: Bytes::new(),
         };
         let deadline = Instant::now() + LIMIT;
@@ -465,7 +466,15 @@ async fn a_node_forwards_no_write_to_itself() {
     let group = Group::new(3);
     let [first, _second, _third] = bootstrap::<Hanging>(|at| config(&group, 3, at)).await;
 
-    let attempt = first.shared.forward_write(None, 0, &[], Instant::now() + LIMIT).await;
+    let attempt = first
+        .shared
+        .forward_write(
+            None,
+            0,
+            &crate::state_machine::write::EncodedCommand::Owned(Vec::new()),
+            Instant::now() + LIMIT,
+        )
+        .await;
     assert!(matches!(attempt, Attempt::NotWritten(_)));
     assert_eq!(first.write(()).await, Ok(1));
 }

@@ -7,12 +7,14 @@ mod closing;
 mod corruption;
 #[cfg(feature = "tls")]
 mod distance;
+mod encoding;
 mod external;
 mod footprint;
 mod healing;
 mod health;
 mod host;
 mod identity;
+mod large;
 mod majority;
 mod no_descriptors;
 #[cfg(feature = "tls")]

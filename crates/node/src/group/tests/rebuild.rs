@@ -137,6 +137,8 @@ impl ReplicatedState for Gated {
     type Store = OnDiskStore<Accounts>;
     type Reader = Arc<Self::Store>;
 
+    const CODEC: crate::CommandCodec<Command, u64> = OnDisk::<Accounts>::CODEC;
+
     fn open_store(dir: &Path, options: &Arc<()>) -> Result<Self::Store, StoreError> {
         let gate = GATE.lock().take_if(|_| dir.ends_with("held/rebuilding/store"));
         if let Some(gate) = gate {

@@ -24,7 +24,6 @@ async fn open(group: &Group, replicas: usize, at: usize, version: u32) -> Node<C
     let config = bootstrap_config(group.dir.path().join(at.to_string()), &peers[at], peers)
         .with_replicas(replicas)
         .with_write_timeout(TIMEOUT)
-        .with_segment_bytes(8 << 20)
         .with_max_command_bytes(2_000_000)
         .with_command_version(version);
     Node::open(config).await.unwrap()

@@ -23,6 +23,8 @@ use outrigger_replica::{FingerprintJob, StoreError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::CommandEncoding;
+
 /// A state that your application creates and keeps, and that changes only by commands.
 ///
 /// The value may hold channels, caches, handles and files of its own, and the rest of your program
@@ -109,6 +111,10 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     /// The node refuses a snapshot with a higher version before it touches the value.
     /// [`restore`](Self::restore) must recognize and read all lower ones.
     const STATE_VERSION: u32 = 0;
+
+    /// How commands and replies are encoded, as
+    /// [`StateMachine::ENCODING`](super::StateMachine::ENCODING). Default: postcard.
+    const ENCODING: CommandEncoding = CommandEncoding::Postcard;
 
     /// Applies a command. [`ApplyContext`](super::ApplyContext) has its time. It may also have
     /// local effects, such as notifying watchers.

@@ -20,7 +20,7 @@ use super::snapshot::{SnapshotFiles, corrupt};
 use super::{External, ExternalStateMachine};
 use crate::state_machine::file_snapshot::copy_files;
 use crate::state_machine::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
-use crate::state_machine::{ReplicatedState, Replies};
+use crate::state_machine::{CommandCodec, ReplicatedState, Replies};
 
 type ExternalStore<M> = SnapshotStore<Borrowed<M>>;
 
@@ -47,6 +47,8 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
     type View = M;
     type Store = ExternalStore<M>;
     type Reader = Arc<ExternalStore<M>>;
+
+    const CODEC: CommandCodec<M::Command, M::Reply> = CommandCodec::new(M::ENCODING);
 
     fn open_store(dir: &Path, machine: &Arc<M>) -> Result<Self::Store, StoreError> {
         let (files, history, saved) = SnapshotFiles::open(dir, M::STATE_VERSION)?;
@@ -263,6 +265,8 @@ impl<M: ExternalStateMachine> MachineKind for Borrowed<M> {
     type Command = M::Command;
     type Reply = M::Reply;
     type Value = Attachment;
+
+    const CODEC: CommandCodec<M::Command, M::Reply> = External::<M>::CODEC;
 
     fn apply<'a>(
         store: &ExternalStore<M>,

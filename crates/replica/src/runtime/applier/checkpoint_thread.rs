@@ -105,6 +105,7 @@ fn run(store: &dyn StateStore, calls: &StoreCalls, signal: &Signal) {
             return;
         }
 
+        let previous = signal.state.lock().attempted_at;
         let result = calls.checkpoint(store);
         match result {
             Ok(at) => signal.state.lock().attempted_at = at,
@@ -120,6 +121,9 @@ fn run(store: &dyn StateStore, calls: &StoreCalls, signal: &Signal) {
         let Some(shared) = calls.shared() else { return };
 
         match result {
+            // A store may stay at its checkpoint, as before an incomplete record. A comparison would
+            // then append marks, which would make the next checkpoint due, and so on for ever.
+            Ok(at) if at == previous => shared.on_checkpoint(at),
             Ok(at) => shared.on_requested_checkpoint(at),
             Err(StoreError::UnreadableSnapshot { .. }) => {}
             Err(error) if error.shortage().is_some() => {

@@ -14,7 +14,7 @@ use outrigger_wal::Lsn;
 
 use super::saved_files::{SavedFiles, Scratch, create_unsynced_dir};
 use crate::group::conformance::{PATIENCE, Verdict};
-use crate::{ApplyContext, ExternalStateMachine};
+use crate::{ApplyContext, External, ExternalStateMachine, ReplicatedState};
 
 /// Every pair of positions is tried, so a long list of commands is divided into this many steps.
 const MAX_STEPS: usize = 16;
@@ -168,8 +168,7 @@ where
     /// Returns a command as a replica decodes it from the log.
     pub(super) fn command(&self, number: u64) -> Verdict<M::Command> {
         let index = usize::try_from(number - 1)? % self.commands.len();
-        let bytes = postcard::to_stdvec(&self.commands[index])?;
-        Ok(postcard::from_bytes(&bytes)?)
+        Ok(External::<M>::CODEC.copy_through_log(&self.commands[index])?)
     }
 
     pub(super) fn scratch(&self) -> Verdict<Scratch> {

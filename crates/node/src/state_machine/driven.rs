@@ -1,0 +1,120 @@
+//! The adapter between the log and the store of any kind of state machine.
+//!
+//! It reassembles the commands that were logged in [parts](crate::parts), so that a store sees only
+//! whole commands, and never has its applied LSN inside one.
+
+use std::fmt;
+use std::sync::Arc;
+
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, StoreHooks};
+use outrigger_wal::Lsn;
+use outrigger_wal::format::Record;
+
+use super::upkeep::Upkeep;
+use crate::parts::{Logged, Reassembly};
+
+/// A store that takes the log as it is, with its large records in parts. A replica, a rebuild and a
+/// restore each need one.
+pub trait DrivenStore: StateStore + StoreHooks {}
+
+impl<S: StateStore + StoreHooks> DrivenStore for S {}
+
+pub(super) struct CommandStore {
+    store: Arc<dyn StateStore>,
+    parts: Reassembly,
+    large_command: Upkeep,
+}
+
+impl CommandStore {
+    pub(super) fn new(store: Arc<dyn StateStore>) -> Self {
+        Self { parts: Reassembly::new(&*store), store, large_command: Upkeep::default() }
+    }
+
+    fn apply_joined(&self, complete: Vec<Logged>) -> Result<(), StoreError> {
+        let records: Vec<_> = complete.into_iter().map(Record::from).collect();
+        if records.is_empty() { Ok(()) } else { self.store.apply(&records) }
+    }
+}
+
+impl StateStore for CommandStore {
+    fn apply(&self, run: &[Record]) -> Result<(), StoreError> {
+        if self.parts.can_bypass(run) {
+            return self.store.apply(run);
+        }
+
+        self.parts.apply(&*self.store, run, |complete| {
+            // Replicas can differ by more than `takeover` in how long a large command takes them. A
+            // primary that is merely the slowest must not be considered hung.
+            if complete.iter().any(|logged| matches!(logged, Logged::InParts { .. })) {
+                self.large_command.run(|| self.apply_joined(complete))
+            } else {
+                self.apply_joined(complete)
+            }
+        })
+    }
+
+    fn end_replay(&self, at: Lsn) {
+        self.store.end_replay(at);
+    }
+
+    fn applied(&self) -> Lsn {
+        self.store.applied().max(self.parts.position())
+    }
+
+    fn advance(&self, to: Lsn) {
+        self.parts.advance(&*self.store, to);
+    }
+
+    fn checkpoint(&self) -> Result<Lsn, StoreError> {
+        self.store.checkpoint()
+    }
+
+    fn checkpointed(&self) -> Lsn {
+        self.store.checkpointed()
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StoreError> {
+        self.store.snapshot()
+    }
+
+    fn fingerprint(&self) -> Result<Option<FingerprintJob>, StoreError> {
+        self.store.fingerprint()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.large_command.is_running() || self.store.is_busy()
+    }
+
+    fn verify(&self, keep_going: &mut dyn FnMut(u64) -> bool) -> Result<(), StoreError> {
+        self.store.verify(keep_going)
+    }
+
+    fn rewritten_bytes(&self) -> Option<u64> {
+        self.store.rewritten_bytes()
+    }
+
+    fn approximate_bytes(&self) -> Option<u64> {
+        self.store.approximate_bytes()
+    }
+}
+
+/// A state machine never runs ahead, so its replica has no reason to close or to reopen it.
+impl StoreHooks for CommandStore {
+    fn try_close(&self) -> bool {
+        true
+    }
+
+    fn reopen(&self) -> Result<(), StoreError> {
+        Err(StoreError::Unsupported { what: "be reopened" })
+    }
+
+    fn on_epoch_applied(&self, start: Lsn) {
+        self.parts.on_epoch_applied(&*self.store, start);
+    }
+}
+
+impl fmt::Debug for CommandStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CommandStore").field("at", &self.parts.position()).finish_non_exhaustive()
+    }
+}
