@@ -94,7 +94,8 @@ impl Shard {
         let (instance, request) = match request {
             Request::Read => return Ok(()),
             // Your failure detector would do this. A wrong suspicion loses nothing: the new epoch
-            // fences a primary that still runs, and the register refuses a mirror that is not in sync.
+            // fences a primary that still runs, and the register refuses a mirror that is not in
+            // sync.
             Request::Promote { address } => {
                 let mirror = self.instance_at(&address).ok_or("no replica has this address")?;
                 return Ok(self.register.promote(mirror, random()?)?);

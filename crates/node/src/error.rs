@@ -79,8 +79,8 @@ pub enum ErrorKind {
     UnreadableSnapshot,
     /// A replica is of another generation than its node, and has to be compared with its primary.
     OtherGeneration,
-    /// A replica has commits that its primary lacks, as after a forced recovery. It may be their only
-    /// copy.
+    /// A replica has commits that its primary lacks, as after a forced recovery. It may be their
+    /// only copy.
     HasOtherCommits,
     /// A peer does not answer.
     Unreachable,

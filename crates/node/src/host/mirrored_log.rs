@@ -178,9 +178,9 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// missing or empty. An interrupted base backup is completed if it has arrived in full.
     /// Otherwise the old files are opened, and the next base backup resumes it.
     ///
-    /// `open_store` opens the store in a directory, which exists and is empty at first. It is called
-    /// only while the data directory is locked, and also for the copy that a base backup fetches.
-    /// `connect` gets the id of this replica, and returns its client of the authority.
+    /// `open_store` opens the store in a directory, which exists and is empty at first. It is
+    /// called only while the data directory is locked, and also for the copy that a base backup
+    /// fetches. `connect` gets the id of this replica, and returns its client of the authority.
     ///
     /// The replica is idle until the authority lists it, as [`Register::join`] does.
     ///
@@ -188,8 +188,9 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// - [`ErrorKind::Config`] if an option is invalid, or the replica belongs to another log.
     /// - [`ErrorKind::InUse`] if the directory is locked.
     /// - [`ErrorKind::InvalidData`] if the directory holds other files, which stay as they are.
-    /// - [`ErrorKind::CorruptLog`] or [`ErrorKind::CorruptState`] if the replica is damaged. Move
-    ///   its directory away, and let a new replica take its place.
+    /// - [`ErrorKind::CorruptLog`] or [`ErrorKind::CorruptState`] if the replica is damaged. Once
+    ///   another one is the primary, move this directory away, and let a new replica take its
+    ///   place.
     ///
     /// # Cancel safety
     /// If the future is dropped, the replica still opens in the background, and is then dropped.
@@ -260,9 +261,9 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// Appends a record on the primary, without waiting for the write.
     ///
     /// # Errors
-    /// [`ReplicaError::NotPrimary`] if this replica is not a serving primary, [`ReplicaError::Down`]
-    /// if it has failed, and [`ReplicaError::Log`] if the record is too large or the log is full.
-    /// Nothing was appended then.
+    /// [`ReplicaError::NotPrimary`] if this replica is not a serving primary,
+    /// [`ReplicaError::Down`] if it has failed, and [`ReplicaError::Log`] if the record is too
+    /// large or the log is full. Nothing was appended then.
     ///
     /// # Durability
     /// None. Wait for [`PendingCommit::committed`].
@@ -286,7 +287,8 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     ///
     /// # Errors
     /// [`ReplicaError::Timeout`] after `timeout`, [`ReplicaError::NotPrimary`] for a linearizable
-    /// read on a mirror, and [`ReplicaError::LostWrite`] if a failover has lost the write of a token.
+    /// read on a mirror, and [`ReplicaError::LostWrite`] if a failover has lost the write of a
+    /// token.
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
@@ -353,12 +355,12 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// store by a base backup of the primary. Whatever the result, [open](Self::open) the replica
     /// again afterwards. The work is done on a thread of its own.
     ///
-    /// The old files are deleted only if the primary has proved that it holds all their commits, and
-    /// the store is sound. Otherwise they stay in `set-aside/` until you remove them.
+    /// The old files are deleted only if the primary has proved that it holds all their commits,
+    /// and the store is sound. Otherwise they stay in `set-aside/` until you remove them.
     ///
     /// # Errors
-    /// - [`ErrorKind::HasOtherCommits`] if the replica may have the only copy of commits, and `loss`
-    ///   is [`CommitLoss::Refuse`]. Another attempt would fail too.
+    /// - [`ErrorKind::HasOtherCommits`] if the replica may have the only copy of commits, and
+    ///   `loss` is [`CommitLoss::Refuse`]. Another attempt would fail too.
     /// - [`ErrorKind::Refused`] if it needs no base backup of the current primary, as after another
     ///   failover, or if a clone has begun to fetch one.
     /// - [`ErrorKind::Unreachable`] if the primary refuses or is unreachable for 10 s.
@@ -369,8 +371,8 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// error or a crash. The directory stays locked until the thread has finished its current step.
     ///
     /// # Durability
-    /// The new replica is durable, and its store was opened and verified, before it replaces the old
-    /// one.
+    /// The new replica is durable, and its store was opened and verified, before it replaces the
+    /// old one.
     pub async fn fetch_base_backup(self, loss: CommitLoss) -> Result<(), Error> {
         // Two rebuilds would wait for each other's clone.
         if self.shared.has_rebuild_begun.swap(true, Ordering::Relaxed) {
@@ -397,8 +399,8 @@ impl<S: StateStore + 'static> MirroredLog<S> {
             tracing::warn!(%error, "the replica was not closed cleanly; its log has every commit");
         }
 
-        // ORDER: the risk is judged once the replica is closed. Until then it could be promoted, and
-        // commit records that the source lacks.
+        // ORDER: the risk is judged once the replica is closed. Until then it could be promoted,
+        // and commit records that the source lacks.
         let options = self.shared.rebuild_options(loss)?;
         let certificates = self.shared.certificates.clone();
         let mut dir = ReplicaDir { lock: Arc::clone(&self.shared.lock) };
@@ -419,7 +421,7 @@ impl<S: StateStore + 'static> MirroredLog<S> {
         runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = cancelled => Err(Error::new(ErrorKind::Closed, "the base backup was cancelled")),
+                () = cancelled => Err(Error::new(ErrorKind::Closed, "the rebuild was cancelled")),
                 rebuilt = rebuilding => rebuilt,
             }
         })

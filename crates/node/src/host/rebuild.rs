@@ -193,8 +193,8 @@ impl ReplicaDir {
         }
     }
 
-    /// Empties a directory that holds this replica in another generation. Its promises mean nothing in
-    /// the present one, and it may have commits of which there is no other copy.
+    /// Empties a directory that holds this replica in another generation. Its promises mean nothing
+    /// in the present one, and it may have commits of which there is no other copy.
     fn set_other_generation_aside(&mut self, options: &RebuildOptions) -> Result<(), Error> {
         let Some(wanted) = options.identity else { return Ok(()) };
 

@@ -39,8 +39,8 @@ impl ReplicaDir {
     }
 
     /// Like [`lock`](Self::lock), but accepts a directory that a newer release has used. This is
-    /// for a [fence](Self::fence) by another program, because a replica that is left out of a forced
-    /// recovery may have the only copy of commits.
+    /// for a [fence](Self::fence) by another program, because a replica that is left out of a
+    /// forced recovery may have the only copy of commits.
     ///
     /// # Errors
     /// The directory is in use.
