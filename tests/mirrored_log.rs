@@ -14,6 +14,7 @@ use outrigger::replica::{
     MirroredLog, MirroredLogOptions, RebuildRisk, Register, ShardConfig,
 };
 use outrigger::store::StoreError;
+use outrigger::tls::Secret;
 use outrigger::wal::{Epoch, InstanceId, Lsn};
 use outrigger::{ClusterId, Error, ErrorKind};
 use outrigger_testkit::eventually_async;
@@ -165,6 +166,7 @@ struct Site {
     root: tempfile::TempDir,
     authority: Arc<Authority>,
     stores: Arc<Stores>,
+    secret: Secret,
 }
 
 #[derive(Default)]
@@ -177,7 +179,8 @@ struct Stores {
 impl Site {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
-        Self { root, authority: Arc::default(), stores: Arc::default() }
+        let secret = Secret::generate().unwrap();
+        Self { root, authority: Arc::default(), stores: Arc::default(), secret }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -186,7 +189,8 @@ impl Site {
 
     async fn open(&self, name: &str, cluster: ClusterId) -> Result<Log, Error> {
         let options = MirroredLogOptions::new(self.path(name), "127.0.0.1:0", cluster)
-            .with_segment_bytes(1 << 20);
+            .with_segment_bytes(1 << 20)
+            .with_tls(self.secret.clone());
 
         let stores = Arc::clone(&self.stores);
         let own = self.path(name).join("store");
