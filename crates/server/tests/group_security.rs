@@ -119,7 +119,8 @@ fn the_command_takes_a_secret_from_a_file_or_the_environment_and_nothing_shows_i
         (group(&["state", &inline], None), "--secret-file"),
     ];
     for (result, cause) in refusals {
-        let error = result.error(2);
+        let error = result.err;
+        assert_eq!(result.code, Some(2), "{error}");
         assert!(error.contains(cause) && !error.contains(secret.expose()), "{error}");
     }
 
