@@ -36,8 +36,8 @@ pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
     ApplyContext, Blocking, ChangeFeed, CommandEncoding, Engine, Error, ErrorKind, External,
-    ExternalStateMachine, Failure, MemberKind, MemberStatus, NewGeneration, NoCommand, Node,
-    NodeConfig, NodeRole, NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard,
+    ExternalStateMachine, Failure, JoinRefusal, MemberKind, MemberStatus, NewGeneration, NoCommand,
+    Node, NodeConfig, NodeRole, NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard,
     Readiness, ReplicatedState, Staleness, StateHandle, StateMachine, StateMismatch, StoreRef,
     Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };

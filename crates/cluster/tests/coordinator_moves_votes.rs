@@ -129,7 +129,7 @@ fn the_votes_are_confirmed_only_when_nothing_is_left_to_move() {
 
     // Until a change is complete, it also needs a majority of the old list.
     let remove = cluster.value.voters.voter_ids().next();
-    cluster.record(cluster.value.voters.change(VoterChange { remove, add: None }).unwrap());
+    cluster.record(cluster.value.voters.change(VoterChange { remove, add: Vec::new() }).unwrap());
     assert_eq!(cluster.fleet.denied(&Request::CheckVotes), "a vote is still moving");
 }
 

@@ -73,8 +73,8 @@ pub use identity::{
 #[cfg(feature = "tls")]
 pub use identity::{EXPIRY_WARNING, Expiry, ReloadFailure, Revocations, credentials};
 pub use node_core::{
-    Failure, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness, StateMismatch,
-    Waiting, WaitingFor,
+    Failure, JoinRefusal, NewGeneration, NodeRole, NodeStatus, NotCompared, Readiness, Staleness,
+    StateMismatch, Waiting, WaitingFor,
 };
 pub use outrigger_net::Names;
 pub use primary_silence::PrimarySilence;

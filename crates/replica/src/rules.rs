@@ -1,4 +1,4 @@
-//! Switches for the safety rules S0 to S13, which `docs/design/failover.md` describes.
+//! Switches for the safety rules S0 to S14, which `docs/design/failover.md` describes.
 //!
 //! Code that enforces a rule first checks the rule's switch. A test build with the feature
 //! `seeded-bugs` can disable any single rule at run time ([`Rules::without`]), and the simulator
@@ -128,6 +128,21 @@ pub enum Rule {
     S12Reopen,
     /// S13: a store that is known to be corrupt never replaces an existing one.
     S13SoundSource,
+    /// S14: a node adds itself only if the primary has opted in.
+    S14Consent,
+    /// S14: a join records only the node that answers at the address, and displaces no member.
+    S14Address,
+    /// S14: a node joins no other group than its own, the named one, or that of all its seeds.
+    S14Group,
+    /// S14: a node that joins bootstraps no group.
+    S14NoBootstrap,
+    /// S14: a replica that joins votes only once it has caught up.
+    S14CaughtUp,
+    /// S14: a join leaves an odd number of voters. Without this rule nothing is lost, but the death
+    /// of the new node may stop the group for good.
+    S14OddVoters,
+    /// S14: a node that was removed does not add itself again.
+    S14Removed,
 }
 
 impl Rule {
@@ -190,6 +205,11 @@ impl Rule {
 
     /// Rules of a node. The simulator of groups leaves them out one by one.
     pub const NODE: [Self; 3] = [Self::S8FailedVote, Self::S12Reopen, Self::S13SoundSource];
+
+    /// Rules of a join that the simulator of groups leaves out one by one. The tests of the node's
+    /// core leave out the others.
+    pub const JOIN: [Self; 4] =
+        [Self::S14NoBootstrap, Self::S14CaughtUp, Self::S14OddVoters, Self::S14Removed];
 
     /// Rules of an expansion. The simulator of clusters leaves them out one by one.
     pub const EXPANSION: [Self; 1] = [Self::S11LayoutFirst];

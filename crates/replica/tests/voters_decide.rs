@@ -517,7 +517,7 @@ fn one_voter_is_its_own_majority_and_two_need_both() {
 // Changes of the voters.
 
 fn replace(old: u64, new: VoterId) -> Input {
-    let add = Some((new, vec!["new:1".to_owned()]));
+    let add = vec![(new, vec!["new:1".to_owned()])];
     Input::ChangeVoters(VoterChange { remove: Some(VoterId(old)), add })
 }
 

@@ -115,7 +115,7 @@ impl VotePlacement<'_> {
             };
 
             if self.can_change(Some(vote.id), destination) {
-                let add = destination.and_then(Place::list_entry);
+                let add = Vec::from_iter(destination.and_then(Place::list_entry));
                 return Some(VoterChange { remove: Some(vote.id), add });
             }
         }
@@ -136,7 +136,7 @@ impl VotePlacement<'_> {
             return None;
         }
 
-        Some(VoterChange { remove: None, add: newcomer.list_entry() })
+        Some(VoterChange { remove: None, add: Vec::from_iter(newcomer.list_entry()) })
     }
 
     /// Returns the next step to a list with nothing but the coordinator's host. A vote that an
@@ -151,7 +151,7 @@ impl VotePlacement<'_> {
         } else {
             Some(*free.iter().find(|place| place.host.name == host)?)
         };
-        let add = destination.and_then(Place::list_entry);
+        let add = Vec::from_iter(destination.and_then(Place::list_entry));
         self.can_change(Some(other.id), destination)
             .then_some(VoterChange { remove: Some(other.id), add })
     }

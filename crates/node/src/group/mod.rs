@@ -142,7 +142,8 @@ impl<S: ReplicatedState> Node<S> {
     /// Opens the node. This does not wait for the rest of the group; the first write does.
     ///
     /// A node with an empty directory joins the group of its peers if that group expects it.
-    /// Otherwise it waits for [`Node::init`], and [`NodeStatus::waiting`] reports that.
+    /// Otherwise it waits for [`Node::init`], and [`NodeStatus::waiting`] reports that. With
+    /// [`NodeConfig::join`], it adds itself to the group of its seeds.
     ///
     /// # Errors
     /// The configuration or the files are invalid, the port is taken, another process uses the
@@ -234,6 +235,9 @@ impl<S: ReplicatedState> Node<S> {
     /// `segment_bytes`, `import` and `restore`. To start with fewer nodes, list fewer peers and add
     /// the rest with [`Node::add_node`]. You can call this on any node, or on several at once. It
     /// does nothing on a node that already belongs to a group.
+    ///
+    /// With [`NodeConfig::join`], call it on the first seed, which becomes the only member. Any
+    /// other empty node refuses it.
     ///
     /// Even so, do not call it at every start. Nodes that have lost their disks look like new ones,
     /// so they would bootstrap a second, empty group beside the survivors of the first.

@@ -10,7 +10,7 @@
 //!
 //! A node joins a running group only if that group's primary expects a node at its address. Finding
 //! the group at an address in the node's `peers` is not enough, because the address of a peer may
-//! have passed to another group.
+//! have passed to another group. A node that has opted in to adding itself follows `seeds` instead.
 //!
 //! These decisions do no I/O. `entry` gathers their input and carries them out.
 
@@ -21,6 +21,7 @@ use outrigger_replica::seeded_log_start;
 use outrigger_replica::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
 
+use super::conditions::JoinRefusal;
 use super::description::{APPLIED_NEEDS_PAIR, Description, Survey};
 
 /// A mark that every log with an imported or restored state reaches, and that an empty one lacks.
@@ -38,20 +39,16 @@ pub(super) enum EntryStep {
     Accept { group: ClusterId, first: RegisterValue },
     /// Create a vote with a new id, which counts once the group has recorded it.
     Join { group: ClusterId, accepted: RegisterValue },
+    /// Create such a vote for a node that no group expects, and that is going to add itself.
+    Apply { group: ClusterId, accepted: RegisterValue, removals_seen: u64 },
+    /// Ask again later, although the node cannot add itself until somebody changes something.
+    Refused(JoinRefusal, String),
 }
 
 /// Decides the next step of the node `me`, which has no vote.
 pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
-    if let Some(step) = join_step(me, others) {
+    if let Some(step) = join_step(me, others).or_else(|| lost_vote(me)) {
         return step;
-    }
-
-    // A node that still has its replica belongs to that group, and must enter no other one.
-    if let Some(group) = me.group() {
-        return EntryStep::Blocked(format!(
-            "this node has lost its vote, and waits for the primary of group {group} to accept a \
-             new one"
-        ));
     }
 
     // This comes before the obstacles, because a peer that has accepted a bootstrap is not empty.
@@ -69,8 +66,17 @@ pub(super) fn entry_step(me: &Description, others: &Survey) -> EntryStep {
     bootstrap_step(me, others)
 }
 
+/// Stops a node that still has its replica. It belongs to that group, and must enter no other one.
+pub(super) fn lost_vote(me: &Description) -> Option<EntryStep> {
+    let group = me.group()?;
+    Some(EntryStep::Blocked(format!(
+        "this node has lost its vote, and waits for the primary of group {group} to accept a new \
+         one"
+    )))
+}
+
 /// Decides the next step if a running group expects a node at this address.
-fn join_step(me: &Description, others: &Survey) -> Option<EntryStep> {
+pub(super) fn join_step(me: &Description, others: &Survey) -> Option<EntryStep> {
     let mut expecting = groups_expecting(me, others);
     let (group, accepted) = expecting.pop_first()?;
 
@@ -82,22 +88,29 @@ fn join_step(me: &Description, others: &Survey) -> Option<EntryStep> {
         )));
     }
 
+    if let Some(reason) = incompatibility(me, group, others) {
+        return Some(EntryStep::Blocked(reason));
+    }
+    Some(EntryStep::Join { group, accepted })
+}
+
+/// Returns the setting that keeps this node out of a running group.
+pub(super) fn incompatibility(
+    me: &Description,
+    group: ClusterId,
+    others: &Survey,
+) -> Option<String> {
     // All replicas store the same blocks at the same LSNs, which requires equal segments.
     let members = others.values().filter(|node| node.group() == Some(group));
     let mut sizes = members.clone().map(|node| node.terms.segment_bytes);
     if let Some(bytes) = sizes.find(|bytes| *bytes != me.terms.segment_bytes) {
-        return Some(EntryStep::Blocked(format!(
-            "group {group} has other segments; set `segment_bytes` to {bytes}"
-        )));
+        return Some(format!("group {group} has other segments; set `segment_bytes` to {bytes}"));
     }
 
     // A replica with another encoding could apply no command, and none of its own would be applied.
     let mut encodings = members.map(|node| node.terms.encoding);
-    if let Err(mismatch) = encodings.try_for_each(|found| me.terms.encoding.check(found)) {
-        return Some(EntryStep::Blocked(mismatch.to_string()));
-    }
-
-    Some(EntryStep::Join { group, accepted })
+    let mismatch = encodings.try_for_each(|found| me.terms.encoding.check(found)).err()?;
+    Some(mismatch.to_string())
 }
 
 /// Returns the groups whose primary expects a node at this address, each with its newest value.
@@ -147,6 +160,10 @@ fn obstacle(me: &Description, address: &str, other: &Description) -> Option<Stri
             "{address} encodes commands as {}, but this node uses {}; run programs with the same \
              `ENCODING` on all nodes",
             other.terms.encoding, me.terms.encoding
+        ),
+        None if other.join.is_some() => format!(
+            "{address} joins a group by itself, and takes no part in a bootstrap; set `join` on \
+             all nodes, or remove it from the peers"
         ),
         None if other.terms != me.terms => format!(
             "{address} differs from this node in `peers`, `replicas`, `min_in_sync`, \
@@ -244,6 +261,8 @@ pub(crate) fn first_voter(instance: InstanceId) -> VoterId {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use outrigger_replica::voters::MemberKind;
+
     use super::super::description::{BootstrapTerms, VoteState};
     use super::*;
 
@@ -269,7 +288,7 @@ pub(crate) mod tests {
         let node = empty(address, life);
         let id = first_voter(InstanceId(node.instance)).0;
         let accepted = first(life).clone();
-        let vote = Some(VoteState { id, has_started, accepted });
+        let vote = Some(VoteState { id, has_started, accepted, removals_seen: None });
         Description { group: Some(life), vote, ..node }
     }
 
@@ -304,7 +323,8 @@ pub(crate) mod tests {
         let mut disagrees = empty("c", 1);
         disagrees.terms.peers.reverse();
         let without_vote = Description { group: Some(2), ..empty("c", 2) };
-        for other in [member("c", 2, true), member("c", 2, false), without_vote, disagrees] {
+        let joins = Description { join: Some(MemberKind::Replica), ..empty("c", 1) };
+        for other in [member("c", 2, true), member("c", 2, false), without_vote, disagrees, joins] {
             let step = entry_step(&asked(empty("a", 1)), &survey([empty("b", 1), other]));
             assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
         }

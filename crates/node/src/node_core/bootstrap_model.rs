@@ -76,6 +76,7 @@ fn describe(at: usize, disk: Disk) -> Description {
         id: first_voter(InstanceId(node.instance)).0,
         has_started: disk.has_started,
         accepted: bootstrap.value().clone(),
+        removals_seen: None,
     });
     Description { group: disk.vote.map(Bootstrap::id), vote, wants_bootstrap: true, ..node }
 }
@@ -103,7 +104,7 @@ fn decide(at: usize, view: View) -> Decision {
         }
         EntryStep::Accept { group, .. } => Decision::Vote(Bootstrap::from_id(group.0)),
         EntryStep::Wait(_) | EntryStep::Blocked(_) => Decision::Wait,
-        EntryStep::Join { .. } => unreachable!("no node of the model serves"),
+        step => unreachable!("no node of the model serves or adds itself: {step:?}"),
     }
 }
 

@@ -44,6 +44,28 @@ pub enum WaitingFor {
     Store,
     /// The node is to become the primary, and first fetches the log that it lacks.
     Log,
+    /// The node [adds itself](crate::NodeConfig::join) to a group, and cannot until somebody has
+    /// changed something. It keeps trying.
+    Join(JoinRefusal),
+}
+
+/// Why a node cannot add itself to a group.
+///
+/// A node that was removed waits for [`WaitingFor::Readmission`] instead.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum JoinRefusal {
+    /// The primary has not set [`NodeConfig::join`](crate::NodeConfig::join).
+    NotAccepted,
+    /// The seeds belong to another group than the node's directory, or than
+    /// [`NodeConfig::group`](crate::NodeConfig::group).
+    WrongGroup,
+    /// The seeds belong to different groups, or a second group has a member at this address.
+    SeveralGroups,
+    /// The group has another value for a setting on which all nodes must agree.
+    Incompatible,
+    /// The group has 32 nodes, including those that are down.
+    Full,
 }
 
 /// Why the state of a node is not up to date. Its watchers should go to another node.

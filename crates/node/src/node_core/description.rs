@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
 use outrigger_replica::generation::{ReplicaReport, Standing};
-use outrigger_replica::voters::{RegisterValue, VoterId};
+use outrigger_replica::voters::{MemberKind, RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -77,6 +77,15 @@ pub struct Description {
     pub(super) replica: Option<Result<ReplicaReport, String>>,
     /// Whether its log has any record, as far as it can tell.
     pub(super) holds_log: bool,
+    /// As what it adds itself to a group; `None` if it has not opted in to joins.
+    #[serde(default)]
+    pub(super) join: Option<MemberKind>,
+    /// Whether it has opted in to joins, and could do the work of a voter.
+    #[serde(default)]
+    pub(super) may_vote: bool,
+    /// The count of removals in the latest value that it knows to be recorded, if it is the primary.
+    #[serde(default)]
+    pub(super) removals: u64,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -113,6 +122,8 @@ pub(super) struct VoteState {
     pub(super) has_started: bool,
     /// The value that the vote has accepted last.
     pub(super) accepted: RegisterValue,
+    #[serde(default)]
+    pub(super) removals_seen: Option<u64>,
 }
 
 impl BootstrapTerms {
@@ -130,6 +141,11 @@ impl Description {
 
     pub(super) fn group(&self) -> Option<ClusterId> {
         self.group.map(ClusterId)
+    }
+
+    /// Returns whether the node belongs to any generation of this group.
+    pub(super) fn is_of_cluster(&self, group: ClusterId) -> bool {
+        self.group().is_some_and(|own| own.is_same_cluster(group))
     }
 
     pub(super) fn voter(&self) -> Option<VoterId> {
@@ -183,6 +199,8 @@ impl NodeCore {
 
         let report = self.replica_report();
         let holds_log = self.holds_log(report.iter().flatten().next());
+        let recorded_voters =
+            self.open_replica.as_ref().and_then(|open| open.quorum.recorded_voters());
 
         Description {
             address: options.address.clone(),
@@ -200,6 +218,7 @@ impl NodeCore {
                 id: vote.id().0,
                 has_started: vote.promised().number > 0,
                 accepted: vote.accepted().clone(),
+                removals_seen: vote.removals_seen(),
             }),
             primary: primary.map(|primary| primary.addresses.clone()).unwrap_or_default(),
             client_address: options.client_address.clone(),
@@ -216,6 +235,9 @@ impl NodeCore {
             standing: self.standing.clone(),
             replica: report,
             holds_log,
+            join: options.join.map(|join| join.kind),
+            may_vote: self.may_vote(),
+            removals: recorded_voters.map_or(0, |voters| voters.removals().count()),
         }
     }
 
@@ -233,7 +255,7 @@ impl NodeCore {
     }
 
     /// Returns whether this node would be a poor successor in a switchover.
-    fn is_troubled(&self) -> bool {
+    pub(super) fn is_troubled(&self) -> bool {
         let status = &self.status;
         let is_outvoted = matches!(status.state_mismatch, Some(StateMismatch::FromMajority { .. }));
         if status.stale.is_some() || is_outvoted || status.paused.is_some() {

@@ -1,15 +1,19 @@
 //! The phase of a node that has no vote yet.
 //!
-//! The node surveys its peers repeatedly, until the decisions in `bootstrap` return a vote to
-//! create. The node that bootstraps a group first stages the state to import or restore, if there
-//! is one.
+//! The node surveys its peers repeatedly, until the decisions in `bootstrap` or `seeds` return a
+//! vote to create. The node that bootstraps a group first stages the state to import or restore, if
+//! there is one.
 
-use outrigger_replica::voters::Acceptor;
+use std::collections::BTreeSet;
+
+use outrigger_replica::voters::{Acceptor, MAX_VOTERS};
+use outrigger_wal::ClusterId;
 
 use super::bootstrap::{EntryStep, entry_step, first_voter};
 use super::conditions::{Waiting, WaitingFor};
 use super::event::{Action, FileJob};
 use super::failure::Failure;
+use super::seeds::seed_step;
 use super::tasks::{Answers, Task};
 use super::{NodeCore, Phase};
 use crate::error::{Error, ErrorKind};
@@ -20,6 +24,8 @@ pub(super) struct Entry {
     /// Why no bootstrap is possible, as of the last look at the peers.
     pub(super) obstacle: Option<String>,
     is_peer_restoring: bool,
+    /// The addresses of the nodes that miss a voter at this node's address.
+    introducers: BTreeSet<String>,
 }
 
 /// How far the import or restore of a new group's first state has come.
@@ -34,15 +40,19 @@ enum FirstState {
 impl NodeCore {
     pub(super) fn continue_entry(&mut self, answers: Option<Answers>) {
         let Some(others) = answers.map(Answers::into_survey) else {
-            return self.survey(Task::Phase);
+            let Phase::Bootstrap(entry) = &self.phase else { return };
+            return self.survey_with(Task::Phase, entry.introducers.clone());
         };
 
-        let step = entry_step(&self.describe(), &others);
+        let step = match self.options.join {
+            Some(join) => seed_step(&self.describe(), &others, join.group, self.options.rules),
+            None => entry_step(&self.describe(), &others),
+        };
         let Phase::Bootstrap(entry) = &mut self.phase else { return };
 
         entry.is_peer_restoring = others.values().any(|node| node.is_restoring);
         entry.obstacle = match &step {
-            EntryStep::Blocked(reason) => Some(reason.clone()),
+            EntryStep::Blocked(reason) | EntryStep::Refused(_, reason) => Some(reason.clone()),
             _ => None,
         };
 
@@ -51,6 +61,9 @@ impl NodeCore {
         let vote = match step {
             EntryStep::Wait(reason) | EntryStep::Blocked(reason) => {
                 return self.wait(WaitingFor::Bootstrap, reason);
+            }
+            EntryStep::Refused(refusal, reason) => {
+                return self.wait(WaitingFor::Join(refusal), reason);
             }
             // ORDER: the state is staged before the vote exists, so that a failed import or restore
             // creates no group.
@@ -61,12 +74,13 @@ impl NodeCore {
             EntryStep::Bootstrap { first } => Acceptor::create(draws.group, voter, first),
             EntryStep::Accept { group, first } => Acceptor::create(group, voter, first),
             EntryStep::Join { group, accepted } => {
-                // The earlier reason may ask for this node to be added, which has now happened.
-                if let Some(waiting) = &mut self.waiting {
-                    let reason = format!("this node is joining group {group}");
-                    *waiting = Waiting { on: WaitingFor::Admission, reason };
-                }
+                self.show_joining(group);
                 Acceptor::join(group, draws.voter, accepted)
+            }
+            EntryStep::Apply { group, accepted, removals_seen } => {
+                self.show_joining(group);
+                let vote = Acceptor::join(group, draws.voter, accepted);
+                vote.map(|vote| vote.with_removals_seen(removals_seen))
             }
         };
 
@@ -85,7 +99,20 @@ impl NodeCore {
         }
 
         // A restore may take hours, so the peers are asked again after it.
-        self.survey(Task::Phase);
+        self.continue_entry(None);
+    }
+
+    /// Lets an empty node that adds itself look for its group at this address too. Its seeds may be
+    /// gone, or it may be its own only seed.
+    pub(super) fn note_introduction(&mut self, address: String) {
+        // LIMIT: only the nodes of a group introduce themselves.
+        if let Phase::Bootstrap(entry) = &mut self.phase
+            && self.options.join.is_some()
+            && entry.introducers.len() < MAX_VOTERS
+            && entry.introducers.insert(address)
+        {
+            self.tasks.wake(Task::Phase);
+        }
     }
 
     /// Returns whether this node reads the first state of its group.
@@ -98,6 +125,14 @@ impl NodeCore {
     pub(super) fn awaits_restore(&self) -> bool {
         let Phase::Bootstrap(entry) = &self.phase else { return false };
         entry.is_peer_restoring || self.is_restoring()
+    }
+
+    /// Replaces an earlier reason to wait, which may ask for something that has now happened.
+    fn show_joining(&mut self, group: ClusterId) {
+        if let Some(waiting) = &mut self.waiting {
+            let reason = format!("this node is joining group {group}");
+            *waiting = Waiting { on: WaitingFor::Admission, reason };
+        }
     }
 
     fn stage_first_state(&mut self) {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::description::{Description, StateHash};
 use super::forced_recovery::{ForceRequest, NewGeneration};
+use super::self_join::JoinDenial;
 use super::tasks::QuestionId;
 use crate::error::Error;
 
@@ -182,6 +183,10 @@ pub enum Request {
     DescribeAt {
         address: String,
     },
+    /// Describe the node. If it is empty, it may find its group at the sender's address.
+    Introduce {
+        address: String,
+    },
     /// Bootstrap a group, unless the node is a member of one.
     Init,
     /// Change the members of the group, if the node is the primary.
@@ -207,6 +212,8 @@ pub enum MemberChange {
     Rejoin { address: String },
     /// Remove the node at this address.
     Remove { address: String },
+    /// Take the next steps for the node at this address, if that node wants to add itself.
+    Join { address: String },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -218,6 +225,7 @@ pub enum Response {
     Refused(String),
     /// The node that is to be removed is no member.
     NoMember,
+    JoinDenied(JoinDenial),
     /// Nothing was changed, because the node lacks the role or the replica for it.
     Unavailable(String),
     /// The request may still take effect.

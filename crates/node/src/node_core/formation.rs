@@ -150,6 +150,11 @@ impl Findings<'_> {
             return None;
         }
 
+        // A seed may never become a member, and cannot before this node serves.
+        if self.me.join.is_some() {
+            return None;
+        }
+
         let mut peers = self.me.terms.peers.iter();
         let peer = peers.find(|peer| **peer != self.me.address && !self.has_vote_at(peer))?;
         Some(format!(

@@ -17,8 +17,8 @@ use outrigger_wal::ClusterId;
 
 use super::bootstrap::first_voter;
 use super::conditions::{Waiting, WaitingFor};
-use super::description::Description;
-use super::event::{Action, FileJob};
+use super::description::{Description, anybody_at};
+use super::event::{Action, FileJob, Request};
 use super::failure::Failure;
 use super::moves::Moves;
 use super::tasks::{Answers, Task};
@@ -125,14 +125,20 @@ impl NodeCore {
     }
 
     /// Looks at a voter that does not answer. It may have left for a new generation, which the
-    /// nodes that were named as lost learn in no other way if they still run.
+    /// nodes that were named as lost learn in no other way if they still run. Or it may have lost
+    /// its disk, and have no seed that leads it back.
     pub(super) fn look_for_absentee(&mut self, voter: VoterId) {
         let Some(open) = &mut self.open_replica else { return };
         let due = open.absentee_looks.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
         if *due <= self.now && !self.tasks.is_waiting(Task::Absentee) {
             *due = self.now.plus(ABSENTEE_PAUSE);
-            let addresses = open.quorum.addresses(voter).to_vec();
-            self.describe_all(Task::Absentee, addresses);
+            let addresses = open.quorum.addresses(voter);
+            let nodes: Vec<_> = addresses.iter().map(|address| anybody_at(address)).collect();
+            let request = match self.options.join {
+                Some(_) => Request::Introduce { address: self.options.address.clone() },
+                None => Request::Describe,
+            };
+            self.ask(Task::Absentee, nodes, &request, self.timeouts.describe);
         }
     }
 

@@ -8,13 +8,15 @@
 //! 4. Its vote adopts any newer value that another vote holds.
 //! 5. It asks the primary to record it, if the group has not done so.
 
+use outrigger_replica::Rule;
 use outrigger_replica::voters::{Acceptor, VoterList};
 
-use super::conditions::WaitingFor;
+use super::conditions::{JoinRefusal, Waiting, WaitingFor};
 use super::description::Survey;
 use super::event::{Action, MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::{Findings, FormationStep, Membership, is_recorded, next_step};
+use super::seeds::foreign_directory;
 use super::tasks::{Answers, PollPause, Task};
 use super::{NodeCore, Phase};
 
@@ -108,8 +110,17 @@ impl NodeCore {
     }
 
     fn decide_formation(&mut self, others: Survey, at_own_address: Survey) {
+        // An embedder who has named the group has vouched for the directory.
+        let me = self.describe();
+        if self.options.join.is_some_and(|join| join.group.is_none())
+            && self.options.rules.enforces(Rule::S14Group)
+            && let Some(reason) = foreign_directory(&me, &others)
+        {
+            return self.wait(WaitingFor::Join(JoinRefusal::WrongGroup), reason);
+        }
+
         let step = next_step(&Findings {
-            me: &self.describe(),
+            me: &me,
             others: &others,
             at_own_address: &Vec::from_iter(at_own_address.into_values()),
             previous_address: self.options.previous_address.as_deref(),
@@ -149,10 +160,12 @@ impl NodeCore {
         }
     }
 
-    /// Asks the primary to record this node, which replaces a member or has moved.
+    /// Asks the primary to record this node, which is new, replaces a member, or has moved.
     fn rejoin(&mut self, others: &Survey, round: Round) {
-        let request =
-            Request::Change(MemberChange::Rejoin { address: self.options.address.clone() });
+        let request = Request::Change(match round {
+            Round::Rejoining => self.admission_request(),
+            _ => MemberChange::Rejoin { address: self.options.address.clone() },
+        });
         self.set_round(round);
 
         // A primary that has moved records its new address itself.
@@ -174,6 +187,10 @@ impl NodeCore {
             (Round::Contradicting(reason), _) => self.wait(WaitingFor::Peers, reason),
             (Round::Rejoining, Some(Response::Refused(reason))) => {
                 self.wait(on, format!("the primary does not record this node: {reason}"));
+            }
+            (Round::Rejoining, Some(Response::JoinDenied(denial))) => {
+                let Waiting { on, reason } = denial.waiting();
+                self.wait(on, reason);
             }
             (Round::Rejoining, _) => {
                 self.wait(on, "this node waits for a primary to record it as a member".to_owned());

@@ -1,14 +1,14 @@
 //! Adds, readmits or removes a member. The primary carries the change out step by step.
 //!
-//! `outrigger_replica::voters` decides each step from the recorded value. The primary asks a new
-//! node for its description before each step, and repeats the decision until nothing is left to
-//! change.
+//! `outrigger_replica::voters` decides each step from the recorded value, or `self_join` for a node
+//! that adds itself. The primary asks a new node for its description before each step, and repeats
+//! the decision until nothing is left to change.
 
 use outrigger_net::{ReplicaKind, ShardConfig};
-use outrigger_replica::Initiator;
 use outrigger_replica::voters::{
     self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member, remove_member,
 };
+use outrigger_replica::{Initiator, Rule};
 use outrigger_wal::{InstanceId, Micros};
 
 use super::NodeCore;
@@ -17,6 +17,7 @@ use super::event::{MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::is_rolled_back_first_node;
 use super::requests::Pending;
+use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
 use super::switchover::Urgency;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -85,6 +86,7 @@ impl NodeCore {
                 self.admission_step(id, &value, address, None, answers)
             }
             MemberChange::Remove { address } => self.removal_step(id, &value, &address, answers),
+            MemberChange::Join { address } => self.self_join_step(id, &value, address, answers),
         };
         if let Some(step) = step {
             self.take_member_step(id, &value, step);
@@ -122,6 +124,11 @@ impl NodeCore {
             return Some(step);
         }
 
+        // Any node may send `Rejoin`, so one could otherwise claim the address of a live member.
+        if node.address != address && self.options.rules.enforces(Rule::S14Address) {
+            return Some(MemberStep::Refuse("the node at this address has another `address`"));
+        }
+
         // The node's vote may prove that this primary has forgotten commits, and must not go on.
         if node.accepted().is_some_and(|other| is_rolled_back_first_node(value, &other)) {
             let reason = "the primary was rolled back, and has stopped serving";
@@ -150,6 +157,19 @@ impl NodeCore {
             voter,
             command_version: node.command_version,
         };
+
+        // A node that was removed must not return in the place of a later member at its address.
+        let is_listed =
+            value.config.replica(instance).is_some() || value.voters.addresses(voter).is_some();
+        if added.is_none()
+            && !is_listed
+            && value.voters.removals().includes(&node)
+            && self.options.rules.enforces(Rule::S14Removed)
+        {
+            self.respond(id, Response::JoinDenied(JoinDenial::Removed));
+            return None;
+        }
+
         match value.voters.addresses(voter).and_then(<[String]>::first) {
             Some(old) if *old != node.address => {
                 self.change_mut(id)?.stage = Stage::CheckingOldAddress(node);
@@ -194,6 +214,63 @@ impl NodeCore {
         None
     }
 
+    /// Returns the next step for a node that adds itself; `None` while the primary asks for what it
+    /// needs, or if it has denied the request.
+    fn self_join_step(
+        &mut self,
+        id: RequestId,
+        value: &RegisterValue,
+        address: String,
+        answers: Option<Answers>,
+    ) -> Option<MemberStep> {
+        let rules = self.options.rules;
+        if self.options.join.is_none() && rules.enforces(Rule::S14Consent) {
+            self.respond(id, Response::JoinDenied(JoinDenial::NotAccepted));
+            return None;
+        }
+
+        let group = self.group()?;
+        let Some(answers) = answers else {
+            let known = &mut self.open_replica.as_mut()?.applicants;
+
+            // The node is noted first, so that of two which ask at once, one finds the other.
+            // LIMIT: each of them is asked for every request.
+            if known.len() < MAX_JOINED_NODES {
+                known.insert(address.clone());
+            }
+            let mut asked = known.clone();
+            asked.insert(address);
+            self.describe_all(Task::Request(id), asked);
+            return None;
+        };
+
+        let nodes = answers.into_survey();
+        if let Some(node) = nodes.get(&address)
+            && let Some(step) = self.check_compatibility(value, node, &address, None)
+        {
+            return Some(step);
+        }
+
+        let find = |at: &String| Applicant::at(at, nodes.get(at)?, group, rules);
+        let applicants: Vec<_> = nodes.keys().filter_map(find).collect();
+        let admission = Admission { value, setting: self.options.terms.pair_setting(), rules };
+
+        let waiting = applicants.iter().filter(|applicant| admission.awaits_vote(applicant));
+        self.open_replica.as_mut()?.applicants =
+            waiting.map(|applicant| applicant.node.address.clone()).collect();
+
+        let Some(applicant) = find(&address) else {
+            return Some(MemberStep::Refuse("it finds no node at this address that wants to join"));
+        };
+        match admission.next_step(&applicant, &applicants) {
+            Ok(step) => Some(step),
+            Err(denial) => {
+                self.respond(id, Response::JoinDenied(denial));
+                None
+            }
+        }
+    }
+
     /// Returns the next step of a removal; `None` while the primary asks for what it needs.
     fn removal_step(
         &mut self,
@@ -228,7 +305,10 @@ impl NodeCore {
     }
 
     fn take_member_step(&mut self, id: RequestId, value: &RegisterValue, step: MemberStep) {
-        let is_proposal = matches!(step, MemberStep::Voters(_) | MemberStep::Replicas(_));
+        let is_proposal = matches!(
+            step,
+            MemberStep::Voters(_) | MemberStep::NoteRemoval(_) | MemberStep::Replicas(_)
+        );
         let reason = match step {
             MemberStep::Done => return self.respond(id, Response::Done),
             MemberStep::Refuse(reason) => {
@@ -241,6 +321,10 @@ impl NodeCore {
             }
             MemberStep::Voters(change) => {
                 self.step_quorum(voters::Input::ChangeVoters(change));
+                "the voters have not recorded it yet"
+            }
+            MemberStep::NoteRemoval(ids) => {
+                self.step_quorum(voters::Input::NoteRemoval(ids));
                 "the voters have not recorded it yet"
             }
             MemberStep::Replicas(new) => {

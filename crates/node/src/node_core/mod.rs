@@ -20,14 +20,16 @@
 //!
 //! | topic | modules |
 //! |---|---|
-//! | getting a vote | `bootstrap` decides, `entry` acts |
+//! | getting a vote | `bootstrap` and `seeds` decide, `entry` acts |
 //! | becoming a member | `formation` decides, `joining` acts; `moves` |
+//! | adding itself | `application` asks, `self_join` decides on the primary |
 //! | running | `open_replica`, `command_version`, `store_watch`, `state_mismatch`, `rebuilding` |
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
 //! | reporting | `status`, `readiness`, `health`, `conditions`, `failure`, `description` |
 //! | plumbing | `event`, `tasks`, `timeouts` |
 
+mod application;
 mod bootstrap;
 #[cfg(test)]
 mod bootstrap_model;
@@ -41,6 +43,9 @@ mod forced_recovery;
 mod formation;
 mod generations;
 mod health;
+#[cfg(test)]
+#[cfg(debug_assertions)]
+mod join_tests;
 mod joining;
 mod member_change;
 mod moves;
@@ -48,6 +53,8 @@ mod open_replica;
 mod readiness;
 mod rebuilding;
 mod requests;
+mod seeds;
+mod self_join;
 mod state_mismatch;
 mod status;
 mod store_watch;
@@ -78,7 +85,9 @@ use crate::error::Error;
 
 #[cfg(test)]
 pub(crate) use self::bootstrap::{first_voter, tests::first};
-pub use self::conditions::{NotCompared, Staleness, StateMismatch, Waiting, WaitingFor};
+pub use self::conditions::{
+    JoinRefusal, NotCompared, Staleness, StateMismatch, Waiting, WaitingFor,
+};
 pub use self::description::{BootstrapTerms, Description, StateHash};
 pub(crate) use self::description::{SHARD, anybody_at, target};
 pub use self::event::{
@@ -90,6 +99,8 @@ pub use self::forced_recovery::{ForceRequest, NewGeneration};
 pub use self::generations::standing_at_start;
 pub use self::open_replica::set_group_times;
 pub use self::readiness::Readiness;
+pub use self::seeds::JoinOptions;
+pub use self::self_join::JoinDenial;
 pub use self::status::{NodeRole, NodeStatus, Outlook};
 pub use self::tasks::QuestionId;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
@@ -109,6 +120,8 @@ pub struct NodeOptions {
     pub waits_for_apply: bool,
     /// Whether the node asks for a bootstrap without a caller.
     pub init: bool,
+    /// Set if the node adds itself to a group, and lets others do so. Its peers are then seeds.
+    pub join: Option<JoinOptions>,
     pub takeover: Duration,
     pub write_timeout: Duration,
     pub disk_probe_timeout: Duration,
@@ -378,6 +391,7 @@ impl NodeCore {
             },
             Task::Absentee => {}
             Task::Announcement => self.announce_command_version(answers),
+            Task::Application => self.continue_application(answers),
             Task::ForcedRecovery => self.continue_forced_recovery(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),

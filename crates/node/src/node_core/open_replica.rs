@@ -3,7 +3,7 @@
 //! A replica announces only its rare events, because announcing its progress would slow every
 //! write. So the node polls it: in every step, often after a change, and rarely when it is idle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
@@ -17,6 +17,7 @@ use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
+use super::self_join::JoinDenial;
 use super::state_mismatch::Judgement;
 use super::store_watch::StoreWatch;
 use super::tasks::Task;
@@ -58,6 +59,10 @@ pub(super) struct OpenReplica {
     pub(super) judgement: Option<Judgement>,
     /// When to look next at each voter that does not answer.
     pub(super) absentee_looks: BTreeMap<VoterId, Micros>,
+    /// The primary's last answer, while this replica asks for a vote.
+    pub(super) join_denial: Option<JoinDenial>,
+    /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
+    pub(super) applicants: BTreeSet<String>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -135,6 +140,8 @@ impl NodeCore {
             store: StoreWatch::default(),
             judgement: None,
             absentee_looks: BTreeMap::new(),
+            join_denial: None,
+            applicants: BTreeSet::new(),
             opened_at: self.now,
             changed_at: self.now,
             next_read: self.now,
@@ -209,6 +216,7 @@ impl NodeCore {
         if let Some(open) = &mut self.open_replica {
             open.next_read = self.now;
         }
+        self.tasks.wake(Task::Application);
         self.expect_changes();
     }
 
@@ -247,6 +255,7 @@ impl NodeCore {
         self.watch_membership();
         self.watch_vote();
         self.watch_command_version();
+        self.watch_application();
         self.watch_comparison();
         self.watch_rebuild_need();
         self.forget_needless_fetch();

@@ -32,6 +32,9 @@ pub enum Readiness {
     /// | mirror | yes | it is an intact member, hears its primary, and has caught up |
     /// | read replica | no | it hears its primary, and has caught up |
     /// | witness | yes | it has none |
+    ///
+    /// A replica that has [added itself](crate::NodeConfig::join) counts as a read replica for as
+    /// long as it has no partner with which it could get its vote.
     Ready,
     /// It is starting, or the group has yet to record its vote, its replica or its
     /// [`command_version`](crate::NodeConfig::command_version).
@@ -160,6 +163,7 @@ impl NodeCore {
         if replica.has_caught_up
             && has_place(recorded, me, is_lost)
             && has_place(newest, me, is_lost)
+            && !self.is_being_promoted()
         {
             Readiness::Ready
         } else {

@@ -35,6 +35,10 @@ impl NodeCore {
                 let response = Response::Description(Box::new(self.describe()));
                 self.actions.push(Action::Respond { id, response });
             }
+            Request::Introduce { address } => {
+                self.note_introduction(address);
+                self.on_request(id, Request::Describe);
+            }
             Request::Fence(fence) => {
                 let response = match self.fence(fence) {
                     Ok(()) => Response::Description(Box::new(self.describe())),

@@ -336,6 +336,8 @@ impl NodeCore {
             return Some(Waiting { on: WaitingFor::Commits, reason: reason.to_owned() });
         }
 
-        self.lasting_holdup().or_else(|| self.lasting_corruption())
+        self.lasting_holdup()
+            .or_else(|| self.lasting_corruption())
+            .or_else(|| self.refused_promotion())
     }
 }

@@ -26,6 +26,8 @@ pub(super) enum Task {
     Absentee,
     /// The request to record this node's version of the commands.
     Announcement,
+    /// The request of a replica that has added itself, for a vote and a place in the recorded set.
+    Application,
     ForcedRecovery,
     /// The request for a new primary's client address.
     ClientAddress,

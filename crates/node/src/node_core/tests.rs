@@ -30,7 +30,7 @@ fn value_with(replicas: usize) -> RegisterValue {
 }
 
 /// A node whose replica has not learned that the third one was added.
-struct Member {
+pub(super) struct Member {
     core: NodeCore,
     replica: ReplicaView,
     now: Micros,
@@ -58,6 +58,7 @@ impl Member {
             command_version: 0,
             waits_for_apply: false,
             init: false,
+            join: None,
             takeover: Duration::from_secs(1),
             write_timeout: Duration::from_secs(1),
             disk_probe_timeout: Duration::from_secs(1),
@@ -104,7 +105,24 @@ impl Member {
         member
     }
 
-    fn step(&mut self, input: Input) -> Vec<Action> {
+    /// Returns the primary of three replicas.
+    #[cfg(debug_assertions)]
+    pub(super) fn primary(join: Option<super::JoinOptions>, rules: Rules) -> Self {
+        let mut first = Self::open("a", value_with(3));
+        first.core.options.join = join;
+        first.core.options.rules = rules;
+        first.replica.role = Role::Primary;
+        first.record(&value_with(3));
+        first
+    }
+
+    #[cfg(debug_assertions)]
+    pub(super) fn note_removal(&mut self, id: outrigger_replica::voters::NodeId) {
+        let value = self.core.recorded.as_mut().unwrap();
+        value.voters = value.voters.with_removal(&[id]);
+    }
+
+    pub(super) fn step(&mut self, input: Input) -> Vec<Action> {
         let mut actions = Vec::new();
         self.core.step(self.now, Some(self.replica.clone()), input, &mut actions);
         actions
@@ -281,7 +299,7 @@ fn a_witness_is_ready_only_when_the_change_of_the_voters_is_recorded_as_finished
     earlier.push((VoterId(7), vec!["c".to_owned()]));
 
     let mut joint = RegisterValue { voters: earlier.into_iter().collect(), ..finished.clone() };
-    let change = VoterChange { remove: Some(VoterId(7)), add: own.into_iter().next() };
+    let change = VoterChange { remove: Some(VoterId(7)), add: own };
     joint.voters = joint.voters.change(change).unwrap();
     joint.config.version.0 -= 1;
 

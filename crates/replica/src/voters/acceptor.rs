@@ -30,6 +30,8 @@ pub struct Acceptor {
     promised: Epoch,
     accepted: RegisterValue,
     commit: DurableMark,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    removals_seen: Option<u64>,
 }
 
 impl Acceptor {
@@ -65,7 +67,14 @@ impl Acceptor {
     ) -> Result<Self, CodecError> {
         let promised = accepted.config.epoch;
         let commit = DurableMark::NONE;
-        Self { cluster, id, promised, accepted, commit }.validated()
+        Self { cluster, id, promised, accepted, commit, removals_seen: None }.validated()
+    }
+
+    /// Marks a new voter as that of a node which adds itself to its group. `count` is the
+    /// [count of removals](super::Removals::count) in a value that is already recorded.
+    #[must_use]
+    pub fn with_removals_seen(self, count: u64) -> Self {
+        Self { removals_seen: Some(count), ..self }
     }
 
     /// Handles one request. Returns the changed state, if any, and the reply.
@@ -251,6 +260,12 @@ impl Acceptor {
     #[must_use]
     pub const fn commit(&self) -> DurableMark {
         self.commit
+    }
+
+    /// Returns what [`Self::with_removals_seen`] has set. Any other vote cannot add its node.
+    #[must_use]
+    pub const fn removals_seen(&self) -> Option<u64> {
+        self.removals_seen
     }
 
     fn validated(self) -> Result<Self, CodecError> {

@@ -7,6 +7,7 @@ use outrigger_wal::{Epoch, InstanceId};
 
 use super::list::{VoterChange, VoterId, VoterList};
 use super::message::{VoterReply, VoterRequest};
+use super::removals::NodeId;
 use crate::config::Denial;
 use crate::config::register::{DurableReport, Initiator};
 
@@ -84,6 +85,8 @@ pub enum Input {
     /// Changes the list of voters, if this process's replica is the primary. The result shows in
     /// [`QuorumClient::recorded_voters`](super::QuorumClient::recorded_voters).
     ChangeVoters(VoterChange),
+    /// Notes in that list that the removal of the node with these ids has begun (S14).
+    NoteRemoval(Vec<NodeId>),
     /// The voters to ask first, unless newer ones are known.
     Voters(VoterList),
     /// A catalog replica reports its durable LSN (S6).

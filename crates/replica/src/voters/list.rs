@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::removals::{NO_REMOVALS, NodeId, Removals};
 use crate::rules::{Rule, Rules};
 
 /// Maximum number of voters in a list.
@@ -33,16 +34,19 @@ pub struct VoterList {
     voters: Voters,
     /// The voters before a pending change; empty if none is pending.
     previous: Voters,
+    /// Only a group notes any. The box keeps the many messages that hold a list small.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    removals: Option<Box<Removals>>,
 }
 
-/// Change of a list by one voter.
+/// Change of a list.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct VoterChange {
     /// The voter that leaves.
     pub remove: Option<VoterId>,
-    /// The voter that joins, with its addresses. With the id that leaves, only the addresses
+    /// The voters that join, with their addresses. With the id that leaves, only the addresses
     /// change.
-    pub add: Option<(VoterId, Vec<String>)>,
+    pub add: Vec<(VoterId, Vec<String>)>,
 }
 
 /// Reason why a list cannot change.
@@ -64,7 +68,7 @@ pub enum VoterChangeError {
 
 impl FromIterator<(VoterId, Vec<String>)> for VoterList {
     fn from_iter<T: IntoIterator<Item = (VoterId, Vec<String>)>>(voters: T) -> Self {
-        Self { voters: voters.into_iter().collect(), previous: Voters::new() }
+        Self { voters: voters.into_iter().collect(), ..Self::default() }
     }
 }
 
@@ -135,19 +139,33 @@ impl VoterList {
             return Err(VoterChangeError::Unknown(voter));
         }
 
-        if let Some((voter, addresses)) = change.add
-            && voters.insert(voter, addresses).is_some()
-        {
-            return Err(VoterChangeError::Known(voter));
+        for (voter, addresses) in change.add {
+            if voters.insert(voter, addresses).is_some() {
+                return Err(VoterChangeError::Known(voter));
+            }
         }
         if voters.is_empty() || voters.len() > MAX_VOTERS {
             return Err(VoterChangeError::Size);
         }
-        Ok(Self { voters, previous: self.voters.clone() })
+        Ok(Self { voters, previous: self.voters.clone(), removals: self.removals.clone() })
+    }
+
+    /// Returns the nodes that were removed from the group.
+    #[must_use]
+    pub fn removals(&self) -> &Removals {
+        self.removals.as_deref().unwrap_or(&NO_REMOVALS)
+    }
+
+    /// Returns the same voters, with a note that the removal of the node with these ids has begun.
+    #[must_use]
+    pub fn with_removal(&self, ids: &[NodeId]) -> Self {
+        let mut list = self.clone();
+        list.removals.get_or_insert_default().note(ids);
+        list
     }
 
     /// Returns the list after the pending change.
     pub(super) fn changed(&self) -> Self {
-        Self { voters: self.voters.clone(), previous: Voters::new() }
+        Self { previous: Voters::new(), ..self.clone() }
     }
 }

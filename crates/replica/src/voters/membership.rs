@@ -7,7 +7,7 @@
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_wal::{DurableMark, InstanceId};
 
-use super::{RegisterValue, VoterChange, VoterId};
+use super::{NodeId, RegisterValue, VoterChange, VoterId};
 
 /// A node as it describes itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,6 +31,8 @@ pub enum MemberStep {
     Wait(&'static str),
     /// Propose this change of the voters.
     Voters(VoterChange),
+    /// Propose a note that the removal of the node with these ids has begun.
+    NoteRemoval(Vec<NodeId>),
     /// Propose this configuration.
     Replicas(ShardConfig),
     /// Make a mirror the primary, which then continues.
@@ -128,7 +130,7 @@ pub fn admit_member(
     let should_vote = has_vote || !kind.is_some_and(ReplicaKind::is_learner);
     if should_vote && vote != Some(&addresses) {
         let remove = if vote.is_some() { Some(node.voter) } else { old_vote };
-        return MemberStep::Voters(VoterChange { remove, add: Some((node.voter, addresses)) });
+        return MemberStep::Voters(VoterChange { remove, add: vec![(node.voter, addresses)] });
     }
 
     let mut new = config.clone();
@@ -156,6 +158,11 @@ pub fn admit_member(
     }
     if new == *config && replaced_member.is_some() {
         return MemberStep::Wait("it has not caught up, so its former replica is still a member");
+    }
+
+    // No voter could save such a value, and each that tried would fail its node.
+    if outrigger_net::rpc::encode(&new).is_err() {
+        return MemberStep::Refuse("the group has too many replicas, or the address is too long");
     }
     propose(config, new)
 }
@@ -197,6 +204,14 @@ pub fn remove_member(
         None => config.clone(),
     };
 
+    // ORDER: the note comes first, so that the node's own requests to join undo no later step.
+    let ids = [replica.map(|replica| NodeId::Replica(replica.instance)), vote.map(NodeId::Vote)];
+    let unnoted: Vec<_> =
+        ids.into_iter().flatten().filter(|id| !voters.removals().contains(*id)).collect();
+    if !unnoted.is_empty() {
+        return MemberStep::NoteRemoval(unnoted);
+    }
+
     let holds_data =
         |addresses: &[String]| config.replicas.iter().any(|replica| replica.addresses == addresses);
     if staying.iter().all(|(_, addresses)| holds_data(addresses)) {
@@ -208,7 +223,7 @@ pub fn remove_member(
             return MemberStep::Wait("too few of the other members have caught up");
         }
         if vote.is_some() {
-            return MemberStep::Voters(VoterChange { remove: vote, add: None });
+            return MemberStep::Voters(VoterChange { remove: vote, add: Vec::new() });
         }
         if let Some(replica) = replica {
             new = new.without_replica(replica.instance);
@@ -302,6 +317,7 @@ mod tests {
                 MemberStep::SwitchOver => value.config.primary = InstanceId(2),
                 MemberStep::Wait(_) => follow_kinds(&mut value.config),
                 MemberStep::Replicas(config) => value.config = config,
+                MemberStep::NoteRemoval(ids) => value.voters = value.voters.with_removal(&ids),
                 MemberStep::Voters(change) => {
                     value.voters = value.voters.change(change).unwrap().changed();
                 }
@@ -361,6 +377,13 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_no_value_could_hold_is_refused() {
+        let unwieldy = node(&"d".repeat(256), 9, 99);
+        let step = admit(&group(), &unwieldy, Some(MemberKind::ReadReplica));
+        assert!(matches!(step, MemberStep::Refuse(_)), "{step:?}");
+    }
+
+    #[test]
     fn a_witness_lets_a_pair_shrink_unless_the_administrator_has_chosen_otherwise() {
         let witness = node("d", 9, 99);
         let min_in_sync = |setting| {
@@ -379,6 +402,7 @@ mod tests {
             carry_out(group(), 1, |value| remove_member(value, "b", None, |_| true)).unwrap();
         assert_eq!(voters(&value), [(0, "a".into()), (2, "c".into())]);
         assert_eq!(value.config.replicas.len(), 1);
+        assert!(value.voters.removals().includes(&node("b", 2, 1)));
         assert_eq!(remove_member(&group(), "a", None, |_| true), MemberStep::SwitchOver);
         assert!(matches!(
             remove_member(&group(), "b", None, |voter| voter.0 < 2),

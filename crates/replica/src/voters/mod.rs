@@ -25,6 +25,7 @@ mod outcome;
 mod position;
 mod proposer;
 mod quorum_client;
+mod removals;
 mod round;
 mod succession;
 mod text;
@@ -43,5 +44,6 @@ pub use outcome::{
 pub use position::ReplicaPosition;
 pub use proposer::PaxosProposer;
 pub use quorum_client::QuorumClient;
+pub use removals::{NodeId, Removals};
 pub use value::RegisterValue;
 pub use voter::Voter;

@@ -35,6 +35,7 @@ use super::outcome::{
     Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
 };
 use super::position::{ReplicaPosition, record_commit};
+use super::removals::NodeId;
 use super::round::{Purpose, Stage, newest};
 use super::value::RegisterValue;
 use crate::config::register::{Conflict, Initiator, Register};
@@ -232,16 +233,33 @@ impl PaxosProposer {
         change: VoterChange,
         out: &mut Vec<ProposerAction>,
     ) -> Result<(), ProposalError> {
+        let recorded = self.settled_value()?;
+        let next = recorded.with_voters(recorded.voters.change(change)?);
+        self.propose_next(next, out);
+        Ok(())
+    }
+
+    /// Proposes a note that the removal of the node with these ids has begun.
+    pub(super) fn note_removal(
+        &mut self,
+        ids: &[NodeId],
+        out: &mut Vec<ProposerAction>,
+    ) -> Result<(), ProposalError> {
+        let recorded = self.settled_value()?;
+        let next = recorded.with_voters(recorded.voters.with_removal(ids));
+        self.propose_next(next, out);
+        Ok(())
+    }
+
+    /// Returns the recorded value of the current epoch, unless a change is pending.
+    fn settled_value(&self) -> Result<&RegisterValue, ProposalError> {
         let Stage::Accepting { value, recorded: Some(recorded), .. } = &self.stage else {
             return Err(ProposalError::NotCoordinator);
         };
         if value != recorded {
             return Err(ProposalError::ChangePending { open: value.config.version });
         }
-
-        let next = recorded.with_voters(recorded.voters.change(change)?);
-        self.propose_next(next, out);
-        Ok(())
+        Ok(recorded)
     }
 
     /// Proposes the next value of the current epoch.
@@ -717,7 +735,7 @@ fn vote_of_new_member(old: &ShardConfig, new: &ShardConfig) -> Option<VoterChang
     old.replicas.iter().find_map(|replica| match replica.kind {
         ReplicaKind::Learner { vote } if new.is_member(replica.instance) => Some(VoterChange {
             remove: None,
-            add: Some((VoterId(vote), replica.addresses.clone())),
+            add: vec![(VoterId(vote), replica.addresses.clone())],
         }),
         _ => None,
     })

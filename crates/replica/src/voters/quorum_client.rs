@@ -22,7 +22,7 @@ use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::event::{Action, Event, Input, QuorumOptions};
-use super::list::{VoterChange, VoterId, VoterList};
+use super::list::{VoterId, VoterList};
 use super::message::{PaxosReply, VoterReply};
 use super::outcome::{
     Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
@@ -197,7 +197,12 @@ impl QuorumClient {
         match input {
             Input::Read => self.read(&mut proposer_actions, out),
             Input::Swap { seen, new, by } => self.swap(seen, &new, by, &mut proposer_actions, out),
-            Input::ChangeVoters(change) => self.change_voters(change, &mut proposer_actions, out),
+            Input::ChangeVoters(change) => {
+                log_refusal(self.proposer.change_voters(change, &mut proposer_actions), out);
+            }
+            Input::NoteRemoval(ids) => {
+                log_refusal(self.proposer.note_removal(&ids, &mut proposer_actions), out);
+            }
             Input::Voters(voters) => self.proposer.set_voters(voters),
             Input::Report(report) => self.report(&report, out),
             Input::Activate { op } => self.activate(op, &mut proposer_actions, out),
@@ -416,17 +421,6 @@ impl QuorumClient {
         } else if may_propose && let Some(exit) = self.pending_exit.take() {
             let by = Initiator::Instance(self.identity.instance);
             self.change(exit.seen, &exit.new, by, proposer_actions, out);
-        }
-    }
-
-    fn change_voters(
-        &mut self,
-        change: VoterChange,
-        proposer_actions: &mut Vec<ProposerAction>,
-        out: &mut Vec<Action>,
-    ) {
-        if let Err(error) = self.proposer.change_voters(change, proposer_actions) {
-            out.push(Action::Event(Event::Refused { text: error.to_string() }));
         }
     }
 
@@ -959,6 +953,12 @@ impl QuorumClient {
         let mut input = self.seed.to_le_bytes().to_vec();
         input.extend_from_slice(&self.draws.to_le_bytes());
         xxh3_128(&input)
+    }
+}
+
+fn log_refusal(proposal: Result<(), ProposalError>, out: &mut Vec<Action>) {
+    if let Err(error) = proposal {
+        out.push(Action::Event(Event::Refused { text: error.to_string() }));
     }
 }
 

@@ -580,7 +580,7 @@ impl World {
         self.voter_changes += 1;
         let remove = (change != Change::Add).then_some(VoterId(0));
         let add = (change != Change::Remove).then_some((VoterId(3), Vec::new()));
-        let change = VoterChange { remove, add };
+        let change = VoterChange { remove, add: Vec::from_iter(add) };
         let changed = self.step_client(index, Input::ChangeVoters(change));
         self.prune();
         changed

@@ -309,6 +309,7 @@ impl GroupSim {
             command_version: nodes[node].command_version,
             waits_for_apply: false,
             init: false,
+            join: None,
             takeover: self.control.plan.takeover,
             write_timeout: WRITE_TIMEOUT,
             disk_probe_timeout: DISK_PROBE_TIMEOUT,

@@ -59,6 +59,7 @@ const WITNESS_PAUSE: Duration = Duration::from_millis(200);
 /// report its own readiness or exit there as if it were the service.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 
+#[expect(clippy::large_enum_variant, reason = "an agent has few events")]
 pub(crate) enum AgentEvent {
     Agent(AgentInput),
     /// The other agents that answered after the start.

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, FromArgMatches, Parser};
+use outrigger_wal::ClusterId;
 
-use super::NodeConfig;
+use super::{MEMBER_KINDS, NodeConfig, member_kind};
 use crate::identity::TlsArguments;
 
 /// One node of a group that fails over by itself
@@ -16,10 +17,18 @@ struct Arguments {
     /// The address of this node, as the peers have it
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// The addresses of all nodes, in the same order on each
+    /// The addresses of all nodes, in the same order on each; with --join, the seeds
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', required = true)]
     peers: Vec<String>,
+    /// Add this node to the group of the seeds, and let other nodes add themselves
+    #[arg(long, value_name = "KIND", value_parser = MEMBER_KINDS)]
+    #[arg(num_args = 0..=1, default_missing_value = "replica")]
+    join: Option<String>,
+    /// Join only the group with this id
+    #[arg(long, value_name = "ID", requires = "join")]
+    group: Option<ClusterId>,
     /// Bootstrap a new group with these peers, which must all be empty; give it once, to one node
+    /// (with --join, to the first seed)
     #[arg(long)]
     init: bool,
     /// Existing data on the first peer, which a new group begins with; give it to all nodes
@@ -71,6 +80,8 @@ impl NodeConfig {
         let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
         Self {
+            join: given.join.as_deref().and_then(member_kind),
+            group: given.group,
             init: given.init,
             import: given.import,
             client_address: given.clients,

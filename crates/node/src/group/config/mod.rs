@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use outrigger_net::{TcpOptions, split_address};
 use outrigger_replica::SyncLevel;
+use outrigger_replica::voters::MemberKind;
+use outrigger_wal::ClusterId;
 use outrigger_wal::format::is_segment_bytes;
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
@@ -56,8 +58,26 @@ pub struct NodeConfig {
     pub previous_address: Option<String>,
     /// The addresses of all nodes, this one included, in the same order on each node. Three or more
     /// nodes survive the loss of one. A node that is added later needs its own address and
-    /// that of one running node.
+    /// that of one running node. With [`join`](Self::join), these are the seeds instead.
     pub peers: Vec<String>,
+    /// Lets this node add itself to a group as this kind of member, and lets other nodes add
+    /// themselves while it is the primary. In a file it is `"replica"`, `"read-replica"` or
+    /// `"witness"`. Default: none, so only an administrator adds nodes.
+    ///
+    /// `peers` are then *seeds*: any nodes of the group, which need not include this one. Only the
+    /// first seed can bootstrap a group, and it does so alone.
+    ///
+    /// Joins keep the number of voters odd, so that the death of a new node cannot stop the group.
+    /// The second replica is therefore a [learner](crate::NodeRole::Learner) until a third node has
+    /// joined, and until then writes are durable on one disk only.
+    #[serde(default, deserialize_with = "join")]
+    pub join: Option<MemberKind>,
+    /// The only group that this node may join, as [`NodeStatus::group`](crate::NodeStatus::group)
+    /// shows it on any member. The id stays valid after a forced recovery. A node with this setting
+    /// never bootstraps a group, and does not open the directory of another one. Needs
+    /// [`join`](Self::join). Default: the group of the seeds.
+    #[serde(default)]
+    pub group: Option<ClusterId>,
     /// Whether this node bootstraps a group with its peers as soon as all of them answer and are
     /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
     ///
@@ -239,6 +259,20 @@ fn sync_level<'de, D: Deserializer<'de>>(input: D) -> Result<SyncLevel, D::Error
     }
 }
 
+fn join<'de, D: Deserializer<'de>>(input: D) -> Result<Option<MemberKind>, D::Error> {
+    let name = String::deserialize(input)?;
+    let unknown = || serde::de::Error::unknown_variant(&name, &MEMBER_KINDS);
+    member_kind(&name).map(Some).ok_or_else(unknown)
+}
+
+/// The names of the kinds of members, in a file and on the command line.
+const MEMBER_KINDS: [&str; 3] = ["replica", "read-replica", "witness"];
+
+fn member_kind(name: &str) -> Option<MemberKind> {
+    let kinds = [MemberKind::Replica, MemberKind::ReadReplica, MemberKind::Witness];
+    MEMBER_KINDS.into_iter().zip(kinds).find(|(known, _)| *known == name).map(|(_, kind)| kind)
+}
+
 /// Defines builder methods, each of which sets one field.
 macro_rules! builders {
     ($($method:ident($field:ident: $kind:ty) => $value:expr;)*) => {$(
@@ -263,6 +297,8 @@ impl NodeConfig {
             address: address.into(),
             previous_address: None,
             peers: peers.into_iter().map(Into::into).collect(),
+            join: None,
+            group: None,
             init: false,
             import: None,
             import_value: false,
@@ -301,6 +337,8 @@ impl NodeConfig {
     }
 
     builders! {
+        with_join(join: MemberKind) => Some(join);
+        with_group(group: ClusterId) => Some(group);
         with_init(init: bool) => init;
         with_import(import: impl Into<PathBuf>) => Some(import.into());
         with_import_value(import_value: bool) => import_value;
@@ -357,8 +395,14 @@ impl NodeConfig {
     }
 
     fn check_peers(&self) -> Result<(), Error> {
-        if !self.peers.contains(&self.address) {
+        if self.join.is_none() && !self.peers.contains(&self.address) {
             return Err(self.invalid(format!("{} is not one of the peers", self.address)));
+        }
+        if self.peers.is_empty() {
+            return Err(self.invalid("a node that joins needs a seed in `peers`"));
+        }
+        if self.join.is_none() && self.group.is_some() {
+            return Err(self.invalid("`group` names the group to join, so it needs `join`"));
         }
 
         let mut seen = BTreeSet::new();
@@ -389,6 +433,11 @@ impl NodeConfig {
         }
         if self.replicas == Some(0) {
             return Err(self.invalid("a group needs a node that holds the data"));
+        }
+        if self.join.is_some() && self.sync_level == SyncLevel::Applied {
+            let cause =
+                "the `sync_level` applied allows at most two replicas, so it rules out `join`";
+            return Err(self.invalid(cause));
         }
         if self.sync_level < SyncLevel::Durable {
             return Err(self.invalid("a reply needs the sync level durable or applied"));

@@ -30,7 +30,7 @@ use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, generation};
-use crate::node_core::{Draws, FileJob, Input, NodeCore, NodeOptions};
+use crate::node_core::{Draws, FileJob, Input, JoinOptions, NodeCore, NodeOptions};
 use crate::process::{build_runtime, random, release};
 use crate::state_machine::ReplicatedState;
 
@@ -113,6 +113,7 @@ impl<S: ReplicatedState> Shared<S> {
             command_version: config.command_version,
             waits_for_apply: config.sync_level == SyncLevel::Applied,
             init: config.init,
+            join: config.join.map(|kind| JoinOptions { kind, group: config.group }),
             takeover: config.takeover,
             write_timeout: config.write_timeout,
             disk_probe_timeout: config.settings.disk_probe_timeout,

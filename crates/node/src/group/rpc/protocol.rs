@@ -15,7 +15,9 @@ use super::command_parts::CommandPart;
 use super::forwarded_write::Forwarding;
 use crate::error::Error;
 use crate::group::admin::report::NodeReport;
-use crate::node_core::{Description, ForceRequest, MemberChange, NewGeneration, Request, Response};
+use crate::node_core::{
+    Description, ForceRequest, JoinDenial, MemberChange, NewGeneration, Request, Response,
+};
 use crate::state_machine::{CommandEncoding, WriteName};
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,6 +54,10 @@ pub(crate) enum NodeRequest {
     DescribeAt {
         address: String,
     },
+    /// Describe the node. If it is empty, it may find its group at the sender's address.
+    Introduce {
+        address: String,
+    },
 }
 
 impl NodeRequest {
@@ -61,6 +67,7 @@ impl NodeRequest {
         Some(match request {
             Request::Describe => Self::Describe,
             Request::DescribeAt { address } => Self::DescribeAt { address },
+            Request::Introduce { address } => Self::Introduce { address },
             Request::Init => Self::Init,
             Request::Change(change) => Self::Change(change),
             // A core asks for this only as the primary.
@@ -81,7 +88,7 @@ impl Call for NodeRequest {
 
     fn service(&self) -> Service {
         match self {
-            Self::Describe | Self::Report => Service::NodeDiscovery,
+            Self::Describe | Self::Introduce { .. } | Self::Report => Service::NodeDiscovery,
             Self::Init => Service::NodeBootstrap,
             Self::Write { .. }
             | Self::WritePart(_)
@@ -89,7 +96,9 @@ impl Call for NodeRequest {
             | Self::DescribeAt { .. }
             | Self::Succeed
             | Self::Fence(_)
-            | Self::Change(MemberChange::Rejoin { .. }) => Service::NodePeers,
+            | Self::Change(MemberChange::Rejoin { .. } | MemberChange::Join { .. }) => {
+                Service::NodePeers
+            }
             Self::Change(_) | Self::TakeOver | Self::ForcePrimary(_) => Service::NodeAdmin,
         }
     }
@@ -130,6 +139,7 @@ pub(crate) enum NodeResponse {
     },
     /// A part of a command has arrived, and the next one is expected.
     PartReceived,
+    JoinDenied(JoinDenial),
 }
 
 /// Why the removal of a node that is not a member fails.
@@ -144,6 +154,7 @@ impl NodeResponse {
             Self::Forced(generation) => Response::Forced(generation),
             Self::Refused(reason) => Response::Refused(reason),
             Self::NoMember => Response::NoMember,
+            Self::JoinDenied(denial) => Response::JoinDenied(denial),
             Self::NotWritten(reason) => Response::Unavailable(reason),
             Self::InDoubt(reason) => Response::InDoubt(reason),
             _ => return None,
@@ -159,6 +170,7 @@ impl From<Response> for NodeResponse {
             Response::Forced(generation) => Self::Forced(generation),
             Response::Refused(reason) => Self::Refused(reason),
             Response::NoMember => Self::NoMember,
+            Response::JoinDenied(denial) => Self::JoinDenied(denial),
             Response::Unavailable(reason) => Self::NotWritten(reason),
             Response::InDoubt(reason) => Self::InDoubt(reason),
             Response::Failed(error) => Self::InDoubt(error.to_string()),

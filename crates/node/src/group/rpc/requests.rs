@@ -126,6 +126,9 @@ impl NodeRequests {
             NodeRequest::DescribeAt { address } => {
                 self.pass_to_core(reply, Request::DescribeAt { address });
             }
+            NodeRequest::Introduce { address } => {
+                self.pass_to_core(reply, Request::Introduce { address });
+            }
             NodeRequest::Report => self.respond_later(reply, async move {
                 NodeResponse::Report(Box::new(NodeReport::checked(&local).await))
             }),

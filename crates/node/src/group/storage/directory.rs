@@ -93,6 +93,14 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
     }
 
     let group = vote.as_ref().map(|vote| vote.acceptor().cluster()).or(replica_group);
+    if let Some((found, named)) = group.zip(config.group)
+        && !found.is_same_cluster(named)
+    {
+        let cause = format!("it belongs to group {found}, but `group` is {named}");
+        let advice = "correct `group`, or start the node with an empty directory";
+        return Err(Error::config(dir, Error::NO_LINE, cause).with_advice(advice));
+    }
+
     let standing = standing_at_start(group, vote.is_some(), read_standing(dir)?);
     if standing.is_active() {
         remove_standing(dir)?;

@@ -14,6 +14,7 @@ mod healing;
 mod health;
 mod host;
 mod identity;
+mod join;
 mod large;
 mod majority;
 mod no_descriptors;

@@ -1,0 +1,194 @@
+//! Tests of nodes that add themselves to a group.
+
+use std::time::Duration;
+
+use outrigger_replica::ReadLevel;
+use outrigger_wal::ClusterId;
+
+use super::{Counters, Group, add, wait_for_ready, wait_for_role, wait_for_status};
+use crate::group::{MemberKind, Node, NodeConfig, NodeRole};
+use crate::{ErrorKind, JoinRefusal, WaitingFor};
+
+impl Group {
+    /// Returns the configuration of a replica that joins through these nodes.
+    fn joining(&self, at: usize, seeds: &[usize]) -> NodeConfig {
+        let seeds = seeds.iter().map(|seed| &self.peers[*seed]);
+        NodeConfig::new(self.dir.path().join(at.to_string()), &self.peers[at], seeds)
+            .with_join(MemberKind::Replica)
+            .with_takeover(Duration::from_secs(2))
+    }
+
+    /// Bootstraps a group of one that accepts joins.
+    async fn first_seed(&self, at: usize) -> Node<Counters> {
+        let node = open(self.joining(at, &[at])).await;
+        node.init().await.unwrap();
+        wait_for_ready(&node).await;
+        node
+    }
+}
+
+async fn open(config: NodeConfig) -> Node<Counters> {
+    Node::open(config).await.unwrap()
+}
+
+async fn wait_until_it_waits_for(node: &Node<Counters>, what: WaitingFor) {
+    wait_for_status(node, |status| status.waiting.as_ref().is_some_and(|it| it.on == what)).await;
+}
+
+async fn assert_refused(node: &Node<Counters>, refusal: JoinRefusal) {
+    wait_until_it_waits_for(node, WaitingFor::Join(refusal)).await;
+}
+
+async fn wait_for_membership(node: &Node<Counters>) {
+    wait_for_status(node, |status| {
+        status.readiness.is_ready() && matches!(status.role, NodeRole::Primary | NodeRole::Mirror)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_seed() {
+    let group = Group::new(3);
+    let second = open(group.joining(1, &[0]).with_init(true)).await;
+    assert_eq!(second.init().await.unwrap_err().kind(), ErrorKind::Refused);
+
+    let first = group.first_seed(0).await;
+    assert_eq!(first.write(add("a")).await, Ok(1));
+    wait_for_ready(&second).await;
+    assert_eq!(second.status().borrow().role, NodeRole::Learner);
+
+    let third = open(group.joining(2, &[0])).await;
+    wait_for_ready(&third).await;
+    let value = third.shared.local.newest_value().unwrap();
+    assert_eq!(value.voters.len(), 3, "a node with a partner is ready only as a voter");
+    assert!(value.config.is_member(third.shared.local.instance));
+    wait_for_membership(&second).await;
+
+    first.shutdown().await.unwrap();
+    std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
+    assert_eq!(second.write_once(1, 1, add("a")).await, Ok(2));
+
+    let first = open(group.joining(0, &[0])).await;
+    wait_for_membership(&first).await;
+    let total = first.read(ReadLevel::Linearizable, |state| state.0["a"]).await;
+    assert_eq!(total, Ok(2));
+    assert_eq!(first.members().await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_second_node_that_dies_neither_stops_the_first_nor_keeps_others_from_joining() {
+    let group = Group::new(5);
+    let first = group.first_seed(0).await;
+    let second = open(group.joining(1, &[0])).await;
+    wait_for_ready(&second).await;
+    second.shutdown().await.unwrap();
+    first.shutdown().await.unwrap();
+
+    let first = open(group.joining(0, &[0, 1])).await;
+    assert_eq!(first.write(add("a")).await, Ok(1));
+
+    let witness = open(group.joining(2, &[0]).with_join(MemberKind::Witness)).await;
+    let replica = open(group.joining(3, &[1, 0])).await;
+    wait_for_role(&witness, NodeRole::Witness).await;
+    wait_for_membership(&replica).await;
+
+    let reader = open(group.joining(4, &[2]).with_join(MemberKind::ReadReplica)).await;
+    wait_for_ready(&reader).await;
+    assert_eq!(reader.read(ReadLevel::Local, |state| state.0["a"]).await, Ok(1));
+}
+
+#[tokio::test]
+async fn a_node_that_was_removed_while_it_was_down_joins_again_only_with_an_empty_directory() {
+    let group = Group::new(2);
+    let first = group.first_seed(0).await;
+    let second = open(group.joining(1, &[0])).await;
+    wait_for_ready(&second).await;
+    second.shutdown().await.unwrap();
+
+    first.remove_node(&group.peers[1]).await.unwrap();
+    first.shutdown().await.unwrap();
+    let first = open(group.joining(0, &[0])).await;
+    let second = open(group.joining(1, &[0])).await;
+    wait_until_it_waits_for(&second, WaitingFor::Readmission).await;
+    assert_eq!(first.members().await.len(), 1);
+
+    second.shutdown().await.unwrap();
+    std::fs::remove_dir_all(group.dir.path().join("1")).unwrap();
+    wait_for_ready(&open(group.joining(1, &[0])).await).await;
+}
+
+#[tokio::test]
+async fn a_join_is_refused_by_members_that_have_not_opted_in() {
+    let group = Group::new(2);
+    let first = group.open_with(0, &group.peers[..1]).await;
+    let second = open(group.joining(1, &[0])).await;
+    assert_refused(&second, JoinRefusal::NotAccepted).await;
+    assert_eq!(first.members().await.len(), 1);
+}
+
+#[cfg(feature = "tls")]
+#[tokio::test]
+async fn a_join_without_the_secret_is_refused() {
+    use super::secret::wait_for_refusal;
+    use crate::identity::Secret;
+
+    let group = Group::new(2);
+    let secret = Secret::generate().unwrap();
+    let first = open(group.joining(0, &[0]).with_tls(secret.clone()).with_init(true)).await;
+    wait_for_ready(&first).await;
+
+    let plaintext = group.joining(1, &[0]);
+    let wrong = plaintext.clone().with_tls(Secret::generate().unwrap());
+    let cases = [
+        (plaintext.clone(), "the peer accepts no connection without a certificate"),
+        (wrong, "it does not use a secret that this side accepts"),
+    ];
+    for (config, cause) in cases {
+        let node = open(config).await;
+        wait_for_refusal(&node, &group.peers[0], cause).await;
+        assert_eq!(node.status().borrow().group, None);
+        node.shutdown().await.unwrap();
+    }
+
+    let second = open(plaintext.with_tls(secret)).await;
+    wait_for_ready(&second).await;
+    assert_eq!(first.members().await.len(), 2);
+}
+
+#[tokio::test]
+async fn a_join_into_the_wrong_group_is_refused() {
+    let group = Group::new(3);
+    let (one, other) = tokio::join!(group.first_seed(0), group.first_seed(1));
+    let id = one.status().borrow().group.unwrap();
+
+    let cases = [
+        (group.joining(2, &[0, 1]), JoinRefusal::SeveralGroups),
+        (group.joining(2, &[1]).with_group(id), JoinRefusal::WrongGroup),
+        (group.joining(2, &[0]).with_segment_bytes(8 << 20), JoinRefusal::Incompatible),
+    ];
+    for (config, refusal) in cases {
+        let node = open(config).await;
+        assert_refused(&node, refusal).await;
+        assert_eq!(node.status().borrow().group, None);
+        node.shutdown().await.unwrap();
+    }
+
+    // This directory belongs to another group, of which it is the only voter.
+    other.shutdown().await.unwrap();
+    let named = Node::<Counters>::open(group.joining(1, &[0]).with_group(id)).await;
+    assert_eq!(named.unwrap_err().kind(), ErrorKind::Config);
+    let other = open(group.joining(1, &[0])).await;
+    assert_refused(&other, JoinRefusal::WrongGroup).await;
+    assert_eq!(one.members().await.len(), 1);
+
+    wait_for_ready(&open(group.joining(2, &[1, 0]).with_group(id)).await).await;
+}
+
+#[test]
+fn a_file_names_the_kind_and_the_group_to_join() {
+    let text = "data_dir = 'd'\naddress = 'b:1'\npeers = ['a:1']\n\
+                join = 'read-replica'\ngroup = '00000000000000c1'";
+    let config: NodeConfig = toml::from_str(text).unwrap();
+    assert_eq!(config.join, Some(MemberKind::ReadReplica));
+    assert_eq!(config.group, Some(ClusterId(0xC1)));
+}

@@ -1,0 +1,257 @@
+//! Tests of the decisions about a node that adds itself. Each guard is tried without its rule too.
+
+use outrigger_net::{MinInSync, ReplicaKind};
+use outrigger_replica::generation::Standing;
+use outrigger_replica::voters::{MemberKind, MemberStep, NodeId, RegisterValue, VoterId};
+use outrigger_replica::{Rule, Rules};
+use outrigger_wal::{ClusterId, InstanceId};
+
+use super::bootstrap::tests::{empty, first, member, survey};
+use super::bootstrap::{EntryStep, first_value};
+use super::description::{Description, Survey};
+use super::seeds::{foreign_directory, seed_step};
+use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
+use super::tests::Member;
+use super::{Action, Input, JoinOptions, JoinRefusal, MemberChange, Request, RequestId, Response};
+
+const GROUP: ClusterId = ClusterId(1);
+
+/// Returns an empty node whose seeds are `a`, `b` and `c`.
+fn joiner(address: &str) -> Description {
+    Description { join: Some(MemberKind::Replica), wants_bootstrap: true, ..empty(address, 9) }
+}
+
+fn primary(address: &str, group: u128) -> Description {
+    let standing = Standing::new(ClusterId(group));
+    let join = Some(MemberKind::Replica);
+    Description { is_primary: true, join, standing, ..member(address, group, true) }
+}
+
+/// Returns a node that has created its vote before any removal, and could use it.
+fn applying(address: &str, kind: MemberKind) -> Description {
+    let mut node = Description { join: Some(kind), may_vote: true, ..member(address, 1, true) };
+    node.vote.as_mut().unwrap().removals_seen = Some(0);
+    node
+}
+
+fn applicant(node: &Description) -> Applicant {
+    Applicant::at(&node.address, node, GROUP, Rules::all()).unwrap()
+}
+
+fn alone() -> RegisterValue {
+    first_value(&[&empty("a", 1)], 1)
+}
+
+fn decide(
+    value: &RegisterValue,
+    node: &Description,
+    rules: Rules,
+) -> Result<MemberStep, JoinDenial> {
+    Admission { value, setting: None, rules }.next_step(&applicant(node), &[])
+}
+
+/// Lets these nodes ask in turn until nothing changes any more.
+fn join_all(mut value: RegisterValue, nodes: &[Description]) -> RegisterValue {
+    let applicants: Vec<_> = nodes.iter().map(applicant).collect();
+    for applicant in applicants.iter().cycle().take(4 * nodes.len()) {
+        let admission = Admission { value: &value, setting: None, rules: Rules::all() };
+        match admission.next_step(applicant, &applicants) {
+            Ok(MemberStep::Replicas(config)) => value.config = config,
+            Ok(MemberStep::Voters(change)) => {
+                let joint = value.voters.change(change).unwrap();
+                value.voters = joint.iter().map(|(voter, at)| (voter, at.to_vec())).collect();
+            }
+            _ => {}
+        }
+    }
+    value
+}
+
+fn refusal(step: &EntryStep) -> Option<JoinRefusal> {
+    match step {
+        EntryStep::Refused(refusal, _) => Some(*refusal),
+        _ => None,
+    }
+}
+
+#[test]
+fn only_the_first_seed_bootstraps_alone_and_only_if_every_seed_is_empty() {
+    let step = |me: &Description, others: Survey| seed_step(me, &others, None, Rules::all());
+    let bootstraps = |step| matches!(step, EntryStep::Bootstrap { .. });
+    let [a, b, c] = ["a", "b", "c"].map(joiner);
+
+    let first = first_value(&[&a], 1);
+    assert_eq!(step(&a, survey([b.clone(), c.clone()])), EntryStep::Bootstrap { first });
+    assert!(!bootstraps(step(&b, survey([a.clone(), c.clone()]))));
+    assert!(!bootstraps(step(&a, survey([b.clone()]))), "c may be a survivor");
+    assert!(!bootstraps(step(&a, survey([b.clone(), member("c", 2, true)]))));
+
+    let named = seed_step(&a, &survey([b.clone(), c.clone()]), Some(GROUP), Rules::all());
+    assert!(!bootstraps(named), "a new group would have another id");
+
+    let mut rival = c;
+    rival.terms.peers.reverse();
+    assert!(!bootstraps(step(&a, survey([b, rival]))));
+}
+
+#[test]
+fn a_node_that_joins_accepts_no_bootstrap_that_names_it() {
+    let named = Description { join: Some(MemberKind::Replica), ..empty("b", 1) };
+    let step = seed_step(&named, &survey([member("a", 1, false)]), None, Rules::all());
+    assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
+}
+
+#[test]
+fn an_empty_node_joins_neither_of_two_groups_and_no_other_than_the_named_one() {
+    let both = survey([primary("a", 1), primary("b", 2)]);
+    let other = survey([primary("b", 2)]);
+
+    for (rules, is_enforced) in [(Rules::all(), true), (Rules::without(Rule::S14Group), false)] {
+        let unnamed = refusal(&seed_step(&joiner("d"), &both, None, rules));
+        assert_eq!(unnamed, is_enforced.then_some(JoinRefusal::SeveralGroups));
+        let named = refusal(&seed_step(&joiner("d"), &other, Some(GROUP), rules));
+        assert_eq!(named, is_enforced.then_some(JoinRefusal::WrongGroup));
+    }
+
+    let step = seed_step(&joiner("d"), &both, Some(GROUP), Rules::all());
+    assert_eq!(step, EntryStep::Apply { group: GROUP, accepted: first(1), removals_seen: 0 });
+}
+
+#[test]
+fn a_group_that_no_seed_belongs_to_gets_back_only_its_own_address() {
+    let step = |address| {
+        let mut me = joiner(address);
+        me.terms.peers = vec!["gone".to_owned()];
+        seed_step(&me, &survey([primary("a", 1)]), Some(GROUP), Rules::all())
+    };
+    assert!(matches!(step("b"), EntryStep::Join { .. }));
+    assert!(matches!(step("d"), EntryStep::Blocked(_)));
+}
+
+#[test]
+fn a_seed_of_another_group_stops_a_node_only_while_its_own_group_is_silent() {
+    let me = member("b", 1, true);
+    assert!(foreign_directory(&me, &survey([primary("a", 2)])).is_some());
+    assert!(foreign_directory(&me, &survey([primary("a", 2), member("c", 1, true)])).is_none());
+}
+
+#[test]
+fn a_primary_that_has_not_opted_in_does_nothing_for_a_join() {
+    let is_denied = |join, rules| {
+        let mut primary = Member::primary(join, rules);
+        let request = Request::Change(MemberChange::Join { address: "d".to_owned() });
+        let denied = Response::JoinDenied(JoinDenial::NotAccepted);
+        let actions = primary.step(Input::Request { id: RequestId(1), request });
+        actions
+            .iter()
+            .any(|it| matches!(it, Action::Respond { response, .. } if *response == denied))
+    };
+
+    assert!(is_denied(None, Rules::all()));
+    assert!(!is_denied(None, Rules::without(Rule::S14Consent)));
+    assert!(!is_denied(Some(JoinOptions { kind: MemberKind::Replica, group: None }), Rules::all()));
+}
+
+#[test]
+fn a_join_takes_no_address_but_a_free_one_at_which_the_node_answers() {
+    let mut impostor = applying("d", MemberKind::Replica);
+    impostor.address = "b".to_owned();
+
+    for (rules, is_enforced) in [(Rules::all(), true), (Rules::without(Rule::S14Address), false)] {
+        assert_eq!(Applicant::at("d", &impostor, GROUP, rules).is_none(), is_enforced);
+        let step = decide(&alone_with("b"), &impostor, rules);
+        assert_eq!(matches!(step, Ok(MemberStep::Refuse(_))), is_enforced, "{step:?}");
+    }
+
+    let passive = Description { join: None, ..applying("d", MemberKind::Replica) };
+    assert!(Applicant::at("d", &passive, GROUP, Rules::all()).is_none());
+}
+
+/// Returns a group of one with a read replica at this address.
+fn alone_with(address: &str) -> RegisterValue {
+    join_all(alone(), &[applying(address, MemberKind::ReadReplica)])
+}
+
+#[test]
+fn a_rejoin_displaces_no_member_for_a_node_that_is_elsewhere_or_was_removed() {
+    let is_refused = |node: Description, asked: &str, rules| {
+        let mut primary = Member::primary(None, rules);
+        primary.note_removal(NodeId::Replica(InstanceId(empty("e", 1).instance)));
+
+        let request = Request::Change(MemberChange::Rejoin { address: asked.to_owned() });
+        let mut actions = primary.step(Input::Request { id: RequestId(1), request });
+        let Some(Action::Ask(question)) = actions.pop() else { panic!("{actions:?}") };
+
+        let response = Some(Response::Description(Box::new(node)));
+        let actions = primary.step(Input::Answered { question: question.id, response });
+        actions.iter().any(|action| {
+            let Action::Respond { response, .. } = action else { return false };
+            matches!(response, Response::Refused(_) | Response::JoinDenied(_))
+        })
+    };
+    let at_b = |name| Description { address: "b".to_owned(), ..member(name, 1, true) };
+
+    assert!(!is_refused(at_b("d"), "b", Rules::all()), "it replaces a lost disk");
+    assert!(is_refused(at_b("d"), "d", Rules::all()));
+    assert!(!is_refused(at_b("d"), "d", Rules::without(Rule::S14Address)));
+    assert!(is_refused(at_b("e"), "b", Rules::all()));
+    assert!(!is_refused(at_b("e"), "b", Rules::without(Rule::S14Removed)));
+}
+
+#[test]
+fn joins_leave_an_odd_number_of_voters_who_have_all_caught_up() {
+    let replicas = ["b", "c", "d", "e"].map(|address| applying(address, MemberKind::Replica));
+    for (joiners, voters) in [(1, 1), (2, 3), (3, 3), (4, 5)] {
+        assert_eq!(join_all(alone(), &replicas[..joiners]).voters.len(), voters);
+    }
+
+    let pair = first_value(&[&empty("a", 1), &empty("b", 1)], 2);
+    assert_eq!(join_all(pair, &replicas[1..2]).voters.len(), 3);
+
+    let behind = Description { may_vote: false, ..replicas[1].clone() };
+    let value = join_all(alone(), &[replicas[0].clone(), behind]);
+    assert_eq!(value.voters.len(), 1);
+    assert_eq!(value.config.kind(InstanceId(replicas[1].instance)), Some(ReplicaKind::ReadReplica));
+}
+
+#[test]
+fn a_witness_that_joins_never_lowers_the_copies_that_a_write_needs() {
+    let witness = applying("d", MemberKind::Witness);
+    let pair = first_value(&[&empty("a", 1), &empty("b", 1)], 2);
+    let value = join_all(pair, std::slice::from_ref(&witness));
+    assert_eq!((value.voters.len(), value.config.min_in_sync), (3, MinInSync::Two));
+
+    let value = join_all(alone(), &[witness, applying("b", MemberKind::Replica)]);
+    assert_eq!((value.voters.len(), value.config.min_in_sync), (3, MinInSync::One));
+}
+
+#[test]
+fn a_removal_keeps_its_node_out_even_when_the_group_has_forgotten_it() {
+    let removed = applying("d", MemberKind::Replica);
+    let mut innocent = applying("e", MemberKind::Replica);
+    let mut value = alone();
+    value.voters = value.voters.with_removal(&[NodeId::Replica(InstanceId(removed.instance))]);
+    assert!(decide(&value, &innocent, Rules::all()).is_ok());
+
+    for later in 0..100 {
+        assert_eq!(decide(&value, &removed, Rules::all()), Err(JoinDenial::Removed));
+        value.voters = value.voters.with_removal(&[NodeId::Vote(VoterId(later))]);
+    }
+    assert!(!value.voters.removals().includes(&applicant(&removed).node));
+
+    innocent.vote.as_mut().unwrap().removals_seen = Some(90);
+    assert!(decide(&value, &innocent, Rules::all()).is_ok());
+
+    let replaced = Description { holds_log: true, ..innocent };
+    assert_eq!(decide(&value, &replaced, Rules::all()), Err(JoinDenial::Removed));
+}
+
+#[test]
+fn a_full_group_takes_no_further_node() {
+    let names = (b'A'..).take(MAX_JOINED_NODES).map(|name| char::from(name).to_string());
+    let nodes: Vec<_> = names.map(|name| applying(&name, MemberKind::Replica)).collect();
+    let value = join_all(alone(), &nodes);
+
+    assert_eq!(value.members().len(), MAX_JOINED_NODES);
+    assert_eq!(decide(&value, nodes.last().unwrap(), Rules::all()), Err(JoinDenial::Full));
+}

@@ -1,0 +1,215 @@
+//! What the primary does for a node that asks to add itself (S14).
+//!
+//! The request carries only an address. The primary asks the node there to describe itself, and
+//! does no more than that node asks for itself, so the request grants no right over any other node.
+//!
+//! A replica is first recorded as a read replica, so its death costs the group nothing. It gets its
+//! vote when it has caught up, and then becomes a full replica, which the primary takes into the
+//! recorded set. A witness has only the step in the middle. Each step is decided from the recorded
+//! value, and the node repeats its request, so either side may crash at any time.
+//!
+//! A join never leaves an even number of voters, because the majority would grow by as much as the
+//! group. A group of one would stop for good if its second node died, and could not even remove it.
+//! So two nodes get their votes in one change if the number is odd, as in LXD and dqlite, and a node
+//! without a partner waits. `docs/design/voters.md` lists the interleavings.
+//!
+//! These decisions do no I/O. `member_change` gathers their input and carries them out.
+
+use outrigger_net::{MinInSync, ReplicaKind};
+use outrigger_replica::voters::{
+    MAX_VOTERS, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterChange, admit_member,
+};
+use outrigger_replica::{Rule, Rules};
+use outrigger_wal::{ClusterId, InstanceId};
+use serde::{Deserialize, Serialize};
+
+use super::description::Description;
+
+/// The size of a group from which it accepts no new node. A member that has lost its disk is listed
+/// twice while it is replaced, so joins use only half of the room in a value.
+pub(super) const MAX_JOINED_NODES: usize = MAX_VOTERS / 2;
+
+/// Why the primary does nothing for a node that asks to join.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum JoinDenial {
+    /// The primary has not opted in.
+    NotAccepted,
+    /// The group has [`MAX_JOINED_NODES`] nodes.
+    Full,
+    /// The node was removed, or the group cannot rule that out.
+    Removed,
+    /// The node could vote, but the number of voters would then be even.
+    NoPartner,
+}
+
+/// A node that asks to join, as the primary has found it at its address.
+#[derive(Clone, Debug)]
+pub(super) struct Applicant {
+    pub(super) node: NodeIdentity,
+    kind: MemberKind,
+    /// See [`Acceptor::removals_seen`](outrigger_replica::voters::Acceptor::removals_seen).
+    removals_seen: Option<u64>,
+    holds_log: bool,
+    may_vote: bool,
+}
+
+impl Applicant {
+    /// Returns the applicant that has answered at `address`, if that node wants to join `group`.
+    pub(super) fn at(
+        address: &str,
+        node: &Description,
+        group: ClusterId,
+        rules: Rules,
+    ) -> Option<Self> {
+        let is_there = node.address == address || !rules.enforces(Rule::S14Address);
+        if !is_there || node.group() != Some(group) || !node.standing.is_active() {
+            return None;
+        }
+
+        let vote = node.vote.as_ref()?;
+        Some(Self {
+            node: NodeIdentity {
+                address: node.address.clone(),
+                instance: InstanceId(node.instance),
+                voter: node.voter()?,
+                command_version: node.command_version,
+            },
+            kind: node.join?,
+            removals_seen: vote.removals_seen,
+            holds_log: node.holds_log,
+            may_vote: node.may_vote,
+        })
+    }
+}
+
+/// The group, as its primary knows it.
+pub(super) struct Admission<'a> {
+    pub(super) value: &'a RegisterValue,
+    /// The `min_in_sync` that the administrator has chosen, if any.
+    pub(super) setting: Option<MinInSync>,
+    pub(super) rules: Rules,
+}
+
+/// What a node lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Need {
+    /// An entry as a read replica.
+    Log,
+    Vote,
+    /// The kind of a replica that belongs in the recorded set.
+    Membership,
+    Nothing,
+}
+
+impl Admission<'_> {
+    /// Decides the next step for `applicant`. `others` have asked too, and may be its partner.
+    pub(super) fn next_step(
+        &self,
+        applicant: &Applicant,
+        others: &[Applicant],
+    ) -> Result<MemberStep, JoinDenial> {
+        if self.value.voters.is_changing() {
+            return Ok(MemberStep::Wait("another change of the voters is pending"));
+        }
+        if let Some(refusal) = self.refusal(applicant)? {
+            return Ok(MemberStep::Refuse(refusal));
+        }
+
+        match self.need(applicant) {
+            Need::Log => {
+                Ok(admit_member(self.value, &applicant.node, Some(MemberKind::ReadReplica), None))
+            }
+            Need::Vote if applicant.may_vote => self.vote_step(applicant, others),
+            Need::Membership => Ok(self.membership_step(applicant)),
+            // The node asks again when it has caught up.
+            Need::Vote | Need::Nothing => Ok(MemberStep::Done),
+        }
+    }
+
+    /// Returns whether a node is to get a vote, now or when it has caught up.
+    pub(super) fn awaits_vote(&self, applicant: &Applicant) -> bool {
+        self.need(applicant) == Need::Vote && self.refusal(applicant) == Ok(None)
+    }
+
+    fn need(&self, applicant: &Applicant) -> Need {
+        let replica = self.value.config.kind(applicant.node.instance);
+        let has_vote = self.value.voters.addresses(applicant.node.voter).is_some();
+
+        match (applicant.kind, replica) {
+            (MemberKind::Witness, None) if !has_vote => Need::Vote,
+            (_, None) if !has_vote => Need::Log,
+            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) if has_vote => Need::Membership,
+            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) => Need::Vote,
+            _ => Need::Nothing,
+        }
+    }
+
+    /// Returns the denial of a node that may not join, or the reason why it cannot at its address.
+    fn refusal(&self, applicant: &Applicant) -> Result<Option<&'static str>, JoinDenial> {
+        let RegisterValue { config, voters } = self.value;
+        let node = &applicant.node;
+        let is_listed =
+            config.replica(node.instance).is_some() || voters.addresses(node.voter).is_some();
+
+        // Only a recorded node gets log, so one that has any and is not listed has been dropped.
+        let removals = voters.removals();
+        let is_new = !applicant.holds_log
+            && applicant.removals_seen.is_some_and(|count| removals.is_complete_since(count));
+        let is_removed = removals.includes(node) || !(is_listed || is_new);
+        if is_removed && self.rules.enforces(Rule::S14Removed) {
+            return Err(JoinDenial::Removed);
+        }
+
+        if !is_listed && self.value.members().len() >= MAX_JOINED_NODES {
+            return Err(JoinDenial::Full);
+        }
+
+        // Every entry at the address must be this node's, and every entry of this node must be there.
+        let fits = |is_own: bool, addresses: &[String]| is_own == addresses.contains(&node.address);
+        let mut replicas = config.replicas.iter();
+        let has_address = voters.iter().all(|(voter, at)| fits(voter == node.voter, at))
+            && replicas.all(|replica| fits(replica.instance == node.instance, &replica.addresses));
+        if !has_address && self.rules.enforces(Rule::S14Address) {
+            return Ok(Some("a join neither replaces a member nor moves one"));
+        }
+        Ok(None)
+    }
+
+    fn vote_step(
+        &self,
+        applicant: &Applicant,
+        others: &[Applicant],
+    ) -> Result<MemberStep, JoinDenial> {
+        let mut entrants = vec![&applicant.node];
+        if self.value.voters.len() % 2 == 1 && self.rules.enforces(Rule::S14OddVoters) {
+            let mut partners = others.iter().filter(|other| {
+                other.node.voter != applicant.node.voter
+                    && other.may_vote
+                    && self.awaits_vote(other)
+            });
+            entrants.push(&partners.next().ok_or(JoinDenial::NoPartner)?.node);
+        }
+
+        let add = entrants.iter().map(|node| (node.voter, vec![node.address.clone()])).collect();
+        Ok(MemberStep::Voters(VoterChange { remove: None, add }))
+    }
+
+    /// Makes a replica that votes a full one.
+    ///
+    /// A join never lowers the number of disks that a write needs. If the replica forms the group's
+    /// first pair beside a witness, writes have needed only one so far. The pair then gets the
+    /// default of a group with a witness, so that the newcomer's death does not stop them.
+    fn membership_step(&self, applicant: &Applicant) -> MemberStep {
+        let RegisterValue { config, voters } = self.value;
+        let mut new = config.with_kind(applicant.node.instance, ReplicaKind::Full);
+        new.version = config.version.next();
+
+        let full = config.replicas.iter().filter(|it| it.kind != ReplicaKind::ReadReplica);
+        let holds_data =
+            |at: &[String]| config.replicas.iter().any(|replica| replica.addresses == at);
+        if full.count() == 1 && !voters.iter().all(|(_, at)| holds_data(at)) {
+            new.min_in_sync = self.setting.unwrap_or(MinInSync::One);
+        }
+        MemberStep::Replicas(new)
+    }
+}
