@@ -47,6 +47,9 @@ struct Arguments {
     /// Simulate a group that meets only ordinary events, such as rolling restarts, one at a time.
     #[arg(long, conflicts_with_all = ["kills_only", "cluster", "group", "archive"])]
     ordinary: bool,
+    /// Simulate only the second run of each seed of --group, in which nodes add themselves.
+    #[arg(long, conflicts_with_all = ["kills_only", "cluster", "group", "ordinary", "archive"])]
+    growth: bool,
     /// Simulate a whole cluster: coordinator, standby, voting agents and several shards.
     #[arg(long)]
     cluster: bool,
@@ -67,6 +70,7 @@ impl Arguments {
             (true, _) => Suite::Cluster,
             (_, true) => Suite::Group,
             _ if self.ordinary => Suite::Ordinary,
+            _ if self.growth => Suite::Growth,
             _ => Suite::Shard,
         };
 
@@ -85,6 +89,7 @@ impl Arguments {
             (self.kills_only, " --kills-only"),
             (self.group, " --group"),
             (self.ordinary, " --ordinary"),
+            (self.growth, " --growth"),
             (self.cluster, " --cluster"),
             (self.archive, " --archive"),
         ];
@@ -157,7 +162,11 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         writeln!(out, "  replay: {}", arguments.replay_command(seed))?;
     }
 
-    writeln!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
+    write!(out, "{} seeds, {} failed", summary.seeds, summary.failures.len())?;
+    if arguments.group || arguments.growth {
+        write!(out, ", {} joins", summary.stats.joins)?;
+    }
+    writeln!(out)?;
     report(&mut out, &summary.stats)?;
     if !summary.failures.is_empty() {
         return Ok(failure_code(summary.failures.iter().any(|failure| failure.panicked)));
@@ -206,6 +215,7 @@ fn rules_without(name: &str) -> io::Result<Rules> {
         &Rule::VOTERS,
         &Rule::TAKEOVER,
         &Rule::NODE,
+        &Rule::JOIN,
         &Rule::EXPANSION,
         &Rule::GENERATIONS,
     ]

@@ -6,8 +6,10 @@
 pub enum Suite {
     /// One shard under a scripted coordinator.
     Shard,
-    /// One shard whose nodes vote on their configuration.
+    /// One shard whose nodes vote on their configuration. Each seed also has a run of `Growth`.
     Group,
+    /// A group that begins with one node, and to which the others add themselves.
+    Growth,
     /// A group that meets only ordinary events, one at a time, and has no administrator.
     Ordinary,
     /// Hosts with agents, the production coordinator and its standby, and several shards.
@@ -125,6 +127,14 @@ counters! {
     rebuilds_without_loss [Group] "replicas that were rebuilt only because they were behind";
     cancelled_fetches [Ordinary] "fetches of a state that were cancelled";
     lost_groups [] "groups without any replica that can be read";
+
+    joins [Group Growth] "nodes that have added themselves";
+    paired_joins [Group Growth] "changes in which two new nodes got their votes";
+    interrupted_joins [Group Growth] "steps of a join after which the node or its primary was killed";
+    dead_joiners [Group Growth] "nodes that died for good during their join";
+    removed_joiners [Group Growth] "removed nodes that went on running with their files";
+    removed_unfinished_joiners [Group Growth] "such nodes that had never been members";
+    emptied_seeds [Group Growth] "seeds restarted onto empty disks";
 
     rolled_nodes [Ordinary] "nodes restarted with their files in a rolling restart";
     emptied_nodes [Ordinary] "nodes restarted onto empty disks";

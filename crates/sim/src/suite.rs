@@ -3,7 +3,7 @@
 use outrigger_replica::Rules;
 
 use crate::cluster_sim::{Bug, ClusterPlan, run_cluster};
-use crate::group_sim::{GroupPlan, run_group, run_ordinary};
+use crate::group_sim::{GroupPlan, run_group, run_growth, run_ordinary};
 use crate::shard_sim::ShardSim;
 use crate::stats::{Counter, Stats, Suite};
 use crate::world::{Outcome, Plan};
@@ -57,7 +57,12 @@ impl Runner {
             }
             Suite::Group => {
                 let plan = GroupPlan::swarm(seed);
-                run_group(GroupPlan { world: adjust(plan.world), ..plan })
+                let first = run_group(GroupPlan { world: adjust(plan.world), ..plan });
+                first.followed_by(|| Self { suite: Suite::Growth, ..*self }.simulate(seed))
+            }
+            Suite::Growth => {
+                let plan = GroupPlan::growth(seed);
+                run_growth(GroupPlan { world: adjust(plan.world), ..plan })
             }
             Suite::Ordinary => {
                 let plan = GroupPlan::ordinary(seed);

@@ -164,3 +164,11 @@ fn a_node_that_outlives_its_vote_is_detected() {
 fn a_rolled_back_node_that_becomes_primary_is_detected() {
     assert_detected(Suite::Group, Rule::S6Voters, 50);
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_join_that_breaks_one_of_its_rules_is_detected() {
+    for rule in Rule::JOIN {
+        assert_detected(Suite::Growth, rule, 50);
+    }
+}

@@ -90,6 +90,7 @@ impl GroupSim {
             .map_err(|error| Error::new(ErrorKind::InvalidData, error))?;
 
         self.on_vote_created(node, &vote);
+        self.on_joiner_vote(node, &vote);
         self.control.nodes[node].voter = Some(Voter::new(file, self.now));
         self.control.nodes[node].standing = None;
 

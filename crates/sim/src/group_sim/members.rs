@@ -148,7 +148,9 @@ impl GroupSim {
             MemberChange::Move { .. } => self.stats.moved_nodes += 1,
             MemberChange::Remove { node } => {
                 self.stats.removed_nodes += 1;
-                self.lose_node(node);
+                if !self.keep_removed_node(node) {
+                    self.lose_node(node);
+                }
             }
         }
     }

@@ -10,6 +10,7 @@ mod damage;
 mod distant_failover;
 mod files;
 mod generations;
+mod growth;
 mod lasting_faults;
 mod lost_source;
 mod members;
@@ -29,6 +30,7 @@ use outrigger_replica::{ConfigError, Event, ReplicaCore};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::generations::RecoveryAdmin;
+use self::growth::Growth;
 use self::members::MemberChange;
 use self::process::{GroupNode, THREAD_HOP};
 use self::questions::Caller;
@@ -38,6 +40,7 @@ use crate::world::{
     config_order, instance, quorum_input,
 };
 
+pub(crate) use self::growth::run_growth;
 pub(crate) use self::ordinary::run_ordinary;
 
 /// The time in which nodes have to bootstrap their group once the faults have ended.
@@ -201,6 +204,7 @@ struct Group {
     nodes: Vec<GroupNode>,
     change: Option<MemberChange>,
     recovery_admin: RecoveryAdmin,
+    growth: Growth,
     plan: NodesPlan,
     /// Stands for the LSN of the latest comparison of the states.
     compared_at: Lsn,
@@ -324,8 +328,14 @@ impl GroupSim {
         let all_nodes = plan.initial_members + plan.spares;
         let nodes =
             (0..plan.initial_members).map(|node| GroupNode::empty(first_address(node))).collect();
-        let recovery_admin = RecoveryAdmin::default();
-        let group = Group { nodes, change: None, recovery_admin, plan, compared_at: Lsn::ZERO };
+        let group = Group {
+            nodes,
+            change: None,
+            recovery_admin: RecoveryAdmin::default(),
+            growth: Growth::default(),
+            plan,
+            compared_at: Lsn::ZERO,
+        };
 
         let mut world = Self::empty(world, all_nodes + 1, group);
         world.add_shard(SHARD, 0..all_nodes);

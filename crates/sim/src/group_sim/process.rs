@@ -7,18 +7,20 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use outrigger_node::node_core::{
-    Action, BootstrapTerms, Draws, FileJob, Input, NodeCore, NodeOptions, QuestionId, RebuildNeed,
-    ReplicaOrder, ReplicaView, RequestId, standing_at_start,
+    Action, BootstrapTerms, Draws, FileJob, Input, JoinOptions, NodeCore, NodeOptions, QuestionId,
+    RebuildNeed, ReplicaOrder, ReplicaView, RequestId, standing_at_start,
 };
 use outrigger_node::{Error, ErrorKind, Failure};
 use outrigger_replica::generation::Standing;
-use outrigger_replica::voters::{self, Acceptor, Voter, VoterFile, VoterId, VoterRequest};
+use outrigger_replica::voters::{
+    self, Acceptor, MemberKind, Voter, VoterFile, VoterId, VoterRequest,
+};
 use outrigger_replica::{ConfigError, FailureCause, MemorySlots, StoreFault, SwitchoverRequest};
 use outrigger_wal::Micros;
 
 use super::damage::Damage;
 use super::questions::Caller;
-use super::{DISK_PROBE_TIMEOUT, GroupSim, corrupt_stores};
+use super::{DISK_PROBE_TIMEOUT, GroupSim, corrupt_stores, first_address};
 use crate::world::{CLUSTER, Exit, NodeState, RecordedConfig, SEGMENT_BYTES, instance};
 
 /// The time that a message takes from one thread of a process to another.
@@ -28,6 +30,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct GroupNode {
     pub(super) address: String,
     pub(super) previous_address: Option<String>,
+    /// As what it adds itself, if it has opted in to joins.
+    pub(super) join: Option<MemberKind>,
     /// The files of the vote.
     pub(super) slots: MemorySlots,
     /// The vote as its latest process had it; `None` while the node is empty.
@@ -85,6 +89,7 @@ impl GroupNode {
         Self {
             address,
             previous_address: None,
+            join: None,
             slots: MemorySlots::default(),
             voter: None,
             standing: None,
@@ -255,6 +260,7 @@ impl GroupSim {
         if !is_known {
             let vote = vote.clone();
             process.told_vote = Some(vote.clone());
+            self.check_joins(vote.accepted());
             self.step_node(node, Input::VoteChanged(Box::new(vote)));
         }
     }
@@ -289,10 +295,16 @@ impl GroupSim {
             self.control.nodes[node].command_version = [0, 1, 2, 2][self.rng.index(4)];
         }
 
-        // The administrator keeps the peers up to date, which each node reads at its start.
+        // The administrator keeps the peers up to date, which each node reads at its start. Seeds
+        // never change.
         let nodes = &self.control.nodes;
+        let join = nodes[node].join.map(|kind| JoinOptions { kind, group: None });
+        let peers = match join {
+            Some(_) => (0..self.control.growth.seeds).map(first_address).collect(),
+            None => self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
+        };
         let terms = BootstrapTerms {
-            peers: self.present_nodes().map(|peer| nodes[peer].address.clone()).collect(),
+            peers,
             replicas: self.plan.replicas,
             min_in_sync: self.control.plan.min_in_sync,
             segment_bytes: SEGMENT_BYTES,
@@ -309,7 +321,7 @@ impl GroupSim {
             command_version: nodes[node].command_version,
             waits_for_apply: false,
             init: false,
-            join: None,
+            join,
             takeover: self.control.plan.takeover,
             write_timeout: WRITE_TIMEOUT,
             disk_probe_timeout: DISK_PROBE_TIMEOUT,

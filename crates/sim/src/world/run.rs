@@ -42,6 +42,19 @@ impl Outcome {
             panicked: true,
         })
     }
+
+    /// Adds another run of the same seed, unless this one has failed.
+    #[cfg(feature = "simulators")]
+    pub(crate) fn followed_by(self, run: impl FnOnce() -> Self) -> Self {
+        if self.violation.is_some() {
+            return self;
+        }
+
+        let mut next = run();
+        next.stats.add(&self.stats);
+        next.trace_hash = xxh3_64_with_seed(&next.trace_hash.to_le_bytes(), self.trace_hash);
+        next
+    }
 }
 
 impl<C: ControlPlane> World<C> {
