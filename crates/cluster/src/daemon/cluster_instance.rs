@@ -23,7 +23,7 @@ use std::time::Duration;
 use outrigger_net::RefusalReason;
 use outrigger_net::rpc::{ClientHandle, Service, Services};
 use outrigger_node::{Error, ErrorKind, RebuildOptions, ReplicatedState, StateHandle};
-use outrigger_replica::{Replica, StateStore, Status, StoreError};
+use outrigger_replica::{Replica, StateStore, Status};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -344,10 +344,6 @@ struct Requests<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
-    fn attach(&self, data_dir: &Path) -> Result<(), StoreError> {
-        S::attach(&self.store, data_dir)
-    }
-
     fn set_replica(&self, replica: &Replica, announcer: Announcer) {
         let replica = replica.clone();
         let store = Arc::clone(&self.store);

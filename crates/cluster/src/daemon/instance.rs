@@ -254,7 +254,6 @@ fn open(
     let directory = locked.store_dir();
     let Application { store, store_hooks, requests, follow_marks } =
         open_application(&directory, config).map_err(|error| Error::at(directory, error))?;
-    requests.attach(dir).map_err(|error| Error::at(dir, error))?;
 
     let coordinator =
         CoordinatorClient::new(identity, Replica::read_accepted_version(dir).map_err(failed)?);

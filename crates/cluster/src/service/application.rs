@@ -32,12 +32,6 @@ pub struct Application {
 
 /// Answers the requests of an instance's clients.
 pub trait ApplicationRequests: Send + Sync {
-    /// Prepares whatever the application keeps outside its store, before the replica in the locked
-    /// `data_dir` opens. An application that is only opened to be inspected is not attached.
-    fn attach(&self, _data_dir: &Path) -> Result<(), StoreError> {
-        Ok(())
-    }
-
     /// Receives the instance's replica, once, before the instance serves. An application whose
     /// clients use a port of their own reports it to `announcer`.
     fn set_replica(&self, replica: &Replica, announcer: Announcer);

@@ -4,6 +4,7 @@
 //! whole commands, and never has its applied LSN inside one.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 
 use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, StoreHooks};
@@ -51,6 +52,10 @@ impl StateStore for CommandStore {
                 self.apply_joined(complete)
             }
         })
+    }
+
+    fn attach(&self, data_dir: &Path, log_start: Lsn) -> Result<(), StoreError> {
+        self.store.attach(data_dir, log_start)
     }
 
     fn end_replay(&self, at: Lsn) {

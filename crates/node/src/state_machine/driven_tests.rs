@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use outrigger_replica::StateStore;
 use outrigger_wal::Lsn;
 use outrigger_wal::format::{Record, RecordFlag};
 
@@ -103,7 +104,7 @@ fn a_command_in_parts_is_applied_once_or_not_at_all_wherever_a_snapshot_or_a_cra
     check_crashes::<External<Tables>>(
         |dir| {
             let store = External::open_store(dir, &Arc::new(Tables::new())).unwrap();
-            External::attach(&store, dir.parent().unwrap()).unwrap();
+            store.attach(dir.parent().unwrap(), Lsn::ZERO).unwrap();
             store
         },
         |amount| on_disk_tests::Command::Add(1, amount),

@@ -164,14 +164,7 @@ pub trait ReplicatedState: 'static {
     #[doc(hidden)]
     fn open_store(dir: &Path, options: &Arc<Self::Options>) -> Result<Self::Store, StoreError>;
 
-    /// Restores the application's value from the store that the replica in `data_dir` is about to
-    /// run on. The caller holds the lock of that directory, and has dropped every earlier store.
-    #[doc(hidden)]
-    fn attach(_: &Self::Store, _data_dir: &Path) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// Refuses an application's value that [`attach`](Self::attach) would refuse to overwrite.
+    /// Refuses an application's value that the node in `data_dir` would refuse to overwrite.
     #[doc(hidden)]
     fn check_value(_: &Self::Options, _data_dir: &Path) -> Result<(), StoreError> {
         Ok(())

@@ -3,6 +3,7 @@
 //!
 //! Where the machine lives and what its snapshot looks like is left to a [`MachineKind`].
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -26,6 +27,15 @@ pub trait MachineKind: Send + Sync + Sized + 'static {
     type Value: Send + Sync + 'static;
 
     const CODEC: CommandCodec<Self::Command, Self::Reply>;
+
+    /// As [`StateStore::attach`].
+    fn attach(
+        _: &SnapshotStore<Self>,
+        _data_dir: &Path,
+        _log_start: Lsn,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Applies batches that are valid and new. A shortage must leave everything unchanged, and any
     /// other error makes the store unusable.
@@ -200,6 +210,10 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
             Err(error) if error.shortage().is_none() => Err(self.failure.set(error)),
             result => result,
         }
+    }
+
+    fn attach(&self, data_dir: &Path, log_start: Lsn) -> Result<(), StoreError> {
+        K::attach(self, data_dir, log_start).map_err(|error| self.failure.set(error))
     }
 
     fn end_replay(&self, at: Lsn) {

@@ -223,6 +223,10 @@ pub(super) fn open(
         return Err(ReplicaError::StoreAhead { applied, end: recovered.end });
     }
 
+    // ORDER: the store may give up data that is newer than its checkpoint only now that the log has
+    // been read.
+    store.attach(&data_dir, recovered.start)?;
+
     // ORDER: the mark of the last clean shutdown is durably gone before anything is written.
     disk.blocking().remove_clean_mark()?;
 

@@ -21,6 +21,8 @@ pub use hooks::StoreHooks;
 #[cfg(feature = "testing")]
 pub use pairs::PairStore;
 
+use std::path::Path;
+
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
@@ -67,6 +69,17 @@ pub trait StateStore: Send + Sync {
     /// Fails if the run breaks the contract (then nothing is applied), if a record cannot be
     /// decoded, or if the store's disk fails.
     fn apply(&self, run: &[Record]) -> Result<(), StoreError>;
+
+    /// Tells the store that the replica in the locked `data_dir` is about to run on it. The log has
+    /// been recovered by then, and begins at `log_start`. A store that is a copy, or is only
+    /// inspected, never gets this call.
+    ///
+    /// # Errors
+    /// The replica does not open.
+    #[doc(hidden)]
+    fn attach(&self, _data_dir: &Path, _log_start: Lsn) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Tells the store that the records after `at` were committed since its replica first reached a
     /// primary. It is called once, before the first of them is applied.

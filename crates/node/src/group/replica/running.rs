@@ -45,8 +45,6 @@ impl<S: ReplicatedState> Running<S> {
         let locked = dir.into_replica(local.config.settings)?;
         let mut store = Self::open_store(&locked.store_dir(), options)?;
         S::keep_locked(&mut store, local.lock().ok_or_else(no_replica)?);
-        let data_dir = &local.config.data_dir;
-        S::attach(&store, data_dir).map_err(|error| Error::at(data_dir, error))?;
         let store = Arc::new(store);
 
         let requests = NodeRequests::new(Arc::clone(&local), tasks.clone());

@@ -23,6 +23,7 @@ use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, data_dir, ownership};
 use crate::node_core::{SHARD, standing_at_start};
 use crate::process::{random, replica_error};
+use crate::state_machine::external::markers::Markers;
 use crate::voter_host::{VoterHost, vote_slots};
 
 pub(crate) const VOTE_DIR: &str = "vote";
@@ -311,6 +312,9 @@ pub(crate) fn create_replica(
 fn init_replica(config: &NodeConfig, instance: InstanceId, vote: &Acceptor) -> Result<(), Error> {
     let dir = &config.data_dir;
     let identity = identity(config, vote.cluster(), instance);
+
+    // ORDER: the markers of a replica that was lost must not hold for the one that is created now.
+    Markers::new(dir).clear().map_err(|error| Error::at(dir, error))?;
 
     // Only the first primary has an imported or restored state. The other nodes fetch it later.
     if vote.accepted().config.primary == instance {

@@ -7,12 +7,12 @@ use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::disk::{DirLock, remove_all};
 
 use super::state::{config, open_all, without_failover};
 use super::{Group, wait_for_ready, wait_for_status};
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
-use crate::state_machine::external::markers::VALUE_OWNED;
+use crate::state_machine::external::markers::{SNAPSHOT_TAKEN, VALUE_OWNED};
 use crate::state_machine::external::tests::{Tables, Trap};
 use crate::state_machine::on_disk_tests::Command::Add;
 use crate::{Error, ErrorKind, External, Failure};
@@ -147,6 +147,30 @@ async fn a_missing_snapshot_is_fetched_again_and_the_value_stays_until_then() {
     let _others = tokio::join!(open(1), open(2));
     wait_for_ready(&first).await;
     assert_eq!(balance(&first).await, Ok(5));
+}
+
+#[tokio::test]
+async fn a_single_node_that_has_lost_its_log_leaves_the_value_as_it_is() {
+    let group = Group::new(1);
+    let tables = Tables::new();
+    let node = open(config(&group, 0), &tables).await.unwrap();
+    assert_eq!(node.write(Add(1, 5)).await, Ok(5));
+    node.shutdown().await.unwrap();
+    tables.take_calls();
+
+    // As after a crash before the first snapshot, only the log and the value have the command.
+    let dir = config(&group, 0).data_dir;
+    let remove = |name: &str| remove_all(&dir.join(name)).unwrap();
+    ["store", SNAPSHOT_TAKEN, "wal"].into_iter().for_each(remove);
+    fs::create_dir(dir.join("wal")).unwrap();
+    let refused = open(config(&group, 0), &tables).await.unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::CorruptLog, "{refused}");
+    assert_eq!((tables.balance(1), tables.take_calls()), (5, vec![]));
+
+    // Without its control file, the node creates a new replica, whose log is empty but sound.
+    ["control-0", "control-1"].into_iter().for_each(remove);
+    assert!(is_foreign(&open(config(&group, 0), &tables).await.unwrap_err()));
+    assert_eq!((tables.balance(1), tables.take_calls()), (5, vec![]));
 }
 
 #[tokio::test]

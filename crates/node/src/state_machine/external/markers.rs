@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::StoreError;
-use outrigger_wal::disk::private_options;
+use outrigger_wal::disk::{private_options, remove_all};
 
 /// Written while the value is empty, or once it is imported. It is the only proof that whatever
 /// the value holds can be had again from the log and the snapshots.
@@ -37,6 +37,15 @@ impl Markers {
             File::open(&self.0)?.sync_all()
         });
         written.map_err(|cause| StoreError::io(&path, "writing a marker", &cause))
+    }
+
+    /// Gives up the value, because the log and the snapshots that could fill it again are gone.
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
+        // ORDER: a value that is owned but has no snapshot would be reset.
+        for marker in [VALUE_OWNED, SNAPSHOT_TAKEN] {
+            remove_all(&self.0.join(marker))?;
+        }
+        Ok(())
     }
 
     /// Takes over the markers of a staged import, whose snapshot is now in the data directory.

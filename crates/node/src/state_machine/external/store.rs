@@ -1,9 +1,9 @@
 //! Drives a value that the application owns from the log.
 //!
 //! A store is opened on copies too, and while its replica is closed, so opening it never touches
-//! the value. Only the store that a replica is about to run on is [attached](ExternalStore::attach).
-//! Whoever does that holds the lock of the data directory and has dropped the previous store, which
-//! every reader keeps alive. So nothing else uses the value while it is restored.
+//! the value. Only the store that a replica is about to run on is attached to it, once the log has
+//! been recovered. The node holds the lock of the data directory then, and has dropped the previous
+//! store, which every reader keeps alive. So nothing else uses the value while it is restored.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -54,10 +54,6 @@ impl<M: ExternalStateMachine> ReplicatedState for External<M> {
         let (files, history, saved) = SnapshotFiles::open(dir, M::STATE_VERSION)?;
         let kind = Borrowed { machine: Arc::clone(machine), files };
         SnapshotStore::new(kind, Attachment::Detached(None), history, saved)
-    }
-
-    fn attach(store: &Self::Store, data_dir: &Path) -> Result<(), StoreError> {
-        store.attach(Markers::new(data_dir)).map_err(|error| store.failure.set(error))
     }
 
     fn check_value(machine: &M, data_dir: &Path) -> Result<(), StoreError> {
@@ -134,13 +130,19 @@ fn check_replaceable<M: ExternalStateMachine>(
 
 impl<M: ExternalStateMachine> ExternalStore<M> {
     /// Brings the value to the state of this store.
-    fn attach(&self, markers: Markers) -> Result<(), StoreError> {
+    fn attach_value(&self, markers: Markers, log_start: Lsn) -> Result<(), StoreError> {
         let Borrowed { machine, files } = &self.kind;
         let mut live = self.live.write();
 
         let saved_dir = files.saved_dir();
         if saved_dir.is_none() && markers.has(SNAPSHOT_TAKEN)? {
             return Err(corrupt(&files.root(), "it is missing"));
+        }
+
+        // A value with its own files may be the last copy of the commands in between.
+        if log_start > live.progress.applied {
+            let what = format!("it is missing or too old for the log, which begins at {log_start}");
+            return Err(corrupt(&files.root(), &what));
         }
 
         check_replaceable(&**machine, &markers)?;
@@ -267,6 +269,10 @@ impl<M: ExternalStateMachine> MachineKind for Borrowed<M> {
     type Value = Attachment;
 
     const CODEC: CommandCodec<M::Command, M::Reply> = External::<M>::CODEC;
+
+    fn attach(store: &ExternalStore<M>, data_dir: &Path, log_start: Lsn) -> Result<(), StoreError> {
+        store.attach_value(Markers::new(data_dir), log_start)
+    }
 
     fn apply<'a>(
         store: &ExternalStore<M>,

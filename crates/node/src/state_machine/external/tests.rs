@@ -202,7 +202,7 @@ impl Site {
 
     fn start(&self) -> Result<Store, StoreError> {
         let store = open_copy(&self.path("store"), &self.tables)?;
-        External::attach(&store, self.dir.path())?;
+        store.attach(self.dir.path(), Lsn::ZERO)?;
         Ok(store)
     }
 }
@@ -249,7 +249,7 @@ impl Harness for Stores {
         fs::create_dir_all(&data_dir).unwrap();
 
         let store = open_copy(dir, &Tables::new())?;
-        External::attach(&store, &data_dir)?;
+        store.attach(&data_dir, Lsn::ZERO)?;
         Ok(store)
     }
 
@@ -381,6 +381,19 @@ fn a_snapshot_that_is_missing_or_corrupt_leaves_the_value_as_it_is() {
         assert!(is_corrupt(site.start()), "damage {index}");
         assert_eq!((site.tables.balance(1), site.tables.take_calls()), (5, vec![]));
     }
+}
+
+#[test]
+fn a_snapshot_that_is_older_than_the_log_leaves_the_value_as_it_is() {
+    let (site, store) = Site::with_snapshot();
+    drop(store);
+
+    let attach = |log_start| {
+        open_copy(&site.path("store"), &site.tables)?.attach(site.dir.path(), Lsn(log_start))
+    };
+    assert!(is_corrupt(attach(11)));
+    assert_eq!(site.tables.take_calls(), [""; 0]);
+    assert_eq!(attach(10), Ok(()));
 }
 
 #[test]
