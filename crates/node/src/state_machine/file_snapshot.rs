@@ -141,7 +141,17 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
+    /// Follows symbolic links.
     pub(crate) fn of(root: &Path) -> Result<Self, StoreError> {
+        Self::walk(root, Path::is_dir)
+    }
+
+    /// Lists a symbolic link as a file, so that the walk stays below `root`.
+    pub(super) fn within(root: &Path) -> Result<Self, StoreError> {
+        Self::walk(root, |path| path.symlink_metadata().is_ok_and(|found| found.is_dir()))
+    }
+
+    fn walk(root: &Path, is_dir: fn(&Path) -> bool) -> Result<Self, StoreError> {
         let mut listing = Self::default();
         let mut unlisted = vec![PathBuf::new()];
         while let Some(directory) = unlisted.pop() {
@@ -154,7 +164,7 @@ impl Listing {
                     continue;
                 }
 
-                if root.join(&name).is_dir() {
+                if is_dir(&root.join(&name)) {
                     listing.directories.push(name.clone());
                     unlisted.push(name);
                 } else {

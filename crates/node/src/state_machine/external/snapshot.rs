@@ -10,7 +10,7 @@
 //! one is renamed to `snapshot-old/`, and the new one takes its name, so that a rebuild finds
 //! unchanged files under the same names. After a crash between the two, the old one is put back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -46,6 +46,33 @@ struct Contents {
     /// A transfer carries only files, so empty directories are created from this list.
     directories: Vec<String>,
     files: BTreeMap<String, Checksum>,
+}
+
+impl Contents {
+    fn names(&self) -> impl Iterator<Item = &str> {
+        self.directories.iter().chain(self.files.keys()).map(String::as_str)
+    }
+
+    /// Makes `root` have these directories, and nothing that is not listed. `restore` would read
+    /// such a file unchecked, as one that a backup has left when it was copied over a newer snapshot.
+    fn tidy(&self, root: &Path) -> Result<(), StoreError> {
+        let listed = BTreeSet::from_iter(self.names().chain([snapshot_file::FILE]).map(Path::new));
+        let Listing { files, directories } = Listing::within(root)?;
+        for name in files.iter().chain(&directories) {
+            if !listed.contains(name.as_path()) {
+                let path = root.join(name);
+                tracing::warn!(path = %path.display(), "removing what is no part of the snapshot");
+                remove_all(&path)?;
+            }
+        }
+
+        for directory in self.directories.iter().map(|name| root.join(name)) {
+            if !directory.is_dir() {
+                make_dir(&directory)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,19 +158,16 @@ impl SnapshotFiles {
         let loaded = SnapshotFile::open(&root, self.state_version)?.load()?;
         let (checked, Manifest { history, contents }) =
             loaded.ok_or_else(|| corrupt(&manifest_path, "it is missing"))?;
-        if !contents.directories.iter().chain(contents.files.keys()).all(|name| is_safe_name(name))
-        {
+        if !contents.names().all(is_safe_name) {
             return Err(corrupt(&manifest_path, "it has an invalid name"));
         }
 
-        let directories = Vec::from_iter(contents.directories.iter().map(|name| root.join(name)));
-        let saved = current.insert(Complete::new(checked, contents)).saved(0);
+        let saved = current.insert(Complete::new(checked, contents.clone())).saved(0);
         drop(current);
 
+        // ORDER: the files of a corrupt snapshot stay as they are.
         self.verify(&mut |_| true)?;
-        for directory in directories.iter().filter(|directory| !directory.is_dir()) {
-            make_dir(directory)?;
-        }
+        contents.tidy(&root)?;
         Ok(Some((history, saved)))
     }
 
@@ -287,7 +311,7 @@ impl SnapshotFiles {
         make_dir(&root.join(FILES))?;
         let progress = write(&root.join(FILES))?;
 
-        let listing = Listing::of(root)?;
+        let listing = Listing::within(root)?;
         let mut contents = Contents::default();
         let mut shared_bytes = 0_u64;
         for path in &listing.files {

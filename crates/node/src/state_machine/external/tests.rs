@@ -397,6 +397,30 @@ fn a_snapshot_that_is_older_than_the_log_leaves_the_value_as_it_is() {
 }
 
 #[test]
+fn a_restore_sees_only_the_files_that_were_saved() {
+    let (site, store) = Site::with_snapshot();
+    drop(store);
+
+    // A backup was copied over a later snapshot.
+    fs::write(site.path("store/snapshot/files/tables/2"), "7").unwrap();
+    fs::create_dir_all(site.path("store/snapshot/files/tables/later/index")).unwrap();
+    site.start().unwrap();
+    assert_eq!([1, 2].map(|account| site.tables.balance(account)), [5, 0]);
+}
+
+#[test]
+fn a_symbolic_link_in_a_snapshot_is_refused_without_being_followed() {
+    let (site, store) = Site::with_snapshot();
+    let elsewhere = tempfile::tempdir().unwrap();
+    fs::write(elsewhere.path().join("a b"), "").unwrap();
+    std::os::unix::fs::symlink(elsewhere.path(), site.tables.0.dir.path().join("link")).unwrap();
+
+    store.advance(Lsn(20));
+    let Err(StoreError::UnreadableSnapshot { reason }) = store.checkpoint() else { panic!() };
+    assert!(reason.ends_with("link is neither a file nor a directory"), "{reason}");
+}
+
+#[test]
 fn a_value_is_reset_once_its_replica_has_been_set_aside() {
     let (site, store) = Site::with_snapshot();
     drop(store);
