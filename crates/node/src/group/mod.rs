@@ -387,9 +387,9 @@ impl<S: ReplicatedState> Node<S> {
     /// On success the store has been dropped, and the directory can be opened again.
     ///
     /// # Errors
-    /// - [`ErrorKind::InUse`] if a read or a transaction still holds the store after
-    ///   [`NodeConfig::write_timeout`]. The node is closed, but its directory stays locked until the
-    ///   store is dropped.
+    /// - [`ErrorKind::InUse`] if a read, a transaction or an import is still under way after
+    ///   [`NodeConfig::write_timeout`]. The node is closed, but its directory stays locked until that
+    ///   has ended.
     /// - Any other error if the state or the log could not be saved. The next start then replays
     ///   the log.
     pub async fn shutdown(self) -> Result<(), Error> {

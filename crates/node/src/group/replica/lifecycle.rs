@@ -183,10 +183,20 @@ impl<S: ReplicatedState> Shared<S> {
         let config = self.local.config.clone();
         let options = Arc::clone(&self.options);
         let import = self.local.import.clone();
-        blocking_task(move || match &import {
-            Some(from) => import::stage::<S>(from, &config.data_dir, &options),
-            None if config.import_value => import::stage_value::<S>(&config.data_dir, &options),
-            None => archive::stage(&config, &store_opener::<S>(&options)),
+        if import.is_none() && !config.import_value {
+            return blocking_task(move || archive::stage(&config, &store_opener::<S>(&options)))
+                .await;
+        }
+
+        // An import goes on if the node closes. Unlike a restore it has no lock of its own, and
+        // the next node would stage into the same directory, and restore a value that is being saved.
+        let lock = self.local.lock();
+        blocking_task(move || {
+            let _lock = lock;
+            match &import {
+                Some(from) => import::stage::<S>(from, &config.data_dir, &options),
+                None => import::stage_value::<S>(&config.data_dir, &options),
+            }
         })
         .await
     }
@@ -365,7 +375,8 @@ impl<S: ReplicatedState> Shared<S> {
         // The wait is limited, because the caller itself may be the one who holds the store.
         let config = &self.local.config;
         let unlocked = timeout(config.write_timeout, release(lock)).await.map_err(|_| {
-            let cause = "the node has closed, but a read or a transaction still uses its store";
+            let cause =
+                "the node has closed, but a read, a transaction or an import is still under way";
             Error::path(&config.data_dir, cause, "the directory stays locked until that has ended")
                 .with_kind(ErrorKind::InUse)
         });

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
@@ -171,6 +172,20 @@ async fn a_single_node_that_has_lost_its_log_leaves_the_value_as_it_is() {
     ["control-0", "control-1"].into_iter().for_each(remove);
     assert!(is_foreign(&open(config(&group, 0), &tables).await.unwrap_err()));
     assert_eq!((tables.balance(1), tables.take_calls()), (5, vec![]));
+}
+
+#[tokio::test]
+async fn a_directory_stays_locked_while_its_import_saves_the_value() {
+    let group = Group::new(1);
+    let tables = Tables::with_balance(1, 40);
+    let config = config(&group, 0).with_import_value(true);
+    let _held_save = tables.hold("save");
+
+    let impatient = config.clone().with_write_timeout(Duration::from_millis(100));
+    let node = open(impatient, &tables).await.unwrap();
+    eventually_async("the save has begun", async || tables.has_called("save")).await;
+    assert_eq!(node.shutdown().await.unwrap_err().kind(), ErrorKind::InUse);
+    assert_eq!(open(config, &tables).await.unwrap_err().kind(), ErrorKind::InUse);
 }
 
 #[tokio::test]
