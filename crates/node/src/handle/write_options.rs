@@ -62,7 +62,9 @@ impl WriteOptions {
 
     /// Returns only once this node has applied the command, too. Its `apply` has then notified the
     /// local watchers, and a local read sees the write. Without this, a node that forwards a write
-    /// may return the primary's reply before that. On the primary it changes nothing.
+    /// may return the primary's reply before that. On the primary it changes nothing. A node that is
+    /// not ready yet may get the command as a [replay](crate::ApplyContext::is_replay), or in a
+    /// snapshot.
     ///
     /// The wait goes on through a failover or a rebuild, within the same
     /// [`write_timeout`](crate::NodeConfig::write_timeout). If it fails, the error is

@@ -95,6 +95,9 @@ pub struct NodeConfig {
     /// [`ExternalStateMachine`](crate::ExternalStateMachine). That value is saved when the group is
     /// bootstrapped, and belongs to the node from then on. All nodes need the same setting, and the
     /// values of the others must be empty. Default `false`.
+    ///
+    /// Make a backup first. The node restores what it has saved into that same value, which loses
+    /// whatever `save` omits.
     #[serde(default)]
     pub import_value: bool,
     /// The address to listen on. Default: `address`.

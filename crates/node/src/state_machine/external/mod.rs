@@ -120,7 +120,8 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     /// local effects, such as notifying watchers.
     ///
     /// # Errors
-    /// Every error fails the node, because the command may have been applied in part.
+    /// The command may have been applied in part, so it is never repeated, and the node fails. After
+    /// [`StoreError::Corrupt`], the node is rebuilt instead if another one has the data.
     fn apply(&self, command: Self::Command) -> Result<Self::Reply, StoreError>;
 
     /// Captures the data for [`save`](Self::save). Commands wait for this call, so keep it short.
@@ -137,7 +138,8 @@ pub trait ExternalStateMachine: Send + Sync + 'static {
     ///
     /// The node syncs the files, checksums them and reads them back. Subdirectories are allowed,
     /// and so are hard links to files that never change again. Names consist of ASCII letters,
-    /// digits, `.`, `_` and `-`, and a path below `dir` has at most 185 bytes.
+    /// digits, `.`, `_` and `-`, and a path below `dir` has at most 185 bytes. Symbolic links are
+    /// refused.
     ///
     /// # Errors
     /// The node keeps the previous snapshot and the log after it, and reports the error in its
