@@ -16,7 +16,9 @@ use super::members::{force_outcome, force_request};
 pub use super::report::NodeReport;
 use super::report::{Reports, reports};
 use crate::error::{Error, ErrorKind};
-use crate::group::rpc::protocol::{NodeRequest, NodeResponse, ask_within, outcome};
+use crate::group::rpc::protocol::{
+    NodeRequest, NodeResponse, ask_within, check_permitted, outcome,
+};
 use crate::group::{MemberKind, NodeRole};
 use crate::node_core::{MemberChange, NewGeneration, target};
 
@@ -153,6 +155,7 @@ impl GroupState {
                  each node, restart any whose `apply` hangs, and try again",
             ));
         };
+        check_permitted(&answer)?;
         force_outcome(answer.unwrap_or_else(|error| NodeResponse::InDoubt(error.to_string())))
     }
 
@@ -199,7 +202,8 @@ impl GroupState {
             };
 
             let now = Instant::now();
-            if answer.is_ok() || now >= *deadline.get_or_insert(now + limit) {
+            let is_answered = answer.is_ok() || check_permitted(&answer).is_err();
+            if is_answered || now >= *deadline.get_or_insert(now + limit) {
                 return answer;
             }
             sleep(RECONNECT_PAUSE).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::{Tls, derive_encoding};
+use outrigger_net::{RefusalReason, Tls, derive_encoding};
 use outrigger_replica::ReadToken;
 use outrigger_replica::generation::Fence;
 use outrigger_wal::{Epoch, Lsn};
@@ -213,11 +213,23 @@ pub(crate) async fn ask_within(
     answer.map_err(|_| RpcError::Timeout { limit })?
 }
 
+/// Fails if the node has denied the caller the right to its request. Nothing has changed then, and
+/// no retry can succeed.
+pub(crate) fn check_permitted(answer: &Result<NodeResponse, RpcError>) -> Result<(), Error> {
+    let Err(RpcError::Refused { reason: RefusalReason::Denied, text }) = answer else {
+        return Ok(());
+    };
+
+    Err(Error::refused(text).with_advice("use the certificate of an operator"))
+}
+
 /// Returns what the answer to an administrative request means.
 pub(crate) fn outcome(
     node: &RpcTarget,
     answer: Result<NodeResponse, RpcError>,
 ) -> Result<(), Error> {
+    check_permitted(&answer)?;
+
     let (what, cause) = match answer {
         Ok(NodeResponse::Changed) => return Ok(()),
         Ok(NodeResponse::Refused(cause) | NodeResponse::NotWritten(cause)) => ("refused", cause),
