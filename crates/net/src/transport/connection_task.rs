@@ -30,6 +30,10 @@ const REQUESTS_PER_TURN: u64 = 8;
 /// Limits on time and bytes for reading from a connection that this side has closed.
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES: usize = 64 * 1024;
+/// The first bytes that a TLS client sends.
+const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
+/// The answer to them. Any bytes would do that are not a TLS record.
+const NOT_TLS: &[u8] = b"this port does not use TLS\n";
 
 /// Which side opened a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -123,6 +127,15 @@ pub(super) async fn run_observed<S: AsyncRead + AsyncWrite + Unpin, W: Connectio
     }
 
     let opened = shared.limits().is_some();
+
+    // To a TLS client, a connection that merely closes looks like a server that restarts.
+    if side == Side::Accepted
+        && !opened
+        && matches!(&ended, Err(Error::NotAFrame { found }) if found.starts_with(TLS_HANDSHAKE))
+    {
+        timeout(LINGER, writer.send(NOT_TLS.into(), Vec::new())).await.ok();
+    }
+
     if let Err(error) = ended {
         closing.error = Some(error);
     }
