@@ -24,10 +24,10 @@ use crate::error::{Error, ErrorKind};
 ///
 /// Unknown and conflicting keys are refused when the node opens. A parser would quote their line in
 /// its error, and that line may hold a secret by mistake.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct TlsConfig(Result<Mode, Error>);
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only `tls` loads certificates"))]
 pub(super) enum Mode {
     Directory(PathBuf),
@@ -90,8 +90,8 @@ impl CertificateFiles {
         }
     }
 
-    /// Sets the certificates that may administer the group from outside. They may be those of
-    /// members. Default: none.
+    /// Sets the certificates that may administer the group from outside. They can also read
+    /// and change the state, and may be those of members. Default: none.
     #[must_use]
     pub fn with_operators(self, operators: Names) -> Self {
         Self { operators, ..self }
@@ -111,6 +111,16 @@ impl CertificateFiles {
         if self.members == Names::AnyLeaf && self.clients != Names::default() {
             return Err(invalid("if any leaf is a member, every client is one too")
                 .with_advice("list the members"));
+        }
+        if self.operators == Names::AnyLeaf && self.clients != Names::default() {
+            return Err(invalid("if any leaf is an operator, every client is one too")
+                .with_advice("list the operators"));
+        }
+
+        // An error about a file shows its path, which would then be the private key.
+        let paths = [&self.authority, &self.certificate, &self.key];
+        if paths.iter().any(|path| path.to_string_lossy().contains("-----BEGIN")) {
+            return Err(invalid("it has PEM text in place of the path of a file"));
         }
         Ok(self)
     }
@@ -134,6 +144,21 @@ impl TlsConfig {
     /// Fails if the settings are incomplete or contradict each other.
     pub(super) fn mode(&self) -> Result<&Mode, Error> {
         self.0.as_ref().map_err(Error::clone)
+    }
+}
+
+/// Leaves out each text that a secret can take the place of by mistake. In particular,
+/// `with_tls` takes a `String` for the path of a directory.
+impl fmt::Debug for TlsConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Ok(Mode::Directory(_)) => f.write_str("Directory(..)"),
+            Ok(Mode::Secret(_)) => f.write_str("Secret(..)"),
+            Ok(Mode::SecretFile(_)) => f.write_str("SecretFile(..)"),
+            Ok(Mode::SecretVariable(_)) => f.write_str("SecretVariable(..)"),
+            Ok(Mode::Files(files)) => fmt::Debug::fmt(files, f),
+            Err(error) => f.debug_tuple("Invalid").field(error).finish(),
+        }
     }
 }
 

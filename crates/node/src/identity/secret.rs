@@ -20,6 +20,9 @@ const MIN_DISTINCT_CHARS: usize = 8;
 const MIN_UNPREDICTABLE_CHARS: usize = 24;
 const PLACEHOLDERS: [&str; 4] = ["secret", "password", "changeme", "example"];
 
+/// How shells, Kubernetes and templates refer to a variable.
+const VARIABLE_BRACKETS: [(&str, &str); 3] = [("${", "}"), ("$(", ")"), ("{{", "}}")];
+
 const HOW_TO_GENERATE: &str = "generate one, for example with `openssl rand -hex 32`";
 
 /// A secret from which the nodes of a group derive their certificates. Whoever knows it can read
@@ -37,8 +40,8 @@ const HOW_TO_GENERATE: &str = "generate one, for example with `openssl rand -hex
 /// ```
 ///
 /// Anybody who can connect to a node can test guesses offline, so a secret must be random. It has
-/// at least 32 printable ASCII characters. Repetitions, sequences and common placeholders are
-/// refused, but no check can tell whether a person has made a secret up.
+/// at least 32 printable ASCII characters. Repetitions, sequences, paths and common placeholders
+/// are refused, but no check can tell whether a person has made a secret up.
 ///
 /// During a rotation, the text has a second secret after a space or a line break. A node uses the
 /// first, and accepts peers that use either.
@@ -135,11 +138,24 @@ fn fault(secret: &str) -> Option<&'static str> {
         Some("has characters that are not printable ASCII")
     } else if secret.len() < MIN_CHARS {
         Some("is shorter than 32 characters")
+    } else if is_reference(secret) {
+        Some("looks like a path, or like a variable that was not expanded")
     } else if is_predictable(secret) {
         Some("is evidently not random")
     } else {
         None
     }
+}
+
+/// Returns whether the text says where a secret is. Every node would have the same text, so the
+/// group would work, and nobody would notice that its secret is public.
+fn is_reference(text: &str) -> bool {
+    // A secret in Base64 can begin with a slash, but has capital letters.
+    let is_path = text.starts_with('/') && !text.bytes().any(|byte| byte.is_ascii_uppercase());
+    let is_variable = VARIABLE_BRACKETS
+        .iter()
+        .any(|(open, close)| text.starts_with(open) && text.ends_with(close));
+    is_path || is_variable
 }
 
 fn is_predictable(secret: &str) -> bool {
@@ -210,6 +226,10 @@ mod tests {
             ("abcdefghijklmnopqrstuvwxyz012345".to_owned(), "not random"),
             ("Tr0ub4dor&3".repeat(6), "not random"),
             ("my-very-long-Secret-for-production".to_owned(), "not random"),
+            ("/run/credentials/jobs.service/group-token".to_owned(), "looks like a path"),
+            ("${JOBS_CLUSTER_TOKEN_FROM_THE_VAULT}".to_owned(), "not expanded"),
+            ("$(JOBS_CLUSTER_TOKEN_FROM_THE_VAULT)".to_owned(), "not expanded"),
+            ("{{.Values.replication.sharedToken}}".to_owned(), "not expanded"),
         ];
 
         for (text, reason) in cases {
@@ -224,7 +244,7 @@ mod tests {
         let generated = Secret::generate().unwrap();
         assert_ne!(generated.expose(), Secret::generate().unwrap().expose());
 
-        let base64 = "q0Zk/8uXw3+Jm1VfT7cR5aYhN2eLs9BdG4oPiK6xWUE=";
+        let base64 = "/0Zk/8uXw3+Jm1VfT7cR5aYhN2eLs9BdG4oPiK6xWUE=";
         let uuid = "3f2b8c1e-7a4d-4e96-b05c-d81f6a92e743";
         for text in [generated.expose(), RANDOM, base64, uuid] {
             let secret: Secret = format!(" {text}\r\n").parse().unwrap();
