@@ -170,7 +170,9 @@ impl Tls {
         let server_name = ServerName::try_from("outrigger")
             .map_err(|error| Error::Credentials { text: error.to_string() })?;
         let stream = connector.connect(server_name, ReadLimited::new(io)).await;
-        finish_handshake(stream.map_err(|error| own.failed(error))?.into(), &own)
+        let stream = stream.map_err(|error| own.failed(error))?.into();
+        own.check_protocol(&stream)?;
+        finish_handshake(stream, &own)
     }
 
     /// Converts the error of the first read after [`Tls::connect`], which reports that the peer has
@@ -196,7 +198,9 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let own = self.current();
-        own.accept(io, Arc::clone(&own.server)).await
+        let (stream, identity) = own.accept(io, Arc::clone(&own.server)).await?;
+        own.check_protocol(&stream)?;
+        Ok((stream, identity))
     }
 
     /// As [`Tls::accept`], for another protocol with this ALPN name.
@@ -226,6 +230,19 @@ impl ActiveIdentity {
     ) -> Result<(SecureStream<S>, PeerIdentity), Error> {
         let stream = TlsAcceptor::from(config).accept(ReadLimited::new(io)).await;
         finish_handshake(stream.map_err(|error| self.failed(error))?.into(), self)
+    }
+
+    /// Refuses an ordinary certificate whose owner has not chosen Outrigger's protocol.
+    ///
+    /// Other programs use the same certificate, and rustls accepts a peer that ignores ALPN. The
+    /// network could otherwise divert one of their connections, which would have a member's rights.
+    fn check_protocol<S>(&self, stream: &SecureStream<S>) -> Result<(), Error> {
+        let is_ordinary = matches!(self.verifier.trust, Trust::Listed(_));
+        if is_ordinary && stream.get_ref().1.alpn_protocol() != Some(PROTOCOL) {
+            let text = "it uses another protocol inside TLS; check the port".to_owned();
+            return Err(Error::TlsHandshake { text });
+        }
+        Ok(())
     }
 
     /// Converts the error of a failed handshake.
@@ -335,8 +352,8 @@ fn explain(error: &rustls::Error, trust: &Trust) -> String {
 
     match error {
         Tls::InvalidMessage(_) => {
-            "it does not use TLS; check the port, and whether the peer is configured with \
-             certificates"
+            "it does not use TLS; check the port, and whether the peer is configured with a \
+             secret or certificates"
                 .to_owned()
         }
         Tls::NoCertificatesPresented => "it shows no certificate".to_owned(),

@@ -4,45 +4,77 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outrigger_net::PeerIdentity;
-use outrigger_testkit::eventually_async;
+use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::InstanceId;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, GeneralSubtree, IsCa, KeyPair,
+    NameConstraints, SanType,
+};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::{ClientConfig, RootCertStore};
 use tempfile::TempDir;
+use tokio_rustls::TlsConnector;
 
 use super::secret::{read_as_operator, wait_for_refusal};
 use super::state::{config, open_all};
-use super::{Counters, Group, add, wait_for_role};
-use crate::group::{Node, NodeRole};
+use super::{Counters, Group, add, wait_for_ready, wait_for_role};
+use crate::group::{MemberKind, Node, NodeRole};
 use crate::identity::dev_ca::Subject;
 use crate::identity::{CertificateFiles, Certificates, ProcessKind};
-use crate::{Error, Names};
+use crate::{Error, ErrorKind, Names};
 
 const NODE: ProcessKind = ProcessKind::Instance(InstanceId(7));
+
+/// A certificate with its key.
+type Issued = CertifiedIssuer<'static, KeyPair>;
 
 /// A root with an intermediate that signs the leaves.
 struct Authority {
     dir: TempDir,
-    root: CertifiedIssuer<'static, KeyPair>,
-    intermediate: CertifiedIssuer<'static, KeyPair>,
+    root: Issued,
+    intermediate: Issued,
 }
 
 impl Authority {
     fn new() -> Self {
-        let params = |name: &str| {
-            let mut params = CertificateParams::default();
-            params.distinguished_name.push(DnType::CommonName, name);
-            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-            params
-        };
-        let key = || KeyPair::generate().unwrap();
-
-        let root = CertifiedIssuer::self_signed(params("root"), key()).unwrap();
-        let intermediate = CertifiedIssuer::signed_by(params("issuing"), key(), &root).unwrap();
+        let root = Issued::self_signed(issuer("root"), KeyPair::generate().unwrap()).unwrap();
+        let intermediate = sign(issuer("issuing"), &root);
         Self { dir: tempfile::tempdir().unwrap(), root, intermediate }
+    }
+
+    /// Connects to `server`, whose name is `db0`, as a program that does not check its own `chain`.
+    /// Returns whom the server takes it for.
+    async fn present(
+        &self,
+        chain: &[&Issued],
+        protocols: &[&str],
+        server: &Certificates,
+    ) -> Result<PeerIdentity, outrigger_net::Error> {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.root.der().clone()).unwrap();
+        let key = PrivateKeyDer::Pkcs8(chain[0].key().serialize_der().into());
+        let chain = chain.iter().map(|issued| issued.der().clone()).collect();
+
+        #[expect(deprecated, reason = "the tests use the same provider as the code")]
+        let provider = rustls::crypto::ring::default_provider();
+        let mut client = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, key)
+            .unwrap();
+        client.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+
+        let (dialled, accepted) = tokio::io::duplex(1 << 16);
+        let connector = TlsConnector::from(Arc::new(client));
+        let connecting = connector.connect("db0".try_into().unwrap(), dialled);
+        let outcome = tokio::join!(connecting, server.tls().unwrap().accept(accepted)).1;
+        outcome.map(|(_, identity)| identity)
     }
 
     /// Writes a new directory with the files and the mode that cert-manager's volume has.
@@ -71,6 +103,17 @@ impl Authority {
     }
 }
 
+fn sign(params: CertificateParams, issuer: &Issued) -> Issued {
+    Issued::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap()
+}
+
+fn issuer(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params
+}
+
 /// Returns a leaf for a DNS name, an IP address or a URI.
 fn leaf(name: &str) -> CertificateParams {
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
@@ -85,6 +128,10 @@ fn changed(name: &str, change: impl FnOnce(&mut CertificateParams)) -> Certifica
     let mut params = leaf(name);
     change(&mut params);
     params
+}
+
+fn named(name: SanType) -> CertificateParams {
+    changed("web", |leaf| leaf.subject_alt_names = vec![name])
 }
 
 fn files(dir: &Path, members: Names) -> CertificateFiles {
@@ -145,6 +192,79 @@ async fn listed_names_decide_who_is_a_member_an_operator_or_a_client() {
         let connecting = client.tls().unwrap().connect(dialled);
         let accepted = tokio::join!(connecting, nodes[0].accept_tls(accepted, "outrigger")).1;
         assert_eq!(accepted.ok().map(|(_, subject)| subject), subject);
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_is_no_operator_is_refused_every_administrative_request_at_once() {
+    let group = Group::new(1);
+    let authority = Authority::new();
+    let files = authority.files("db0", &["db0"]);
+    let node = Node::<Counters>::open(config(&group, 0).with_tls(files.clone())).await.unwrap();
+    wait_for_ready(&node).await;
+
+    let state = read_as_operator(&group, files).await.unwrap();
+    let other = "127.0.0.1:1".to_owned();
+    let requests = async {
+        [
+            state.init(TIMEOUT).await,
+            state.add_node(other.clone(), MemberKind::Replica, TIMEOUT).await,
+            state.remove_node(other.clone(), TIMEOUT).await,
+            state.switch_over(&group.peers[0], TIMEOUT).await,
+            state.force_primary(std::slice::from_ref(&other), TIMEOUT).await.map(drop),
+        ]
+    };
+
+    for outcome in tokio::time::timeout(TIMEOUT, requests).await.unwrap() {
+        let error = outcome.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
+        assert!(error.to_string().contains("member db0 is not permitted"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_does_not_check_its_own_chain_gets_no_rights_by_it() {
+    let authority = Authority::new();
+    let issuing = &authority.intermediate;
+    let files = authority.files("db0", &["db0", "db1"]).with_clients(Names::listed(["app"]));
+    let server = load(files, NODE).unwrap();
+
+    let member = sign(leaf("db1"), issuing);
+    let accepted = authority.present(&[&member, issuing], &["outrigger"], &server).await;
+    assert!(matches!(accepted, Ok(PeerIdentity::Member { .. })), "{accepted:?}");
+
+    // This is a connection that the member has opened for another protocol.
+    let diverted = authority.present(&[&member, issuing], &[], &server).await.unwrap_err();
+    assert!(diverted.to_string().contains("another protocol"), "{diverted}");
+
+    let mut confined = issuer("web team");
+    confined.name_constraints = Some(NameConstraints {
+        permitted_subtrees: vec![GeneralSubtree::DnsName("web".to_owned())],
+        excluded_subtrees: Vec::new(),
+    });
+    let confined = sign(confined, &authority.root);
+    let web = sign(leaf("web"), issuing);
+    let past = rcgen::date_time_ymd(2020, 1, 1);
+    let mut lapsed = issuer("lapsed");
+    lapsed.not_after = past;
+    let lapsed = sign(lapsed, &authority.root);
+    let as_authority = IsCa::Ca(BasicConstraints::Unconstrained);
+    let as_operator = SanType::URI("outrigger:operator:eve".try_into().unwrap());
+
+    let cases = [
+        (changed("db1", |leaf| leaf.not_after = past), issuing, "has expired"),
+        (leaf("db1"), &lapsed, "has expired"),
+        (changed("db1", |leaf| leaf.is_ca = as_authority), issuing, "must be a leaf"),
+        (changed("db1", |leaf| leaf.extended_key_usages = vec![ServerAuth]), issuing, "clientAuth"),
+        (leaf("db1"), &web, "EndEntityUsedAsCa"),
+        (leaf("db1"), &confined, "NameConstraintViolation"),
+        (named(as_operator), issuing, "is listed"),
+        (leaf("app"), issuing, "is listed"),
+    ];
+    for (params, signer, cause) in cases {
+        let chain = [&sign(params, signer), signer, issuing];
+        let error = authority.present(&chain, &["outrigger"], &server).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{cause}: {error}");
     }
 }
 
@@ -241,6 +361,10 @@ async fn only_an_equal_alternative_name_of_the_same_type_makes_a_member() {
         (leaf("db0.example.com.example.org"), None),
         (changed("web", |leaf| leaf.subject_alt_names.push(as_uri)), None),
         (as_common_name, None),
+        (named(SanType::DnsName("db0.example.com\0.example.org".try_into().unwrap())), None),
+        (named(SanType::DnsName("db0.example.com.".try_into().unwrap())), None),
+        (named(SanType::DnsName(members[1].try_into().unwrap())), None),
+        (leaf("::ffff:10.0.0.1"), None),
     ];
     for (params, name) in cases {
         let client = authority.trusting(&params, ProcessKind::Command);
@@ -285,6 +409,11 @@ async fn ordinary_files_are_reloaded_after_a_swap_of_links_and_one_after_the_oth
 
     fs::copy(third.join("tls.key"), volume.join("tls.key")).unwrap();
     eventually_async("the failure has ended", async || node.trouble().is_none()).await;
+    assert!(shows("third").await);
+
+    fs::write(volume.join("ca.crt"), "").unwrap();
+    let is_reported = async || node.trouble().is_some_and(|it| it.contains("no certificates"));
+    eventually_async("the empty authority is reported", is_reported).await;
     assert!(shows("third").await);
 }
 

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use outrigger_net::rpc::RpcConnection;
 use outrigger_replica::ReadLevel;
 
 use super::state::{config, open_all};
 use super::{Counters, Group, add, wait_for_ready, wait_for_role, wait_for_status};
 use crate::group::admin::group_state::GroupState;
+use crate::group::rpc::protocol::NodeRequest;
 use crate::group::{Node, NodeConfig, NodeRole};
 use crate::identity::{Certificates, ProcessKind, Secret, TlsConfig};
+use crate::node_core::anybody_at;
 use crate::{Error, ErrorKind};
 
 pub(super) async fn read_as_operator(
@@ -91,6 +94,44 @@ async fn a_node_with_a_wrong_secret_or_none_is_refused_and_says_why() {
 }
 
 #[tokio::test]
+async fn a_node_with_a_secret_reports_a_peer_that_was_started_without_one() {
+    let group = Group::new(2);
+    let _plaintext = group.open(0).await;
+
+    let config = config(&group, 1).with_tls(Secret::generate().unwrap());
+    let node = Node::<Counters>::open(config).await.unwrap();
+    wait_for_refusal(&node, &group.peers[0], "it does not use TLS").await;
+}
+
+#[tokio::test]
+async fn no_connection_with_the_old_secret_outlives_the_last_restart_of_a_rotation() {
+    let group = Group::new(1);
+    let old = Secret::generate().unwrap();
+    let new = Secret::generate().unwrap();
+    let open = async |secret: Secret| {
+        let node = Node::<Counters>::open(config(&group, 0).with_tls(secret)).await.unwrap();
+        wait_for_ready(&node).await;
+        node
+    };
+
+    let node = open(both(&new, &old)).await;
+    let leaked = both(&old, &new).into();
+    let thief = Certificates::from_config(Some(&leaked), ProcessKind::Command).unwrap();
+    let target = anybody_at(&group.peers[0]);
+    let connection = RpcConnection::connect(&target, thief.tls()).await.unwrap();
+    connection.call(&NodeRequest::Report).await.unwrap();
+
+    // The embedder's process goes on, and keeps a handle of the node.
+    let _handle = node.clone();
+    node.shutdown().await.unwrap();
+    let _node = open(new).await;
+
+    assert!(connection.call(&NodeRequest::Report).await.is_err());
+    let refusal = read_as_operator(&group, leaked).await.unwrap_err().to_string();
+    assert!(refusal.contains("does not accept the secret that this side uses"), "{refusal}");
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_secret_is_rotated_while_the_group_serves_and_the_old_one_is_then_refused() {
     let group = Group::new(3);
@@ -170,9 +211,25 @@ async fn conflicting_or_incomplete_settings_are_refused_and_quote_no_secret() {
         (format!("tls = {{ {files} }}"), "which certificates are members"),
         (format!("tls = {{ {files}, members = [] }}"), "members is empty"),
         (format!("tls = {{ {files}, members = 'any-leaf', clients = ['a'] }}"), "every client"),
+        (
+            format!(
+                "tls = {{ {files}, members = ['m'], operators = 'any-leaf', clients = ['a'] }}"
+            ),
+            "any leaf is an operator",
+        ),
+        (
+            format!(
+                "[tls]\nauthority = 'a'\ncertificate = 'c'\nmembers = ['m']\n\
+                 key = '-----BEGIN PRIVATE KEY-----{text}'"
+            ),
+            "PEM text",
+        ),
     ];
     for (settings, reason) in cases {
-        let error = Node::<Counters>::open(parse_config(&group, &settings)).await.unwrap_err();
+        let config = parse_config(&group, &settings);
+        assert!(!format!("{config:?}").contains(text), "{config:?}");
+
+        let error = Node::<Counters>::open(config).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Config, "{error}");
         assert!(error.to_string().contains(reason), "{settings}: {error}");
         assert!(!format!("{error:?}").contains(text), "{error}");
