@@ -58,7 +58,8 @@ pub enum JoinRefusal {
     /// The primary has not set [`NodeConfig::join`](crate::NodeConfig::join).
     NotAccepted,
     /// The seeds belong to another group than the node's directory, or than
-    /// [`NodeConfig::group`](crate::NodeConfig::group).
+    /// [`NodeConfig::group`](crate::NodeConfig::group). Or a group that knows none of the seeds has
+    /// a member at this address.
     WrongGroup,
     /// The seeds belong to different groups, or a second group has a member at this address.
     SeveralGroups,

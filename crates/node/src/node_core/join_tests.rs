@@ -129,6 +129,26 @@ fn a_group_that_no_seed_belongs_to_gets_back_only_its_own_address() {
 }
 
 #[test]
+fn a_group_that_knows_no_seed_does_not_get_the_node_that_has_inherited_an_address() {
+    let mut introducer = primary("a", 1);
+    introducer.terms.peers = vec!["first".to_owned()];
+    let step = |seed: &str, rules| {
+        let mut me = joiner("b");
+        me.terms.peers = vec![seed.to_owned()];
+        seed_step(&me, &survey([introducer.clone()]), None, rules)
+    };
+
+    // The node's seed is silent, or the node is to bootstrap a group of its own.
+    for seed in ["silent", "b"] {
+        assert_eq!(refusal(&step(seed, Rules::all())), Some(JoinRefusal::WrongGroup));
+        assert!(matches!(step(seed, Rules::without(Rule::S14Group)), EntryStep::Join { .. }));
+    }
+    for seed in ["first", "a", "c"] {
+        assert!(matches!(step(seed, Rules::all()), EntryStep::Join { .. }), "{seed}");
+    }
+}
+
+#[test]
 fn a_seed_of_another_group_stops_a_node_only_while_its_own_group_is_silent() {
     let me = member("b", 1, true);
     assert!(foreign_directory(&me, &survey([primary("a", 2)])).is_some());

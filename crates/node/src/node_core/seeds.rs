@@ -62,6 +62,16 @@ pub(super) fn seed_step(
                      correct the seeds, or set `group` to the right one"
                 ),
             ),
+            _ if !knows_a_seed(me, others, group) && rules.enforces(Rule::S14Group) => {
+                EntryStep::Refused(
+                    JoinRefusal::WrongGroup,
+                    format!(
+                        "{address} expects a node of group {group} here, but knows none of this \
+                         node's seeds; remove this address from that group, or set `group` to the \
+                         right one"
+                    ),
+                )
+            }
             _ => group_step(me, others, group),
         },
         (None, None) => bootstrap_step(me, others, rules),
@@ -96,6 +106,21 @@ fn groups_found<'a>(me: &Description, others: &'a Survey) -> BTreeMap<ClusterId,
         }
     }
     groups
+}
+
+/// Returns whether a node of `group` is a seed of this node, shares one, or lists one as a member.
+///
+/// That a group lists this node's own address is not enough. The address may have belonged to a
+/// dead member of another group, which would then get this node while its seeds are silent.
+fn knows_a_seed(me: &Description, others: &Survey, group: ClusterId) -> bool {
+    let mut nodes = others.iter().filter(|(_, node)| node.is_of_cluster(group));
+    nodes.any(|(address, node)| {
+        let mut members = node.accepted().map(|value| value.members()).unwrap_or_default();
+        members.remove(&me.address);
+
+        let mut known = members.iter().chain(&node.terms.peers).chain([address]);
+        known.any(|known| me.terms.peers.contains(known))
+    })
 }
 
 /// Decides how to enter the latest generation of `group`.

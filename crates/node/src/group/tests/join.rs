@@ -11,7 +11,7 @@ use crate::{ErrorKind, JoinRefusal, WaitingFor};
 
 impl Group {
     /// Returns the configuration of a replica that joins through these nodes.
-    fn joining(&self, at: usize, seeds: &[usize]) -> NodeConfig {
+    pub(super) fn joining(&self, at: usize, seeds: &[usize]) -> NodeConfig {
         let seeds = seeds.iter().map(|seed| &self.peers[*seed]);
         NodeConfig::new(self.dir.path().join(at.to_string()), &self.peers[at], seeds)
             .with_join(MemberKind::Replica)
@@ -31,7 +31,7 @@ async fn open(config: NodeConfig) -> Node<Counters> {
     Node::open(config).await.unwrap()
 }
 
-async fn wait_until_it_waits_for(node: &Node<Counters>, what: WaitingFor) {
+pub(super) async fn wait_until_it_waits_for(node: &Node<Counters>, what: WaitingFor) {
     wait_for_status(node, |status| status.waiting.as_ref().is_some_and(|it| it.on == what)).await;
 }
 

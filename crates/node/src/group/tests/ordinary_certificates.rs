@@ -20,13 +20,14 @@ use rustls::{ClientConfig, RootCertStore};
 use tempfile::TempDir;
 use tokio_rustls::TlsConnector;
 
+use super::join::wait_until_it_waits_for;
 use super::secret::{read_as_operator, wait_for_refusal};
 use super::state::{config, open_all};
 use super::{Counters, Group, add, wait_for_ready, wait_for_role};
 use crate::group::{MemberKind, Node, NodeRole};
 use crate::identity::dev_ca::Subject;
 use crate::identity::{CertificateFiles, Certificates, ProcessKind};
-use crate::{Error, ErrorKind, Names};
+use crate::{Error, ErrorKind, Names, WaitingFor};
 
 const NODE: ProcessKind = ProcessKind::Instance(InstanceId(7));
 
@@ -220,6 +221,34 @@ async fn a_member_that_is_no_operator_is_refused_every_administrative_request_at
         assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(error.to_string().contains("member db0 is not permitted"), "{error}");
     }
+}
+
+#[tokio::test]
+async fn only_a_leaf_that_the_group_lists_as_a_member_can_join() {
+    let group = Group::new(4);
+    let authority = Authority::new();
+    let open = async |at: usize, files: CertificateFiles| {
+        let config = group.joining(at, &[0]).with_init(at == 0).with_tls(files);
+        Node::<Counters>::open(config).await.unwrap()
+    };
+
+    let files = authority
+        .files("db", &["db"])
+        .with_operators(Names::listed(["ann"]))
+        .with_clients(Names::listed(["app"]));
+    let seed = open(0, files).await;
+    wait_for_ready(&seed).await;
+
+    let client = open(1, authority.files("app", &["db", "app"])).await;
+    wait_for_refusal(&client, &group.peers[0], "lists no name of this side's certificate").await;
+
+    // An operator can ask, but the group accepts no answer from its address.
+    let operator = open(2, authority.files("ann", &["db", "ann"])).await;
+    wait_until_it_waits_for(&operator, WaitingFor::Peers).await;
+
+    let member = open(3, authority.files("db", &["db"])).await;
+    wait_for_ready(&member).await;
+    assert_eq!(seed.members().await.len(), 2);
 }
 
 #[tokio::test]
