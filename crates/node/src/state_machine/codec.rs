@@ -81,7 +81,7 @@ pub(crate) struct OtherEncoding {
 /// Why a command or a reply cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("{0}")]
+    #[error(transparent)]
     Postcard(#[from] postcard::Error),
     #[error("{0}")]
     Cbor(String),
