@@ -44,7 +44,7 @@ impl<S: ReplicatedState> Blocking<&Node<S>> {
 
     /// As [`Node::read`].
     pub fn read<T>(self, level: ReadLevel, look: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
-        self.0.block_on(self.0.read(level, look))
+        self.0.handle().blocking().read(level, look)
     }
 
     /// As [`Node::changed`].

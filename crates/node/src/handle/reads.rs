@@ -97,7 +97,7 @@ impl<S: ReplicatedState> StateHandle<S> {
     }
 
     /// Only the wait uses the owner's runtime. The reader's closure stays within the caller's.
-    async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
+    pub(super) async fn readable(&self, level: ReadLevel) -> Result<Readable<S>, Error> {
         let owner = &self.owner;
         let readable =
             pin!(async { owner.readable(level, Instant::now() + owner.timeout()).await });
@@ -112,7 +112,7 @@ pub(crate) struct Readable<S: ReplicatedState> {
 }
 
 impl<S: ReplicatedState> Readable<S> {
-    fn look<T>(self, look: impl FnOnce(&S::View) -> T) -> Result<(T, Seen), Error> {
+    pub(super) fn look<T>(self, look: impl FnOnce(&S::View) -> T) -> Result<(T, Seen), Error> {
         let found = S::read(&self.reader, look)?;
         Ok((found, S::seen(&self.reader, &self.replica)))
     }

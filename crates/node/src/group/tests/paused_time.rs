@@ -4,11 +4,13 @@
 //! during a call, that call has waited for none of its timers.
 
 use std::pin::pin;
+use std::thread::{self, ThreadId};
 use std::time::{Duration, UNIX_EPOCH};
 
 use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, advance};
 
 use super::Group;
@@ -88,6 +90,26 @@ async fn a_write_that_hangs_ends_in_real_time_although_the_clock_is_paused() {
     assert!(is_pending(write.as_mut()).await);
     assert!(matches!(write.await, Err(WriteError::InDoubt { .. })));
     assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test]
+async fn a_task_that_a_reader_spawns_runs_on_the_runtime_of_its_caller() {
+    fn spawn(_: &Journal) -> JoinHandle<ThreadId> {
+        tokio::spawn(async { thread::current().id() })
+    }
+
+    let group = Group::new(1);
+    let node = open(config(&group, 0)).await;
+    let reader = node.clone();
+    let tasks = [
+        node.read(ReadLevel::Local, spawn).await,
+        node.spawn_read(ReadLevel::Local, spawn).await,
+        spawn_blocking(move || reader.blocking().read(ReadLevel::Local, spawn)).await.unwrap(),
+    ];
+
+    for task in tasks {
+        assert_eq!(task.unwrap().await.unwrap(), thread::current().id());
+    }
 }
 
 #[tokio::test(start_paused = true)]
