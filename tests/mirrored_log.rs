@@ -5,9 +5,10 @@ mod counter;
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Waker};
 
 use outrigger::replica::{
     CommitLoss, ConfigSink, ConfigStore, ConfigVersion, Conflict, Initiator, LogReport,
@@ -72,12 +73,31 @@ async fn a_directory_that_has_lost_all_but_its_marker_gets_a_new_id() {
 }
 
 #[tokio::test]
-async fn a_replica_that_needs_no_base_backup_keeps_its_files() {
+async fn a_replica_that_has_lost_its_control_file_is_damaged_and_keeps_its_log() {
+    let site = Site::new();
+    site.open("a", CLUSTER).await.unwrap().close().await.unwrap();
+    fs::remove_file(site.path("a/control-0")).unwrap();
+    fs::remove_file(site.path("a/control-1")).ok();
+
+    let error = site.open("a", CLUSTER).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::CorruptLog, "{error}");
+    assert!(fs::read_dir(site.path("a/wal")).unwrap().next().is_some());
+}
+
+#[tokio::test]
+async fn a_replica_that_needs_no_base_backup_keeps_its_files_and_can_be_opened_next() {
     let site = Site::new();
     let log = site.join("a").await;
     commit(&log).await;
 
-    let error = log.fetch_base_backup(CommitLoss::Accept).await.unwrap_err();
+    let reader = log.clone();
+    let mut fetch = begin_base_backup(log);
+    reader.close().await.unwrap();
+    assert_eq!(site.open("a", CLUSTER).await.unwrap_err().kind(), ErrorKind::InUse);
+    assert!(is_pending(&mut fetch), "it has returned while the directory is locked");
+
+    drop(reader);
+    let error = fetch.await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
     assert_eq!(site.open("a", CLUSTER).await.unwrap().store().records(), 1);
 }
@@ -120,6 +140,32 @@ async fn a_base_backup_waits_for_the_users_of_the_store() {
     fetch.await.unwrap();
 }
 
+/// The replica was never compared with that primary, which may lack any of its commits.
+#[tokio::test]
+async fn a_base_backup_is_not_fetched_from_a_later_primary_at_the_same_address() {
+    let site = Site::new();
+    let (log, primary) = site.mirror_with_the_only_copy().await;
+
+    let reader = log.clone();
+    let fetch = begin_base_backup(log);
+    reader.close().await.unwrap();
+
+    let address = primary.local_addr().to_string();
+    primary.close().await.unwrap();
+    drop(primary);
+    let primary = site.open_at("b", &address, CLUSTER).await.unwrap();
+    wait_until_healthy(&primary).await;
+
+    drop(reader);
+    let error = fetch.await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
+
+    let log = site.join("a").await;
+    assert_eq!(log.store().records(), 2);
+    log.needs_base_backup().await.unwrap();
+    log.fetch_base_backup(CommitLoss::Accept).await.unwrap();
+}
+
 #[tokio::test]
 async fn a_replica_opens_with_its_old_files_after_an_interrupted_base_backup() {
     let site = Site::new();
@@ -146,10 +192,14 @@ async fn a_base_backup_stops_when_its_future_is_dropped() {
 }
 
 /// Starts a base backup that cannot finish yet, because the log has a clone.
-fn begin_base_backup(log: Log) -> impl Future<Output = Result<(), Error>> {
+fn begin_base_backup(log: Log) -> impl Future<Output = Result<(), Error>> + Unpin {
     let mut fetch = Box::pin(log.fetch_base_backup(CommitLoss::Accept));
-    assert_eq!(fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())), Poll::Pending);
+    assert!(is_pending(&mut fetch));
     fetch
+}
+
+fn is_pending(future: impl Future) -> bool {
+    pin!(future).poll(&mut Context::from_waker(Waker::noop())).is_pending()
 }
 
 async fn commit(log: &Log) {
@@ -188,7 +238,11 @@ impl Site {
     }
 
     async fn open(&self, name: &str, cluster: ClusterId) -> Result<Log, Error> {
-        let options = MirroredLogOptions::new(self.path(name), "127.0.0.1:0", cluster)
+        self.open_at(name, "127.0.0.1:0", cluster).await
+    }
+
+    async fn open_at(&self, name: &str, address: &str, cluster: ClusterId) -> Result<Log, Error> {
+        let options = MirroredLogOptions::new(self.path(name), address, cluster)
             .with_segment_bytes(1 << 20)
             .with_tls(self.secret.clone());
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 use outrigger_net::rpc::Services;
 use outrigger_net::{RebuildRisk, TcpOptions};
 use outrigger_replica::{
-    BaseBackupNeed, ConfigStore, Identity, PendingCommit, ReadLevel, ReplicaError, StateStore,
-    Status, StoreError,
+    BaseBackupNeed, ConfigStore, DataPart, Identity, PendingCommit, ReadLevel, ReplicaError,
+    StateStore, Status, StoreError,
 };
 use outrigger_wal::disk::{DirLock, WriteMethod, make_dir};
 use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
@@ -121,7 +121,8 @@ pub enum CommitLoss {
 /// backups. Nothing fails over by itself.
 ///
 /// Clones refer to the same replica. The data directory stays locked until the last one is dropped,
-/// so that nothing replaces the files of a store that is still in use.
+/// so that nothing replaces the files of a store that is still in use. Call [`close`](Self::close)
+/// first, or the next start recovers as after a crash.
 ///
 /// ```
 /// # use outrigger_node::{MirroredLog, MirroredLogOptions};
@@ -353,7 +354,7 @@ impl<S: StateStore + 'static> MirroredLog<S> {
 
     /// Closes the replica, **waits until every clone is dropped**, and replaces the log and the
     /// store by a base backup of the primary. Whatever the result, [open](Self::open) the replica
-    /// again afterwards. The work is done on a thread of its own.
+    /// again afterwards. The work is done on a thread of its own. Call this on only one clone.
     ///
     /// The old files are deleted only if the primary has proved that it holds all their commits,
     /// and the store is sound. Otherwise they stay in `set-aside/` until you remove them.
@@ -361,8 +362,8 @@ impl<S: StateStore + 'static> MirroredLog<S> {
     /// # Errors
     /// - [`ErrorKind::HasOtherCommits`] if the replica may have the only copy of commits, and
     ///   `loss` is [`CommitLoss::Refuse`]. Another attempt would fail too.
-    /// - [`ErrorKind::Refused`] if it needs no base backup of the current primary, as after another
-    ///   failover, or if a clone has begun to fetch one.
+    /// - [`ErrorKind::Refused`] if it needs no base backup of the current primary, or if a new epoch
+    ///   begins before the transfer is complete. Also, at once, if a clone has begun to fetch one.
     /// - [`ErrorKind::Unreachable`] if the primary refuses or is unreachable for 10 s.
     /// - Other kinds if the new files cannot be written or opened.
     ///
@@ -401,13 +402,10 @@ impl<S: StateStore + 'static> MirroredLog<S> {
 
         // ORDER: the risk is judged once the replica is closed. Until then it could be promoted,
         // and commit records that the source lacks.
-        let options = self.shared.rebuild_options(loss)?;
+        let options = self.shared.rebuild_options(loss);
         let certificates = self.shared.certificates.clone();
         let mut dir = ReplicaDir { lock: Arc::clone(&self.shared.lock) };
         let runtime = build_runtime()?;
-
-        // During the rebuild, only the marker proves whose directory this is.
-        dir.record_owner()?;
 
         let Self { store, shared } = self;
         if Arc::into_inner(shared).is_none() {
@@ -415,7 +413,12 @@ impl<S: StateStore + 'static> MirroredLog<S> {
         }
 
         let rebuilding = async {
+            // ORDER: a refusal waits for the clones too, because the caller opens the directory next.
             release(Some(store)).await;
+            let options = options?;
+
+            // During the rebuild, only the marker proves whose directory this is.
+            dir.record_owner()?;
             dir.rebuild(certificates.tls(), &options).await
         };
         runtime.block_on(async {
@@ -463,7 +466,11 @@ impl Shared {
 
         let keep_old = need.risk != RebuildRisk::None || need.is_store_corrupt;
         let open_store = Arc::clone(&self.open_store);
-        Ok(RebuildOptions::new(primary.to_vec(), open_store).with_keep_old(keep_old))
+        let options = RebuildOptions::new(primary.to_vec(), open_store).with_keep_old(keep_old);
+
+        // The closed replica hears of no failover. A later primary at the same address may lack
+        // commits that this one has, as after an accepted loss.
+        Ok(options.with_source_epoch(Some(need.epoch)))
     }
 }
 
@@ -489,7 +496,8 @@ fn open_directory(
             // replica that the authority lists as in sync.
             let instance = match ownership::read_marker(dir.path(), INIT_MARKER) {
                 Some(instance) => instance,
-                None => InstanceId(random()?),
+                None if DataPart::log(dir.path()).is_vacant() => InstanceId(random()?),
+                None => return Err(lost_control_file(dir.path())),
             };
             let log = LogId(cluster.first_generation().0);
             let segment_bytes = options.segment_bytes;
@@ -497,6 +505,12 @@ fn open_directory(
         }
     }
     Ok(dir)
+}
+
+fn lost_control_file(dir: &Path) -> Error {
+    let advice = "once another replica is the primary, move this directory away";
+    Error::path(dir, "holds a log, but has lost its control file", advice)
+        .with_kind(ErrorKind::CorruptLog)
 }
 
 /// Returns why the replica cannot follow the current primary, and that primary's addresses.

@@ -21,13 +21,13 @@ use outrigger_replica::{
     StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
 };
 use outrigger_wal::disk::FileId;
-use outrigger_wal::{InstanceId, Lsn, Micros};
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
 use super::ownership;
 use super::repair_worker::{OfflineRepair, repair_offline};
 use super::replica_dir::ReplicaDir;
 use super::store_check::is_marked_corrupt;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::process::TaskThread;
 
 /// Time between two progress lines.
@@ -41,6 +41,8 @@ pub(crate) const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RebuildOptions {
     /// Addresses of the source, in order of preference.
     pub from: Vec<String>,
+    /// The epoch in which the source must serve; `None`: any that is not stale.
+    pub source_epoch: Option<Epoch>,
     /// Limit of the transfer rate; `None`: unlimited.
     pub bytes_per_second: Option<u64>,
     /// Whether to repair the log instead, if only the log is corrupt.
@@ -67,6 +69,7 @@ impl RebuildOptions {
     pub fn new(from: Vec<String>, open_store: OpenStore) -> Self {
         Self {
             from,
+            source_epoch: None,
             bytes_per_second: None,
             repair: false,
             identity: None,
@@ -79,6 +82,7 @@ impl RebuildOptions {
     }
 
     outrigger_wal::setters! {
+        with_source_epoch(source_epoch: Option<Epoch>);
         with_bytes_per_second(bytes_per_second: Option<u64>);
         with_repair(repair: bool);
         with_identity(identity: Option<Identity>);
@@ -159,6 +163,7 @@ impl ReplicaDir {
         let identity = identity(&mut staging, dir, options)?;
         let client = RpcClient::new(tls.cloned()).for_cluster(identity.cluster);
         let mut plan = RebuildPlan::new(identity);
+        plan.source_epoch = options.source_epoch;
         plan.bytes_per_second = options.bytes_per_second;
         // A corrupt store may still have the only good copy of what is corrupt elsewhere.
         plan.keep_old = options.keep_old || options.keep_until_in_sync || is_marked_corrupt(dir);
@@ -530,12 +535,12 @@ fn rebuild_error(dir: &Path, error: &RebuildError) -> Error {
         return newer.clone().into();
     }
 
-    Error::path(
-        dir,
-        error,
-        "the old data is in place or in set-aside/; run the same command again to resume",
-    )
-    .with_inner(error.clone())
+    let advice = "the old data is in place or in set-aside/; the next rebuild resumes this one";
+    let described = Error::path(dir, error, advice).with_inner(error.clone());
+    match error {
+        RebuildError::OtherEpoch { .. } => described.with_kind(ErrorKind::Refused),
+        _ => described,
+    }
 }
 
 /// Opens only the store in a directory.

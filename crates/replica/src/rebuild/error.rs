@@ -52,6 +52,14 @@ pub enum RebuildError {
         /// The epoch of the source.
         theirs: Epoch,
     },
+    /// The source is not the primary of [`RebuildPlan::source_epoch`](super::RebuildPlan).
+    #[error("the source serves in epoch {found}, but the replica was compared with {expected}")]
+    OtherEpoch {
+        /// The epoch of the plan.
+        expected: Epoch,
+        /// The epoch of the source.
+        found: Epoch,
+    },
     /// The directory belongs to another replica.
     #[error(
         "the directory belongs to instance {} of shard {}, log {}, not to instance {} of shard \

@@ -1,6 +1,6 @@
 //! The types with which a caller drives a rebuild: options, actions and progress reports.
 
-use outrigger_wal::{Lsn, Micros};
+use outrigger_wal::{Epoch, Lsn, Micros};
 
 use super::state_file::RebuildStep;
 use crate::control::Identity;
@@ -25,6 +25,9 @@ pub struct RebuildPlan {
     /// when it has only fallen behind or only its store is corrupt. The new one then counts in
     /// elections at once, and otherwise when it has caught up. Default false.
     pub is_log_intact: bool,
+    /// The epoch in which the source must serve, for a caller that has compared the old replica
+    /// with that primary only. Default: any that is not stale.
+    pub source_epoch: Option<Epoch>,
 }
 
 impl RebuildPlan {
@@ -37,6 +40,7 @@ impl RebuildPlan {
             chunk_bytes: MAX_CHUNK_BYTES,
             keep_old: false,
             is_log_intact: false,
+            source_epoch: None,
         }
     }
 }

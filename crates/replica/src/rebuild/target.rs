@@ -387,6 +387,12 @@ impl RebuildTarget {
             return Ok(());
         }
 
+        if let Some(expected) = self.plan.source_epoch
+            && expected != info.epoch
+        {
+            return Err(RebuildError::OtherEpoch { expected, found: info.epoch });
+        }
+
         // ORDER: before anything is changed. Other replicas may use the same disk, and would run
         // out of space as well.
         let log_bytes = info.log_end.0.saturating_sub(info.log_start.0);

@@ -82,7 +82,8 @@ impl std::fmt::Debug for ConfigSink {
 
 impl ConfigSink {
     /// Tells the replica that `config` is recorded. `coordinator_epoch` is the epoch of the
-    /// coordinator that says so.
+    /// coordinator that says so, and the replica ignores lower ones from then on. An authority that
+    /// is never replaced by another passes the same number each time.
     pub fn config_recorded(&self, config: ShardConfig, coordinator_epoch: u64) {
         self.push(Input::Config { config, coordinator_epoch });
     }

@@ -1,8 +1,8 @@
 //! The jobs that create, open, close and replace the replica of a node.
 //!
-//! The core decides which job is due, and one task carries the jobs out in order. None of them touches
-//! the node's port: a [`RequestPort`] serves it whenever no replica does, so that the node can
-//! always vote and report. Connections close when a replica opens or closes, which is how peers
+//! The core decides which job is due, and one task carries the jobs out in order. The node's port
+//! stays bound throughout: a [`RequestPort`] serves it whenever no replica does, so that the node
+//! can always vote and report. Connections close when a replica opens or closes, which is how peers
 //! notice that at once.
 
 use std::path::Path;
@@ -310,6 +310,8 @@ impl<S: ReplicatedState> Shared<S> {
         let mut dir = ReplicaDir::lock(&local.config.data_dir)?;
         let options = RebuildOptions {
             from: primary,
+            // The core cancels the fetch when it learns of a new epoch.
+            source_epoch: None,
             bytes_per_second: None,
             repair: false,
             identity: local

@@ -155,6 +155,7 @@ fn impatient_rebuild<S: StateMachine>(group: &Group) -> RebuildOptions {
     let source_identity = Replica::read_identity(&group.dir.path().join("0")).unwrap();
     RebuildOptions {
         from: vec![group.peers[0].clone()],
+        source_epoch: None,
         bytes_per_second: None,
         repair: false,
         identity: Some(Identity { instance: InstanceId(77), ..source_identity }),
