@@ -38,12 +38,13 @@ use super::write::WriteError;
 pub enum CommandEncoding {
     /// [postcard](https://docs.rs/postcard), which is smaller and faster, but stores no names. It
     /// supports neither `serde_json::Value` nor `untagged`, `tag`, `flatten` or
-    /// `skip_serializing_if`.
+    /// `skip_serializing_if`. A command with a skipped field is usually refused, but its bytes may
+    /// also be decoded as another command.
     #[default]
     Postcard,
     /// CBOR ([RFC 8949](https://www.rfc-editor.org/rfc/rfc8949)), which describes itself, and
-    /// supports all of those. As in JSON, `Some(None)` and `Some(Value::Null)` become `None`. A
-    /// value may have 256 levels.
+    /// supports all of those. As in JSON, `Some(None)`, `Some(())` and `Some(Value::Null)` become
+    /// `None`. A value may have 256 levels.
     Cbor,
 }
 

@@ -11,10 +11,11 @@ use serde_json::{Value, json};
 
 use super::context::ReplayEnd;
 use super::entry::{self, Head, Stamp};
+use super::external::tests::Tables;
 use super::history::History;
 use super::{
-    CommandCodec, CommandEncoding, MachineStore, OnDiskStateMachine, OnDiskStore, ReplicatedState,
-    ReplyId, StateMachine, WriteName, WriteReply, on_disk_tests, tests,
+    CommandCodec, CommandEncoding, External, MachineStore, OnDiskStateMachine, OnDiskStore,
+    ReplicatedState, ReplyId, StateMachine, WriteName, WriteReply, on_disk_tests, tests,
 };
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -169,6 +170,30 @@ fn a_snapshot_with_another_encoding_is_refused_and_kept() {
     let error = MachineStore::<CborAccounts>::open(dir.path()).err().unwrap();
     assert_names_the_encoding(&error, "Postcard");
     assert_eq!(MachineStore::<tests::Accounts>::open(dir.path()).unwrap().applied(), Lsn(20));
+}
+
+#[test]
+fn a_restore_that_only_keeps_the_commands_for_later_refuses_another_encoding() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = External::open_store(dir.path(), &Tables::new().into()).unwrap();
+
+    let record = record_of(&cbor(), &named_head(), 10, &on_disk_tests::Command::Add(1, 5));
+    assert_names_the_encoding(&store.apply(&[record]).unwrap_err(), "Cbor");
+}
+
+#[test]
+fn a_named_write_whose_reply_cannot_be_encoded_takes_effect_once_and_stops_no_replica() {
+    let codec = CommandCodec::<(), Change>::new(CommandEncoding::Postcard);
+    let flattened = Change::Create { shards: None, labels: BTreeMap::new() };
+    let mut history = History::default();
+
+    for (at, expected) in [(10, WriteReply::Reply(flattened.clone())), (20, WriteReply::Forgotten)]
+    {
+        let record = record_of(&codec, &named_head(), at, &());
+        let apply = |()| Ok(flattened.clone());
+        let (_, reply) = history.apply(&codec, &record, &ReplayEnd::default(), apply).unwrap();
+        assert_eq!(reply, expected);
+    }
 }
 
 #[test]

@@ -90,14 +90,14 @@ pub(crate) fn decode<C, R>(
     Ok((head, catch_panic(record, || codec.command.decode(command))?.map_err(unreadable)?))
 }
 
-/// Encodes the reply of a named write.
+/// Encodes the reply of a named write. The bytes are empty if the encoding does not support the
+/// reply, so that a repeated write finds it lost. An error would stop every replica at this record.
 pub(super) fn encode_reply<C, R>(
     codec: &CommandCodec<C, R>,
     record: &Record,
     reply: &R,
 ) -> Result<Vec<u8>, StoreError> {
-    catch_panic(record, || codec.reply.encode(reply))?
-        .map_err(|error| failure(record, &error.to_string()))
+    catch_panic(record, || codec.reply.encode(reply).unwrap_or_default())
 }
 
 /// Runs code of an embedder. A panic becomes an error that names the LSN.

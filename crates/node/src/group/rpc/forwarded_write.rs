@@ -133,7 +133,7 @@ fn attempt_of<S: ReplicatedState>(response: NodeResponse) -> Attempt<S::Reply> {
     match response {
         NodeResponse::Written(reply, token) => match S::CODEC.reply.decode(&reply) {
             Ok(reply) => Attempt::Replied(reply, token.into()),
-            Err(error) => Attempt::InDoubt(format!("the reply cannot be decoded: {error}")),
+            Err(error) => Attempt::ReplyLost(format!("its reply cannot be decoded: {error}")),
         },
         NodeResponse::ReplyLost(reason) => Attempt::ReplyLost(reason),
         NodeResponse::Overloaded => Attempt::Overloaded,
@@ -146,5 +146,21 @@ fn attempt_of<S: ReplicatedState>(response: NodeResponse) -> Attempt<S::Reply> {
         NodeResponse::NotWritten(reason) => Attempt::NotWritten(reason),
         NodeResponse::InDoubt(reason) => Attempt::InDoubt(reason),
         _ => Attempt::InDoubt("the primary sent an unexpected answer".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outrigger_wal::Epoch;
+
+    use super::*;
+    use crate::OnDisk;
+    use crate::state_machine::on_disk_tests::Accounts;
+
+    #[test]
+    fn a_write_that_the_primary_has_confirmed_is_not_in_doubt_if_its_reply_cannot_be_decoded() {
+        let token = ReadToken { epoch: Epoch::default(), end: Lsn(1) };
+        let response = NodeResponse::Written(bytes::Bytes::new(), token.into());
+        assert!(matches!(attempt_of::<OnDisk<Accounts>>(response), Attempt::ReplyLost(_)));
     }
 }

@@ -20,7 +20,7 @@ use super::snapshot::{SnapshotFiles, corrupt};
 use super::{External, ExternalStateMachine};
 use crate::state_machine::file_snapshot::copy_files;
 use crate::state_machine::store::{Live, MachineKind, Progress, Saved, SnapshotStore};
-use crate::state_machine::{CommandCodec, ReplicatedState, Replies};
+use crate::state_machine::{CommandCodec, ReplicatedState, Replies, entry};
 
 type ExternalStore<M> = SnapshotStore<Borrowed<M>>;
 
@@ -207,6 +207,11 @@ impl<M: ExternalStateMachine> ExternalStore<M> {
         writer: &mut Option<BacklogWriter>,
         batch: &[Record],
     ) -> Result<(), StoreError> {
+        // Otherwise the restore would succeed, and bootstrap a group whose nodes cannot start.
+        for record in batch {
+            entry::decode(&External::<M>::CODEC, record)?;
+        }
+
         let mut open = self.take_or_create(writer)?;
         open.append(batch)?;
         *writer = Some(open);
