@@ -130,7 +130,36 @@ pub(crate) fn on_runtime<F: Future + Unpin>(
 pub(crate) async fn blocking_task<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+    output_of(tokio::task::spawn_blocking(work).await).await
+}
+
+/// Runs `work` as a task, which is aborted if the result is dropped. Work that holds a lock across
+/// a wait needs this, because an embedder may stop polling a future without dropping it.
+pub(crate) fn in_task<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> impl Future<Output = T> {
+    let mut task = AbortOnDrop(runtime.spawn(work));
+    async move { output_of(task.join().await).await }
+}
+
+struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
+
+impl<T> AbortOnDrop<T> {
+    async fn join(&mut self) -> Result<T, JoinError> {
+        (&mut self.0).await
+    }
+}
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Returns the output of a task that nobody has aborted, or passes on its panic.
+async fn output_of<T>(joined: Result<T, JoinError>) -> T {
+    match joined.map_err(JoinError::try_into_panic) {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down, and is about to drop this task.

@@ -121,7 +121,7 @@ struct Shared<S: ReplicatedState> {
     requests: Mutex<Option<RequestPort>>,
     /// Interrupts whatever would keep the node from closing.
     closing: watch::Sender<bool>,
-    forwarder: Forwarder,
+    forwarder: Arc<Forwarder>,
     /// Runs the tasks of the node, even while the embedder's runtime is busy.
     control: TaskThread,
 }
@@ -216,7 +216,7 @@ impl<S: ReplicatedState> Node<S> {
             running: RwLock::default(),
             requests: Mutex::default(),
             closing: watch::Sender::new(false),
-            forwarder: Forwarder::new(control.handle().clone(), local.tls().cloned()),
+            forwarder: Arc::new(Forwarder::new(control.handle().clone(), local.tls().cloned())),
             local,
             control,
         });

@@ -2,39 +2,45 @@
 //!
 //! A record between two [parts](crate::parts) would make every replica discard the first ones, and
 //! fail at the rest. So small commands that arrive meanwhile are queued, and the thread that has
-//! appended the parts appends them next. No future holds a lock, because one that its caller has
-//! stopped polling would stop the writes of the whole group.
+//! appended the parts appends them next. No caller's future holds a lock, because one that is no
+//! longer polled would stop the writes of the whole group.
 //!
 //! A large command takes effect only with its last part. If anything fails before that part is
 //! appended, nothing was written, and the parts in the log are discarded.
 
-use std::collections::VecDeque;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use outrigger_replica::{PendingCommit, Replica, ReplicaError};
-use outrigger_wal::Epoch;
 use outrigger_wal::format::max_record_bytes;
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::oneshot;
+use outrigger_wal::{Epoch, Lsn, LsnRange};
+use parking_lot::RwLock;
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
+use tokio::time::timeout_at;
 
 use super::entry::MAX_HEAD_BYTES;
-use crate::parts::{self, PART_BYTES};
+use crate::parts;
+use crate::process::{blocking_task, in_task};
 
 /// A larger record is split even if the segments allow it, so that it is checked and copied on a
 /// thread for blocking work.
 const MAX_WHOLE_BYTES: usize = 1 << 20;
-/// How many parts may await their commit. They fill only a third of a group's append buffer, so the
-/// commands after them are not refused, and mirrors are served from memory.
-const UNCOMMITTED_PARTS: usize = (16 << 20) / PART_BYTES;
+/// How much log may await its commit before the next part has to wait. It is a third of a group's
+/// append buffer, so the commands after the parts are not refused, and mirrors are served from memory.
+const MAX_UNCOMMITTED_BYTES: u64 = 16 << 20;
 
 pub(crate) struct CommandAppender {
     pub(super) replica: Replica,
     max_whole_command_bytes: usize,
-    /// Held while the parts of a command are appended.
-    turn: Mutex<()>,
-    /// The queue for small commands, which exists during that time.
+    turn: Arc<Mutex<()>>,
+    /// The queue for small commands, which exists while the parts of a command are appended.
     queue: RwLock<Option<mpsc::Sender<Queued>>>,
+}
+
+/// The right to append a command in parts.
+pub(super) struct Turn {
+    _guard: OwnedMutexGuard<()>,
 }
 
 struct Queued {
@@ -58,7 +64,9 @@ pub(super) enum AppendError {
     Refused(ReplicaError),
     #[error("its turn did not come in time, because other large commands were being written")]
     NoTurn,
-    #[error("its first parts were not committed in time, or the primary has stepped down")]
+    #[error(
+        "the log before its last part was not committed in time, or the primary has stepped down"
+    )]
     Interrupted,
 }
 
@@ -68,7 +76,7 @@ impl CommandAppender {
         Self {
             replica,
             max_whole_command_bytes: max_record_bytes.min(MAX_WHOLE_BYTES) - MAX_HEAD_BYTES,
-            turn: Mutex::default(),
+            turn: Arc::default(),
             queue: RwLock::default(),
         }
     }
@@ -96,15 +104,33 @@ impl CommandAppender {
         Appended::Later(result)
     }
 
+    /// Waits until no other large command is appended, and runs `work` on a thread for blocking
+    /// work. If the future is dropped before that, `work` does not run.
+    ///
+    /// Commands wait without a thread, because the node needs the same threads in order to vote.
+    pub(super) async fn in_turn<T: Send + 'static>(
+        &self,
+        deadline: tokio::time::Instant,
+        work: impl FnOnce(Turn) -> T + Send + 'static,
+    ) -> Result<T, AppendError> {
+        let turn = Arc::clone(&self.turn);
+        let wait_and_work = async move {
+            let guard =
+                timeout_at(deadline, turn.lock_owned()).await.or(Err(AppendError::NoTurn))?;
+            Ok(blocking_task(move || work(Turn { _guard: guard })).await)
+        };
+        in_task(&Handle::current(), wait_and_work).await
+    }
+
     /// Appends a record in parts, and returns the commit of the last one. This blocks, but not past
     /// the deadline.
     pub(super) fn append_in_parts(
         &self,
+        _turn: Turn,
         epoch: Epoch,
         record: &[u8],
         deadline: Instant,
     ) -> Result<PendingCommit, AppendError> {
-        let _turn = self.turn.try_lock_until(deadline).ok_or(AppendError::NoTurn)?;
         let (sender, queued) = mpsc::channel();
         *self.queue.write() = Some(sender);
 
@@ -126,19 +152,29 @@ impl CommandAppender {
         record: &[u8],
         deadline: Instant,
     ) -> Result<PendingCommit, AppendError> {
-        let mut uncommitted = VecDeque::<PendingCommit>::new();
+        let mut latest = None;
         for part in parts::split(record) {
-            if uncommitted.len() == UNCOMMITTED_PARTS
-                && let Some(oldest) = uncommitted.pop_front()
-            {
-                let time_left = deadline.saturating_duration_since(Instant::now());
-                if !oldest.with_timeout(time_left).wait().is_committed() {
-                    return Err(AppendError::Interrupted);
-                }
+            if let Some(previous) = &latest {
+                self.wait_for_room(previous, deadline)?;
             }
-            uncommitted.push_back(self.append_batch(epoch, &part)?);
+            latest = Some(self.append_batch(epoch, &part)?);
         }
-        uncommitted.pop_back().ok_or(AppendError::Interrupted)
+        latest.ok_or(AppendError::Interrupted)
+    }
+
+    /// Waits until at most [`MAX_UNCOMMITTED_BYTES`] up to the end of `part` await their commit.
+    /// Earlier commands count too, or several large ones in a row would fill the buffer.
+    fn wait_for_room(&self, part: &PendingCommit, deadline: Instant) -> Result<(), AppendError> {
+        let end = Lsn(part.end().0.saturating_sub(MAX_UNCOMMITTED_BYTES));
+        let earlier = self.replica.pending_commit(part.epoch(), LsnRange { start: end, end });
+        let earlier = earlier.ok_or(AppendError::Interrupted)?;
+
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        if earlier.is_committed() || earlier.with_timeout(time_left).wait().is_committed() {
+            Ok(())
+        } else {
+            Err(AppendError::Interrupted)
+        }
     }
 
     fn append_batch(&self, epoch: Epoch, batch: &[&[u8]]) -> Result<PendingCommit, AppendError> {

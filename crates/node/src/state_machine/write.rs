@@ -13,7 +13,6 @@ use super::appender::{AppendError, Appended, CommandAppender};
 use super::entry::{self, Head, Stamp};
 use super::{ReplicatedState, ReplyId, WriteName, WriteReply};
 use crate::parts::PART_BYTES;
-use crate::process::blocking_task;
 
 /// Why a write was not answered.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -37,7 +36,8 @@ pub enum WriteError {
     ///
     /// Usually this is a named write that 256 later writes of its client session have overtaken.
     /// The error also occurs if a reply of more than 1,000,000 bytes has to reach a node that does
-    /// not apply the command itself in time, such as a witness.
+    /// not apply the command itself in time, such as a witness. The same goes for a reply that the
+    /// [encoding](crate::CommandEncoding) does not support, which a repeated write never gets.
     #[error("the write may have taken effect, but its reply is lost: {reason}")]
     ReplyLost {
         /// Why the reply cannot be returned.
@@ -178,7 +178,8 @@ impl<R> Attempt<R> {
         match reply {
             WriteReply::Reply(reply) => Self::Replied(reply, token),
             WriteReply::Forgotten => {
-                Self::ReplyLost("its name is too old to be checked".to_owned())
+                let reason = "its name is too old to be checked, or its reply cannot be decoded";
+                Self::ReplyLost(reason.to_owned())
             }
             WriteReply::SessionEnded => Self::SessionEnded,
         }
@@ -296,7 +297,7 @@ pub(crate) async fn write<S: ReplicatedState>(
 }
 
 /// Checks and appends a command that needs parts, on a thread for blocking work. A forwarded write
-/// would otherwise hold up the node's own tasks. The work goes on if the future is dropped.
+/// would otherwise hold up the node's own tasks. Once begun, the work outlives the future.
 async fn append_large<S: ReplicatedState>(
     appender: &Arc<CommandAppender>,
     epoch: Epoch,
@@ -304,14 +305,13 @@ async fn append_large<S: ReplicatedState>(
     command: &EncodedCommand,
     deadline: Instant,
 ) -> Result<PendingCommit, Attempt<S::Reply>> {
-    let appender = Arc::clone(appender);
+    let own_appender = Arc::clone(appender);
     let command = command.to_bytes();
-    let deadline = std::time::Instant::now() + deadline.saturating_duration_since(Instant::now());
 
-    blocking_task(move || {
+    let append = move |turn| {
         let record = entry::encode_checked(&S::CODEC, &head, &command)
             .map_err(|error| Attempt::InvalidCommand(S::CODEC.explain(&error)))?;
-        Ok(appender.append_in_parts(epoch, &record, deadline)?)
-    })
-    .await
+        Ok(own_appender.append_in_parts(turn, epoch, &record, deadline.into_std())?)
+    };
+    appender.in_turn(deadline, append).await?
 }

@@ -19,6 +19,7 @@ use super::command_parts::split;
 use super::protocol::{NodeRequest, NodeResponse};
 use crate::group::local_node::LocalNode;
 use crate::node_core::NodeStatus;
+use crate::process::in_task;
 
 /// The shortest wait for an answer from a deposed primary. The wait pays off after a switchover,
 /// where the old primary still answers every write.
@@ -76,6 +77,24 @@ impl Forwarder {
 
     /// Sends a request to the primary that `local` knows, and waits for the answer.
     pub(crate) async fn forward(
+        self: &Arc<Self>,
+        local: &Arc<LocalNode>,
+        request: &NodeRequest,
+        deadline: Instant,
+    ) -> NodeResponse {
+        if split(request).is_none() {
+            return self.exchange(local, request, deadline).await;
+        }
+
+        // Other large commands wait for this one, so it must go on while its caller does not poll.
+        let forwarder = Arc::clone(self);
+        let local = Arc::clone(local);
+        let request = request.clone();
+        in_task(&self.tasks, async move { forwarder.exchange(&local, &request, deadline).await })
+            .await
+    }
+
+    async fn exchange(
         &self,
         local: &LocalNode,
         request: &NodeRequest,

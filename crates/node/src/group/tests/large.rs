@@ -113,6 +113,59 @@ async fn a_small_command_follows_a_large_one_whose_caller_has_stopped_polling() 
 }
 
 #[tokio::test]
+async fn a_large_command_that_waits_for_its_turn_can_be_cancelled_and_holds_up_no_other() {
+    let group = Group::new(3);
+    let nodes = start(&group, with_short_apply_lag).await;
+    let paused = pause_commits(&nodes).await;
+    let primary = &nodes[0];
+
+    let mut first = pin!(primary.write(command(MANY_PARTS)));
+    assert!(is_pending(first.as_mut()).await);
+    let appender = primary.shared.running().unwrap().state.appender.clone();
+    eventually_async("the first parts are appended", async || appender.has_queue()).await;
+
+    let large = command(1 << 20);
+    let mut unpolled = pin!(primary.write(large.clone()));
+    assert!(is_pending(unpolled.as_mut()).await);
+    assert!(is_pending(pin!(primary.write(large.clone()))).await);
+    drop(paused);
+
+    primary.write(large).await.unwrap();
+    first.await.unwrap();
+    unpolled.await.unwrap();
+    assert_eq!(count(primary, ReadLevel::Linearizable).await, Ok(4));
+}
+
+#[tokio::test]
+async fn a_node_forwards_a_large_command_after_one_whose_caller_has_stopped_polling() {
+    let group = Group::new(3);
+    let [_primary, mirror, _third] = start(&group, |it| it.with_max_command_bytes(LIMIT)).await;
+
+    // This opens the connection, so that one poll sends the next command.
+    mirror.write(SMALL).await.unwrap();
+    let large = command(1 << 20);
+    let mut unpolled = pin!(mirror.write(large.clone()));
+    assert!(is_pending(unpolled.as_mut()).await);
+
+    mirror.write(large).await.unwrap();
+    unpolled.await.unwrap();
+}
+
+#[tokio::test]
+async fn large_commands_in_a_row_do_not_fill_the_log_while_nothing_commits() {
+    let group = Group::new(3);
+    let impatient =
+        |config| with_short_apply_lag(config).with_write_timeout(Duration::from_secs(1));
+    let nodes = start(&group, impatient).await;
+    let _paused = pause_commits(&nodes).await;
+
+    let half = command(MANY_PARTS / 2);
+    let written = tokio::join!(nodes[0].write(half.clone()), nodes[0].write(half));
+    let is_held_back = |written| matches!(written, &Err(WriteError::NotWritten { .. }));
+    assert!(is_held_back(&written.0) || is_held_back(&written.1), "{written:?}");
+}
+
+#[tokio::test]
 async fn a_large_command_that_runs_out_of_time_between_two_parts_is_not_written() {
     let group = Group::new(3);
     let impatient =
