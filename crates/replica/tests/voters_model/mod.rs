@@ -289,11 +289,31 @@ const ALWAYS: [&str; 3] = [
 #[ignore = "slow"]
 fn no_interleaving_with_a_change_of_the_voters_loses_an_acknowledged_write() {
     let states = if is_full() { 1_000_000 } else { 10_000 };
-    for change in [Change::Remove, Change::Add, Change::Replace] {
+    for change in [Change::Remove, Change::Add, Change::Replace, Change::AddTwo] {
         let bounds = Bounds { proposals: 1, voter_change: Some(change), ..BOUNDS };
         let found = explore(Rules::all(), bounds, states);
         assert!(found.iter().all(|(name, _)| !ALWAYS.contains(name)), "{change:?}: {found:?}");
     }
+}
+
+/// This history is too long for the search above, unless that explores millions of states.
+#[cfg(all(feature = "seeded-bugs", debug_assertions))]
+#[test]
+fn two_new_voters_decide_nothing_without_a_majority_of_the_old_ones() {
+    let keeps_writes = |rules| {
+        let mut world = World::old_voters_miss_a_change(Change::AddTwo, rules);
+        world.write(0);
+        world.commit(0);
+
+        world.requests.clear();
+        world.activate(1);
+        world.deliver_requests_to(..2, rules);
+        assert!(world.nodes[1].acting().is_some());
+        holds_acknowledged_writes(&world, &world.nodes[1])
+    };
+
+    assert!(keeps_writes(Rules::all()));
+    assert!(!keeps_writes(Rules::without(outrigger_replica::Rule::S8BothLists)));
 }
 
 /// No operator activates anything here, so the standby acts only after a pre-vote and a takeover.
@@ -333,7 +353,7 @@ fn every_rule_is_necessary() {
         let begin: fn(Rules) -> World = match rule {
             Rule::S8Again => World::one_voter_holds_a_shrink,
             Rule::S8Start => World::a_start_is_overtaken_by_an_activation,
-            Rule::S8BothLists => World::a_voter_was_replaced,
+            Rule::S8BothLists => |rules| World::old_voters_miss_a_change(Change::Replace, rules),
             _ => World::new,
         };
 

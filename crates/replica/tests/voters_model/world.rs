@@ -1,5 +1,5 @@
-//! State of the model: three voters, a fourth one that can replace the first, a coordinator, a
-//! standby, and every message ever sent.
+//! State of the model: three voters, two more that can join, a coordinator, a standby, and every
+//! message ever sent.
 //!
 //! The voters and quorum clients are the shipped ones (`Acceptor::step` and `QuorumClient::step`).
 //! The replicas are abstract, after `crates/replica/src/core`:
@@ -32,12 +32,16 @@ const CLUSTER: ClusterId = ClusterId(0xC1);
 pub(crate) const NODES: [InstanceId; 2] = [InstanceId(0xC), InstanceId(0x5)];
 const NOW: Micros = Micros(0);
 
-/// A change of the voters: the first one leaves, the fourth one joins, or both.
+/// A change of the voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
+    /// The first one leaves.
     Remove,
     Add,
+    /// The fourth takes the place of the first.
     Replace,
+    /// Two join at once, so the old and the new list have majorities that do not overlap.
+    AddTwo,
 }
 
 /// A message with its hash, which orders and identifies it.
@@ -122,8 +126,8 @@ impl Node {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct World {
-    /// The last one is in no list at first.
-    pub(crate) voters: [Arc<Acceptor>; VOTERS + 1],
+    /// The last two are in no list at first.
+    pub(crate) voters: [Arc<Acceptor>; VOTERS + 2],
     pub(crate) nodes: [Node; 2],
     pub(crate) requests: Vec<Sent<VoterRequest>>,
     pub(crate) replies: Vec<Sent<(usize, VoterReply)>>,
@@ -204,7 +208,7 @@ impl World {
         };
 
         let mut world = Self {
-            voters: [voter(0), voter(1), voter(2), voter(3)],
+            voters: [0, 1, 2, 3, 4].map(voter),
             nodes: [node(), node()],
             requests: Vec::new(),
             replies: Vec::new(),
@@ -282,10 +286,10 @@ impl World {
 
         let late = std::mem::take(&mut world.requests);
         world.activate(1);
-        world.deliver_all_requests(rules);
+        world.deliver_requests_to(.., rules);
         world.propose(1, Proposal::Remove);
         world.proposals = 0;
-        world.deliver_all_requests(rules);
+        world.deliver_requests_to(.., rules);
 
         for request in late {
             insert(&mut world.requests, request);
@@ -293,38 +297,30 @@ impl World {
         world
     }
 
-    /// The coordinator has replaced a voter, and commits alone. The old voters have not heard of
-    /// it.
+    /// The coordinator has tried to change the voters and then to commit alone. The first two voters
+    /// have not heard of it.
     #[cfg(all(feature = "seeded-bugs", debug_assertions))]
-    pub(crate) fn a_voter_was_replaced(rules: Rules) -> Self {
+    pub(crate) fn old_voters_miss_a_change(change: Change, rules: Rules) -> Self {
         let mut world = Self::new(rules);
-        let deliver_to_new_voters = |world: &mut Self| {
-            while let Some(index) =
-                world.requests.iter().position(|request| request.body.voter.0 >= 2)
-            {
-                let request = world.requests.remove(index);
-                let voter = &mut world.voters[place(request.body.voter)];
-                let (next, reply) = voter.step(&request.body, rules);
-                if let Some(next) = next {
-                    *voter = Arc::new(next);
-                }
-                world.step_client(0, Input::Reply(reply));
-            }
-        };
-
-        world.change_voters(0, Change::Replace);
-        deliver_to_new_voters(&mut world);
+        world.change_voters(0, change);
+        world.deliver_requests_to(2.., rules);
         world.propose(0, Proposal::Remove);
-        deliver_to_new_voters(&mut world);
+        world.deliver_requests_to(2.., rules);
         world.proposals = 0;
         world
     }
 
-    /// Delivers every request once.
+    /// Delivers every request for one of these voters once.
     #[cfg(all(feature = "seeded-bugs", debug_assertions))]
-    fn deliver_all_requests(&mut self, rules: Rules) {
-        while !self.requests.is_empty() {
-            let request = self.requests.remove(0);
+    pub(crate) fn deliver_requests_to(
+        &mut self,
+        ids: impl std::ops::RangeBounds<u64>,
+        rules: Rules,
+    ) {
+        while let Some(index) =
+            self.requests.iter().position(|request| ids.contains(&request.body.voter.0))
+        {
+            let request = self.requests.remove(index);
             let voter = &mut self.voters[place(request.body.voter)];
             let (next, reply) = voter.step(&request.body, rules);
             if let Some(next) = next {
@@ -578,9 +574,14 @@ impl World {
 
     pub(crate) fn change_voters(&mut self, index: usize, change: Change) -> bool {
         self.voter_changes += 1;
-        let remove = (change != Change::Add).then_some(VoterId(0));
-        let add = (change != Change::Remove).then_some((VoterId(3), Vec::new()));
-        let change = VoterChange { remove, add: Vec::from_iter(add) };
+        let remove = matches!(change, Change::Remove | Change::Replace).then_some(VoterId(0));
+        let joining = match change {
+            Change::Remove => 0,
+            Change::Add | Change::Replace => 1,
+            Change::AddTwo => 2,
+        };
+        let add = [3, 4].into_iter().take(joining).map(|id| (VoterId(id), Vec::new())).collect();
+        let change = VoterChange { remove, add };
         let changed = self.step_client(index, Input::ChangeVoters(change));
         self.prune();
         changed
