@@ -19,6 +19,13 @@ use super::{NodeCore, Phase};
 /// The pause between two requests of a replica that has no partner, which may last for months.
 const UNPAIRED_PAUSE: Duration = Duration::from_secs(1);
 
+/// The primary's last answer to a replica that asks for a vote, if that was a denial.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastDenial {
+    reason: JoinDenial,
+    epoch: u64,
+}
+
 impl JoinDenial {
     /// Returns the status of a node that has got this answer.
     pub(super) fn waiting(self) -> Waiting {
@@ -66,6 +73,7 @@ impl NodeCore {
     }
 
     pub(super) fn watch_application(&mut self) {
+        self.forget_outdated_denial();
         if self.must_apply() && !self.tasks.is_waiting(Task::Application) {
             self.tasks.sleep_until(Task::Application, self.now);
         }
@@ -82,9 +90,12 @@ impl NodeCore {
             return;
         };
 
+        let epoch = self.newest_epoch();
         let Some(open) = &mut self.open_replica else { return };
         match answers.into_response() {
-            Some(Response::JoinDenied(denial)) => open.join_denial = Some(denial),
+            Some(Response::JoinDenied(reason)) => {
+                open.join_denial = Some(LastDenial { reason, epoch });
+            }
             Some(Response::Done) => open.join_denial = None,
             _ => {}
         }
@@ -129,6 +140,22 @@ impl NodeCore {
         open.membership.is_some() && (has_caught_up || !needs_log)
     }
 
+    /// Forgets that this node has no partner, if the primary may tell a possible partner the same:
+    /// this node cannot vote for the moment, or a new primary does not know that it waits. Both
+    /// nodes would otherwise be ready, although neither votes.
+    fn forget_outdated_denial(&mut self) {
+        let epoch = self.newest_epoch();
+        let may_vote = self.may_vote();
+        let Some(open) = &mut self.open_replica else { return };
+
+        let outdated = open.join_denial.take_if(|denial| {
+            denial.reason == JoinDenial::NoPartner && (denial.epoch != epoch || !may_vote)
+        });
+        if outdated.is_some() {
+            self.tasks.wake(Task::Application);
+        }
+    }
+
     fn must_apply(&self) -> bool {
         self.wants_promotion() && (self.may_vote() || self.is_voter())
     }
@@ -147,6 +174,6 @@ impl NodeCore {
     }
 
     fn join_denial(&self) -> Option<JoinDenial> {
-        self.open_replica.as_ref()?.join_denial
+        Some(self.open_replica.as_ref()?.join_denial?.reason)
     }
 }

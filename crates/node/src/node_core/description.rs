@@ -83,9 +83,10 @@ pub struct Description {
     /// Whether it has opted in to joins, and could do the work of a voter.
     #[serde(default)]
     pub(super) may_vote: bool,
-    /// The count of removals in the latest value that it knows to be recorded, if it is the primary.
+    /// The count of removals in the latest value that it has recorded; `None` unless it holds its
+    /// epoch at the voters.
     #[serde(default)]
-    pub(super) removals: u64,
+    pub(super) removals: Option<u64>,
 }
 
 /// The hash of a replica's state at the latest comparison.
@@ -237,7 +238,7 @@ impl NodeCore {
             holds_log,
             join: options.join.map(|join| join.kind),
             may_vote: self.may_vote(),
-            removals: recorded_voters.map_or(0, |voters| voters.removals().count()),
+            removals: recorded_voters.map(|voters| voters.removals().count()),
         }
     }
 

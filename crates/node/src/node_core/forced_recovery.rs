@@ -20,7 +20,7 @@ use outrigger_replica::generation::{
     self, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, HostReport,
     Placement, Progress, ReplicaReport,
 };
-use outrigger_replica::voters::RegisterValue;
+use outrigger_replica::voters::{RegisterValue, VoterList};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 use serde::{Deserialize, Serialize};
 
@@ -479,7 +479,14 @@ impl Plan {
 
         let choice = self.with_highest_numbers(choice.clone());
         let config = choice.config(replicas, setting.unwrap_or(default), nonce);
-        RegisterValue { config, voters: voters.into_iter().collect() }
+
+        // S14: a node that was being removed survives as a read replica, and must not get a vote by
+        // asking for one.
+        let mut voters = VoterList::from_iter(voters);
+        if let Some(old) = &self.value {
+            voters = voters.with_removals_of(&old.voters);
+        }
+        RegisterValue { config, voters }
     }
 
     /// Returns the part of a survivor. Most keep the one that they had, but a learner gets its vote

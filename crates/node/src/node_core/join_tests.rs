@@ -1,5 +1,7 @@
 //! Tests of the decisions about a node that adds itself. Each guard is tried without its rule too.
 
+use std::collections::BTreeMap;
+
 use outrigger_net::{MinInSync, ReplicaKind};
 use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{MemberKind, MemberStep, NodeId, RegisterValue, VoterId};
@@ -12,7 +14,9 @@ use super::description::{Description, Survey};
 use super::seeds::{foreign_directory, seed_step};
 use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
 use super::tests::Member;
-use super::{Action, Input, JoinOptions, JoinRefusal, MemberChange, Request, RequestId, Response};
+use super::{
+    Action, Input, JoinOptions, JoinRefusal, MemberChange, QuestionId, Request, RequestId, Response,
+};
 
 const GROUP: ClusterId = ClusterId(1);
 
@@ -24,7 +28,8 @@ fn joiner(address: &str) -> Description {
 fn primary(address: &str, group: u128) -> Description {
     let standing = Standing::new(ClusterId(group));
     let join = Some(MemberKind::Replica);
-    Description { is_primary: true, join, standing, ..member(address, group, true) }
+    let removals = Some(0);
+    Description { is_primary: true, join, standing, removals, ..member(address, group, true) }
 }
 
 /// Returns a node that has created its vote before any removal, and could use it.
@@ -148,6 +153,14 @@ fn a_group_that_knows_no_seed_does_not_get_the_node_that_has_inherited_an_addres
     }
 }
 
+/// With a count of zero, a group that has forgotten any removal would refuse the node for good.
+#[test]
+fn an_empty_node_waits_for_a_primary_that_knows_the_count_of_removals() {
+    let deposed = Description { removals: None, ..primary("a", 1) };
+    let step = seed_step(&joiner("d"), &survey([deposed]), None, Rules::all());
+    assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
+}
+
 #[test]
 fn a_seed_of_another_group_stops_a_node_only_while_its_own_group_is_silent() {
     let me = member("b", 1, true);
@@ -170,6 +183,35 @@ fn a_primary_that_has_not_opted_in_does_nothing_for_a_join() {
     assert!(is_denied(None, Rules::all()));
     assert!(!is_denied(None, Rules::without(Rule::S14Consent)));
     assert!(!is_denied(Some(JoinOptions { kind: MemberKind::Replica, group: None }), Rules::all()));
+}
+
+/// Lets the node at `address` ask to join, and returns the primary's questions by their addresses.
+fn ask_to_join(primary: &mut Member, id: u64, address: &str) -> BTreeMap<String, QuestionId> {
+    let request = Request::Change(MemberChange::Join { address: address.to_owned() });
+    let mut questions = BTreeMap::new();
+    for action in primary.step(Input::Request { id: RequestId(id), request }) {
+        if let Action::Ask(question) = action {
+            questions.insert(question.to.addresses[0].clone(), question.id);
+        }
+    }
+    questions
+}
+
+#[test]
+fn a_late_answer_for_one_join_does_not_make_the_primary_forget_another() {
+    let join = Some(JoinOptions { kind: MemberKind::Replica, group: None });
+    let mut primary = Member::primary(join, Rules::all());
+    let earlier = ask_to_join(&mut primary, 1, "d");
+    let later = ask_to_join(&mut primary, 2, "e");
+
+    for (address, question) in later.into_iter().chain(earlier) {
+        let may_vote = address == "e";
+        let node = Description { may_vote, ..applying(&address, MemberKind::Witness) };
+        let response = Some(Response::Description(Box::new(node)));
+        primary.step(Input::Answered { question, response });
+    }
+
+    assert!(ask_to_join(&mut primary, 3, "d").contains_key("e"));
 }
 
 #[test]

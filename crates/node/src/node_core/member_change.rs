@@ -4,6 +4,8 @@
 //! that adds itself. The primary asks a new node for its description before each step, and repeats
 //! the decision until nothing is left to change.
 
+use std::collections::BTreeSet;
+
 use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_replica::voters::{
     self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member, remove_member,
@@ -37,6 +39,8 @@ enum Stage {
     Describing,
     /// The node to admit has moved, and the primary asks who is at its old address.
     CheckingOldAddress(NodeIdentity),
+    /// A node adds itself, and the primary asks it and its possible partners at these addresses.
+    AskingApplicants(BTreeSet<String>),
     /// A node is being removed. These voters answered when the removal began.
     Removing { answering: Vec<VoterId> },
 }
@@ -240,6 +244,7 @@ impl NodeCore {
             }
             let mut asked = known.clone();
             asked.insert(address);
+            self.change_mut(id)?.stage = Stage::AskingApplicants(asked.clone());
             self.describe_all(Task::Request(id), asked);
             return None;
         };
@@ -255,9 +260,14 @@ impl NodeCore {
         let applicants: Vec<_> = nodes.keys().filter_map(find).collect();
         let admission = Admission { value, setting: self.options.terms.pair_setting(), rules };
 
+        // The answers say nothing about a node that has been noted since the questions were sent.
+        let stage = std::mem::take(&mut self.change_mut(id)?.stage);
+        let known = &mut self.open_replica.as_mut()?.applicants;
+        if let Stage::AskingApplicants(asked) = stage {
+            known.retain(|address| !asked.contains(address));
+        }
         let waiting = applicants.iter().filter(|applicant| admission.awaits_vote(applicant));
-        self.open_replica.as_mut()?.applicants =
-            waiting.map(|applicant| applicant.node.address.clone()).collect();
+        known.extend(waiting.map(|applicant| applicant.node.address.clone()));
 
         let Some(applicant) = find(&address) else {
             return Some(MemberStep::Refuse("it finds no node at this address that wants to join"));

@@ -13,11 +13,11 @@ use outrigger_replica::voters::{
 use outrigger_replica::{CoreOptions, HostFault, Role};
 use outrigger_wal::Micros;
 
+use super::application::LastDenial;
 use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
-use super::self_join::JoinDenial;
 use super::state_mismatch::Judgement;
 use super::store_watch::StoreWatch;
 use super::tasks::Task;
@@ -59,8 +59,7 @@ pub(super) struct OpenReplica {
     pub(super) judgement: Option<Judgement>,
     /// When to look next at each voter that does not answer.
     pub(super) absentee_looks: BTreeMap<VoterId, Micros>,
-    /// The primary's last answer, while this replica asks for a vote.
-    pub(super) join_denial: Option<JoinDenial>,
+    pub(super) join_denial: Option<LastDenial>,
     /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
     pub(super) applicants: BTreeSet<String>,
     opened_at: Micros,

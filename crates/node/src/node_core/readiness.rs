@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use outrigger_net::ReplicaKind;
+use outrigger_net::{ReplicaKind, ShardConfig};
 use outrigger_replica::voters::RegisterValue;
 use outrigger_replica::{Fitness, Role, StoreFault};
 use outrigger_wal::InstanceId;
@@ -160,7 +160,15 @@ impl NodeCore {
         // An entry into the set counts when it is recorded, and an exit as soon as it is proposed.
         let me = self.options.instance;
         let is_lost = replica.position.is_lost;
+
+        // The replica learns of its promotion after the node, and shows its old role until then.
+        let is_learner =
+            |config: &ShardConfig| config.kind(me).is_some_and(ReplicaKind::is_learner);
+        let has_role =
+            replica.config.as_deref().map(is_learner) == Some(is_learner(&recorded.config));
+
         if replica.has_caught_up
+            && has_role
             && has_place(recorded, me, is_lost)
             && has_place(newest, me, is_lost)
             && !self.is_being_promoted()

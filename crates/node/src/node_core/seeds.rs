@@ -88,8 +88,9 @@ pub(super) fn foreign_directory(me: &Description, others: &Survey) -> Option<Str
 
     let (found, address) = groups_found(me, others).pop_first()?;
     Some(format!(
-        "the directory of this node belongs to group {own}, but {address} to group {found}; start \
-         the node with an empty directory to join that one, or else correct the seeds"
+        "the directory of this node belongs to group {own}, but {address} to group {found}; \
+         correct the seeds, or check whether {address} has bootstrapped a second group by mistake. \
+         This node joins group {found} only with an empty directory, so without its data"
     ))
 }
 
@@ -142,15 +143,16 @@ fn group_step(me: &Description, others: &Survey, group: ClusterId) -> EntryStep 
     let is_seeded = seeds.any(|seed| seed.is_of_cluster(group));
 
     let primaries = members.values().filter(|node| node.is_primary && is_seeded);
-    let values = primaries.filter_map(|node| Some((node, node.accepted()?)));
-    let Some((primary, accepted)) = values.max_by_key(|(_, value)| value.order()) else {
+    let values = primaries.filter_map(|node| Some((node, node.accepted()?, node.removals?)));
+    let newest = values.max_by_key(|(_, value, _)| value.order());
+    let Some((primary, accepted, removals_seen)) = newest else {
         return EntryStep::Blocked(format!("this node waits for a primary of group {group}"));
     };
 
     if primary.join.is_none() {
         return EntryStep::Refused(JoinRefusal::NotAccepted, NOT_ACCEPTED.to_owned());
     }
-    EntryStep::Apply { group, accepted, removals_seen: primary.removals }
+    EntryStep::Apply { group, accepted, removals_seen }
 }
 
 /// Decides the next step while no node that answers belongs to a group.

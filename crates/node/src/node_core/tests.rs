@@ -7,15 +7,19 @@ use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, ReplicaKind};
 use outrigger_replica::generation::{FencedLog, ReplicaReport, Standing};
-use outrigger_replica::voters::{Acceptor, RegisterValue, ReplicaPosition, VoterChange, VoterId};
+use outrigger_replica::voters::{
+    Acceptor, MemberKind, NodeId, RegisterValue, ReplicaPosition, VoterChange, VoterId,
+};
 use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
 use super::bootstrap::tests::empty;
 use super::bootstrap::{first_value, first_voter};
+use super::formation::Membership;
 use super::{
-    Action, Attempt, Draws, FileJob, ForceRequest, Input, NodeCore, NodeOptions, NodeRole, Phase,
-    Question, Readiness, RebuildNeed, ReplicaView, Request, RequestId, Response,
+    Action, Attempt, Draws, FileJob, ForceRequest, Input, JoinDenial, JoinOptions, MemberChange,
+    NodeCore, NodeOptions, NodeRole, Phase, Question, Readiness, RebuildNeed, ReplicaView, Request,
+    RequestId, Response,
 };
 use crate::error::{Error, ErrorKind};
 
@@ -26,6 +30,13 @@ fn value_with(replicas: usize) -> RegisterValue {
     let nodes = ["a", "b", "c"].map(|address| empty(address, GROUP));
     let mut value = first_value(&nodes.each_ref(), replicas);
     value.config.version.0 = replicas as u64;
+    value
+}
+
+/// Returns a value in which only the first node votes, and the third is a read replica.
+fn value_with_read_replica() -> RegisterValue {
+    let mut value = first_value(&[&empty("a", GROUP)], 1);
+    value.config.replicas.push(empty("c", GROUP).new_replica(ReplicaKind::ReadReplica));
     value
 }
 
@@ -107,7 +118,7 @@ impl Member {
 
     /// Returns the primary of three replicas.
     #[cfg(debug_assertions)]
-    pub(super) fn primary(join: Option<super::JoinOptions>, rules: Rules) -> Self {
+    pub(super) fn primary(join: Option<JoinOptions>, rules: Rules) -> Self {
         let mut first = Self::open("a", value_with(3));
         first.core.options.join = join;
         first.core.options.rules = rules;
@@ -117,7 +128,7 @@ impl Member {
     }
 
     #[cfg(debug_assertions)]
-    pub(super) fn note_removal(&mut self, id: outrigger_replica::voters::NodeId) {
+    pub(super) fn note_removal(&mut self, id: NodeId) {
         let value = self.core.recorded.as_mut().unwrap();
         value.voters = value.voters.with_removal(&[id]);
     }
@@ -140,6 +151,19 @@ impl Member {
         self.replica.config = Some(Arc::new(value.config.clone()));
         self.step(Input::ReplicaChanged);
         self.core.status().readiness
+    }
+
+    /// Expects the node to ask for a vote at once, and answers that it has no partner.
+    fn deny_partner(&mut self) {
+        let question = self.step(Input::ReplicaChanged).into_iter().find_map(|action| {
+            let Action::Ask(Question { id, request, .. }) = action else { return None };
+            matches!(request, Request::Change(MemberChange::Join { .. })).then_some(id)
+        });
+        assert_eq!(self.core.status().readiness, Readiness::CatchingUp);
+
+        let response = Some(Response::JoinDenied(JoinDenial::NoPartner));
+        self.step(Input::Answered { question: question.unwrap(), response });
+        assert_eq!(self.core.status().readiness, Readiness::Ready);
     }
 
     /// Lets the primary of `value` demand a rebuild. Returns the fetch, if the node begins one.
@@ -292,6 +316,20 @@ fn a_mirror_is_ready_only_as_an_intact_member_that_has_caught_up() {
 }
 
 #[test]
+fn a_new_member_is_not_ready_while_its_role_is_still_that_of_a_learner() {
+    let mut third = Member::open("c", value_with(3));
+    third.replica.role = Role::Mirror;
+    third.replica.primary_heard_ago = Some(Duration::ZERO);
+    third.replica.has_caught_up = true;
+    assert_eq!(third.record(&value_with(3)), Readiness::Ready);
+
+    third.replica.config = Some(Arc::new(value_with_read_replica().config));
+    third.step(Input::ReplicaChanged);
+    assert_eq!(third.core.status().role, NodeRole::Learner);
+    assert_eq!(third.core.status().readiness, Readiness::CatchingUp);
+}
+
+#[test]
 fn a_witness_is_ready_only_when_the_change_of_the_voters_is_recorded_as_finished() {
     let finished = value_with(2);
     let voters = finished.voters.iter().map(|(voter, at)| (voter, at.to_vec()));
@@ -308,6 +346,30 @@ fn a_witness_is_ready_only_when_the_change_of_the_voters_is_recorded_as_finished
     third.accept(finished.clone());
     assert_eq!(third.record(&joint), Readiness::Joining);
     assert_eq!(third.record(&finished), Readiness::Ready);
+}
+
+/// Another node may have been told meanwhile that it has no partner. If both were ready, three
+/// ready nodes would have one voter.
+#[test]
+fn a_learner_is_ready_after_a_lag_or_a_failover_only_when_it_has_asked_for_a_partner_again() {
+    let mut value = value_with_read_replica();
+    let mut learner = Member::open("c", value.clone());
+    learner.core.options.join = Some(JoinOptions { kind: MemberKind::Replica, group: None });
+    learner.core.open_replica.as_mut().unwrap().membership = Some(Membership::Confirmed);
+    learner.replica.role = Role::Mirror;
+    learner.replica.primary_heard_ago = Some(Duration::ZERO);
+
+    for _ in 0..2 {
+        learner.replica.has_caught_up = false;
+        learner.record(&value);
+        learner.replica.has_caught_up = true;
+        learner.deny_partner();
+    }
+
+    value.config.epoch.number += 1;
+    learner.replica.epoch = value.config.epoch;
+    learner.core.recorded = Some(value);
+    learner.deny_partner();
 }
 
 #[test]
@@ -424,6 +486,19 @@ fn a_generation_begins_above_the_numbers_that_a_witness_knows() {
     survivors[1].log = Ok(FencedLog { epoch: 7, ..FencedLog::default() });
 
     assert!(force(&mut survivors, 1).unwrap().config.epoch.number > 7);
+}
+
+#[test]
+fn a_forced_recovery_remembers_that_a_survivor_was_being_removed() {
+    let leaving = InstanceId(empty("c", GROUP).instance);
+    let mut old = value_with(3);
+    old.config.replicas[2] = empty("c", GROUP).new_replica(ReplicaKind::ReadReplica);
+    old.voters = old.voters.with_removal(&[NodeId::Replica(leaving)]);
+    let mut survivors = ["b", "c"].map(|address| Member::open(address, old.clone()));
+
+    let value = force(&mut survivors, 1).unwrap();
+    assert_eq!(value.config.kind(leaving), Some(ReplicaKind::ReadReplica));
+    assert_eq!(value.voters.removals(), old.voters.removals());
 }
 
 #[test]

@@ -164,6 +164,12 @@ impl VoterList {
         list
     }
 
+    /// Returns the same voters, with the removals that the list of an earlier generation has noted.
+    #[must_use]
+    pub fn with_removals_of(self, earlier: &Self) -> Self {
+        Self { removals: earlier.removals.clone(), ..self }
+    }
+
     /// Returns the list after the pending change.
     pub(super) fn changed(&self) -> Self {
         Self { previous: Voters::new(), ..self.clone() }

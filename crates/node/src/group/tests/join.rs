@@ -59,6 +59,7 @@ async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_s
 
     let third = open(group.joining(2, &[0])).await;
     wait_for_ready(&third).await;
+    assert_eq!(third.status().borrow().role, NodeRole::Mirror);
     let value = third.shared.local.newest_value().unwrap();
     assert_eq!(value.voters.len(), 3, "a node with a partner is ready only as a voter");
     assert!(value.config.is_member(third.shared.local.instance));
