@@ -82,7 +82,8 @@ pub struct NodeConfig {
     /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
     ///
     /// Set it for the first start only. If it stays set, nodes that have lost their disks bootstrap
-    /// a second, empty group beside the survivors of the first. Default `false`.
+    /// a second, empty group beside the survivors of the first. With [`join`](Self::join) and a
+    /// single seed, the loss of that seed's disk is enough. Default `false`.
     #[serde(default)]
     pub init: bool,
     /// Existing data that a new group begins with: the directory of a closed database for a state
@@ -106,7 +107,8 @@ pub struct NodeConfig {
     #[serde(skip)]
     pub(super) listener: SuppliedListener,
     /// The number of nodes of a new group that hold the data: the first ones in `peers`. The others
-    /// are witnesses, which only vote. Default: all of them.
+    /// are witnesses, which only vote. It has no effect with [`join`](Self::join), where each node
+    /// chooses its kind. Default: all of them.
     #[serde(default)]
     pub replicas: Option<usize>,
     /// How a group with two replicas behaves while one of them is down. With 1, the remaining
