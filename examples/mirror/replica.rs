@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use outrigger::replica::{CommitLoss, MirroredLog, MirroredLogOptions};
 use outrigger::{ErrorKind, ReplicaSettings};
@@ -19,6 +20,8 @@ use crate::{Error, stop_signal, wire};
 const SEGMENT_BYTES: u64 = 1 << 20;
 const RECORD: &[u8] = &[b'x'; 1024];
 const BATCH_RECORDS: usize = 200;
+/// Keeps a base backup that fails at once, as on a full disk, from being retried in a busy loop.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 type Log = MirroredLog<Counter>;
 
@@ -70,7 +73,13 @@ pub(crate) async fn run(
         match fetched {
             Err(error) if error.kind() == ErrorKind::HasOtherCommits => return Err(error.into()),
             // The primary may have changed, so the old files are opened again to find out.
-            Err(error) => eprintln!("the base backup has failed, and will be resumed: {error}"),
+            Err(error) => {
+                eprintln!("the base backup has failed, and will be resumed: {error}");
+                tokio::select! {
+                    () = tokio::time::sleep(RETRY_PAUSE) => {}
+                    () = &mut stop => return Ok(()),
+                }
+            }
             Ok(()) => {}
         }
         log = open(options.clone(), authority.to_owned()).await?;
