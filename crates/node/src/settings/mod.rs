@@ -69,10 +69,10 @@ crate::settings! {
         /// How long a primary retains log for an absent replica; zero is no limit.
         slot_max_age: Duration = Duration::ZERO;
         /// How much log a primary retains for an absent replica.
-        slot_max_bytes: u64 = SlotBudget::default().max_bytes, in 1 << 20..=1 << 60;
+        slot_max_bytes: u64 = 64 << 30, in 1 << 20..=1 << 60;
         /// The space that must stay free on the log's disk while a primary retains log for an
         /// absent replica.
-        slot_min_free_bytes: u64 = SlotBudget::default().min_free_bytes, in 0..=1 << 60;
+        slot_min_free_bytes: u64 = 1 << 30, in 0..=1 << 60;
     }
 }
 
@@ -129,6 +129,12 @@ mod tests {
         assert!(text.contains("compress = \"on\"\n"), "{text}");
         assert_eq!(read(&text), Ok(settings));
         assert_eq!(ReplicaSettings::default().check(), Ok(()));
+    }
+
+    /// The documentation prints each default as it is written, so the numbers are repeated here.
+    #[test]
+    fn the_default_limits_of_slots_are_those_of_the_replica() {
+        assert_eq!(ReplicaSettings::default().slot_budget(), SlotBudget::default());
     }
 
     #[test]
