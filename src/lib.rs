@@ -23,7 +23,7 @@
 //! | `tls` | [mutual TLS](guide::groups#tls) between nodes, and for your own clients |
 //! | `archive` | [backups](guide::groups#backups) to a directory, and point-in-time restore |
 //! | `cloud` | `archive`, with S3, Google Cloud Storage and Azure |
-//! | `clap` | `NodeConfig::from_args`, a ready-made command line for a node |
+//! | `clap` | `NodeConfig::from_args` and `NodeArgs`, a ready-made command line for a node |
 //! | `conformance` | test suites for [an engine's store](guide::engine#test-it) and for [a state that you own](guide::state#test-your-value) |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -32,6 +32,8 @@
 pub mod guide;
 
 pub use outrigger_net::TcpOptions;
+#[cfg(feature = "clap")]
+pub use outrigger_node::NodeArgs;
 pub use outrigger_node::large_map;
 pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `tls` | loading, creating and renewing certificates |
 //! | `archive` | continuous archiving, and restoring a group from an archive |
-//! | `clap` | `NodeConfig::from_args`, a command line for a node |
+//! | `clap` | `NodeConfig::from_args` and `NodeArgs`, a command line for a node |
 //! | `conformance` | `check_engine` and `check_external`, test suites for an embedder's state |
 //! | `admin` | `GroupState`, which administers a group from another process |
 #![forbid(unsafe_code)]
@@ -43,6 +43,8 @@ mod voter_host;
 
 pub use engine::{Engine, EngineStore, NoCommand, StoreRef};
 pub use error::{Error, ErrorKind};
+#[cfg(feature = "clap")]
+pub use group::NodeArgs;
 #[cfg(feature = "archive")]
 pub use group::Restore;
 #[cfg(feature = "admin")]

@@ -41,6 +41,7 @@ mod tests;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use outrigger_replica::{ReadLevel, RequestPort};
 use outrigger_wal::{Epoch, Lsn};
@@ -65,6 +66,8 @@ use crate::state_machine::ReplicatedState;
 use crate::state_machine::write::{Attempt, Write, encode_command};
 
 pub use self::admin::members::{MemberKind, MemberStatus};
+#[cfg(feature = "clap")]
+pub use self::config::NodeArgs;
 pub use self::config::NodeConfig;
 pub use self::feed::ChangeFeed;
 #[cfg(feature = "archive")]
@@ -96,6 +99,16 @@ pub use crate::state_machine::write::WriteError;
 /// let total = node.write(5).await?;
 /// # Ok(()) }
 /// ```
+///
+/// # Dropping a node
+/// The node runs until [`Node::shutdown`], or until its last handle is dropped. A [`StateHandle`],
+/// a [`PrimaryGuard`] and a [`ChangeFeed`] count as handles.
+///
+/// To the group, that drop is like a crash, and loses no acknowledged write. A primary does not
+/// switch over, so writes wait for a failover. The state is not saved, so the next start replays the
+/// log since the last snapshot. Some of the node's threads finish in the background: `apply` may
+/// still be running, and the directory and the port may stay in use for a moment. Call `shutdown`
+/// if you want to open the node again, or to delete its files.
 pub struct Node<S: ReplicatedState> {
     shared: Arc<Shared<S>>,
     handle: StateHandle<S>,
@@ -301,6 +314,16 @@ impl<S: ReplicatedState> Node<S> {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.shared.local.config.address
+    }
+
+    /// Returns the time of this node's clock, which is the system's unless
+    /// [`NodeConfig::with_clock`] has replaced it.
+    ///
+    /// The clocks of the nodes differ. Use this time to decide when to write a command, such as one
+    /// that removes expired keys, but never in `apply` or to decide what a read returns.
+    #[must_use]
+    pub fn now(&self) -> SystemTime {
+        self.shared.local.config.clock.now()
     }
 
     /// Returns the handle for reads and transactions. An instance of a cluster provides the same

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{CommandFactory, FromArgMatches, Parser};
+use clap::{Args, CommandFactory, FromArgMatches, Parser};
 use outrigger_wal::ClusterId;
 
 use super::{MEMBER_KINDS, NodeConfig, member_kind};
@@ -10,7 +10,37 @@ use crate::identity::TlsArguments;
 
 /// One node of a group that fails over by itself
 #[derive(Parser)]
-struct Arguments {
+struct CommandLine {
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+/// The options of [`NodeConfig::from_args`], for a command line that has your own options too.
+/// Needs the feature `clap`, and version 4 of that crate.
+///
+/// ```
+/// # use outrigger_node::{NodeArgs, NodeConfig};
+/// use clap::Parser;
+///
+/// #[derive(Parser)]
+/// struct Options {
+///     #[arg(long)]
+///     port: u16,
+///     #[command(flatten)]
+///     node: NodeArgs,
+/// }
+///
+/// // A program calls `Options::parse()`.
+/// let line = "server --port 6379 --dir data --address db1:7000 --peers db1:7000";
+/// let options = Options::parse_from(line.split(' '));
+/// let config = NodeConfig::from(options.node);
+/// assert_eq!((options.port, config.address.as_str()), (6379, "db1:7000"));
+/// # assert!(<Options as clap::CommandFactory>::command().get_about().is_none());
+/// ```
+#[derive(Debug, Args)]
+// Otherwise clap would describe the embedder's program with the text above.
+#[command(about = None, long_about = None)]
+pub struct NodeArgs {
     /// The directory of all files of this node
     #[arg(long)]
     dir: PathBuf,
@@ -70,15 +100,21 @@ struct Arguments {
 
 impl NodeConfig {
     /// Reads the configuration from the command line. After `--help` or a usage error, it prints
-    /// the usage and exits the process. Needs the feature `clap`.
+    /// the usage and exits the process. Needs the feature `clap`. To add options of your own, use
+    /// [`NodeArgs`] instead.
     ///
     /// A shared secret comes from the file that `--secret-file` names, or from the environment
     /// variable `OUTRIGGER_SECRET`, and never from the arguments themselves.
     #[must_use]
     pub fn from_args() -> Self {
-        let matches = Arguments::command().after_help(example_help()).get_matches();
-        let given = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        let matches = CommandLine::command().after_help(example_help()).get_matches();
+        let given = CommandLine::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        given.node.into()
+    }
+}
 
+impl From<NodeArgs> for NodeConfig {
+    fn from(given: NodeArgs) -> Self {
         Self {
             join: given.join.as_deref().and_then(member_kind),
             group: given.group,
@@ -119,4 +155,17 @@ fn start_command(program: &Path, node: u8) -> String {
          127.0.0.1:710{node} \\\n    --peers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003",
         program.display()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_that_includes_the_options_keeps_its_own_description() {
+        let command = CommandLine::command();
+        let about = command.get_about().unwrap().to_string();
+        assert_eq!(about, "One node of a group that fails over by itself");
+        assert!(command.get_long_about().is_none());
+    }
 }

@@ -26,12 +26,13 @@ impl NodeConfig {
     /// Sets the clock with which this node stamps commands while it is the primary, so that a test
     /// can choose [`ApplyContext::time`](crate::ApplyContext::time). Default: [`SystemTime::now`].
     ///
-    /// Nothing else uses it: time limits and failure detection run in real time. The time of the
-    /// commands never goes back, even if this clock does. Give every node the same clock.
+    /// Your own code can read it with [`Node::now`](crate::Node::now). Time limits and failure
+    /// detection run in real time. The time of the commands never goes back, even if this clock
+    /// does. Give every node the same clock.
     /// [`NodeStatus::time_ahead`](crate::NodeStatus::time_ahead) still compares with the system's.
     ///
-    /// `now` is called for each write, on any thread, and must not block. It runs within the node's
-    /// Tokio runtime, so it has to enter another runtime to read that runtime's paused clock.
+    /// `now` is called for each write, on any thread, and must not block. It may run within the
+    /// node's Tokio runtime, so it has to enter another runtime to read that runtime's paused clock.
     #[must_use]
     pub fn with_clock(self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         Self { clock: Clock(Some(Arc::new(now))), ..self }

@@ -27,6 +27,9 @@ use crate::settings::{ReplicaSettings, Settings};
 use crate::state_machine::CommandEncoding;
 use crate::state_machine::write::MAX_MESSAGE_BYTES;
 
+#[cfg(feature = "clap")]
+pub use self::arguments::NodeArgs;
+
 /// Configuration of a node. All nodes of a new group need the same `peers`, `replicas`,
 /// `min_in_sync`, `segment_bytes`, `import` and `restore`.
 ///

@@ -4,6 +4,7 @@
 //! during a call, that call has waited for none of its timers.
 
 use std::pin::pin;
+use std::sync::mpsc;
 use std::thread::{self, ThreadId};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,7 +12,7 @@ use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{Instant, advance};
+use tokio::time::{Instant, advance, sleep};
 
 use super::Group;
 use super::api::{EMPTY, Journal, config, count, is_pending, open, replica};
@@ -126,7 +127,30 @@ async fn a_supplied_clock_sets_the_time_of_commands_and_causes_no_failover() {
     let epoch = nodes[0].primary().await.unwrap().epoch();
     for (days, node) in (1..).zip(&nodes) {
         advance(DAY).await;
+        assert_eq!(node.now(), UNIX_EPOCH + DAY * days);
+
         let (_, written_in, time) = node.write(EMPTY).await.unwrap();
         assert_eq!((written_in, time), (epoch, UNIX_EPOCH + DAY * days));
     }
+}
+
+/// The guide's recipe for a server that has timers of its own.
+#[tokio::test(start_paused = true)]
+async fn a_blocking_task_keeps_the_timers_of_the_caller_from_firing_during_a_write() {
+    let (_hold, released) = mpsc::channel::<()>();
+    spawn_blocking(move || released.recv());
+
+    let began = Instant::now();
+    let expiry = tokio::spawn(sleep(DAY));
+    let group = Group::new(1);
+    let node = open(config(&group, 0)).await;
+    until_ready(&node).await;
+    node.write(EMPTY).await.unwrap();
+    assert_eq!(began.elapsed(), Duration::ZERO);
+    assert!(!expiry.is_finished());
+
+    advance(DAY * 2).await;
+    expiry.await.unwrap();
+    node.write(EMPTY).await.unwrap();
+    assert_eq!(began.elapsed(), DAY * 2);
 }
