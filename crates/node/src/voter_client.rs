@@ -376,7 +376,10 @@ pub(crate) fn log_voters_event(event: &Event) {
         Event::TakeoverStarted { from } => {
             tracing::warn!(%from, "a majority does not hear the primary; taking over");
         }
-        Event::TakeoverFailed { text } => {
+        Event::TakeoverFailed { is_first_race: true, .. } => {
+            tracing::info!("another node is taking over at the same time");
+        }
+        Event::TakeoverFailed { text, .. } => {
             tracing::warn!(%text, "could not take over; trying again");
         }
         Event::RolledBack { text } => tracing::error!("this replica does not serve: {text}"),

@@ -281,6 +281,11 @@ fn two_candidates_that_tie_need_far_less_than_a_timeout() {
         let failures =
             group.process(index).count(|event| matches!(event, Event::TakeoverFailed { .. }));
         assert_eq!(failures, 1, "they tie");
+
+        let races = group
+            .process(index)
+            .count(|event| matches!(event, Event::TakeoverFailed { is_first_race: true, .. }));
+        assert_eq!(races, 1, "one tie is no reason for a warning");
     }
 
     group.run(TAKEOVER / 2);

@@ -193,7 +193,9 @@ impl<K: MachineKind> SnapshotStore<K> {
             let _saving = self.saving.lock();
             self.failure.check()?;
             if !is_current() {
-                self.latest.set(K::save(self)?);
+                let saved = K::save(self)?;
+                self.latest.set(saved);
+                tracing::info!(at = %saved.at, bytes = saved.bytes, "took a snapshot of the state");
             }
             Ok(self.checkpointed())
         })
@@ -213,7 +215,13 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
     }
 
     fn attach(&self, data_dir: &Path, log_start: Lsn) -> Result<(), StoreError> {
-        K::attach(self, data_dir, log_start).map_err(|error| self.failure.set(error))
+        K::attach(self, data_dir, log_start).map_err(|error| self.failure.set(error))?;
+
+        let bytes = self.latest.bytes.load(Ordering::Acquire);
+        if bytes > 0 {
+            tracing::info!(at = %self.checkpointed(), bytes, "restored the state from a snapshot");
+        }
+        Ok(())
     }
 
     fn end_replay(&self, at: Lsn) {

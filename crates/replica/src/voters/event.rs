@@ -182,6 +182,9 @@ pub enum Event {
     TakeoverFailed {
         /// The explanation, for an administrator.
         text: String,
+        /// Whether a rival has preempted it, for the first time since a primary last began to
+        /// serve. That is normal in an election.
+        is_first_race: bool,
     },
     /// Another instance is the coordinator.
     Deposed {

@@ -132,6 +132,8 @@ pub struct QuorumClient {
     give_way_until: Micros,
     /// How often it was preempted since a primary last began to serve.
     lost_duels: u32,
+    /// Whether a takeover was preempted in that time, even in a tie that it has won.
+    has_raced: bool,
     /// The last epoch whose succession it has left to better logs for a while.
     deferred_epoch: Option<Epoch>,
     /// The removal of a pair's mirror, while it waits for a majority to answer.
@@ -178,6 +180,7 @@ impl QuorumClient {
             next_poll: now,
             give_way_until: now,
             lost_duels: 0,
+            has_raced: false,
             deferred_epoch: None,
             pending_exit: None,
             succession: options.is_group.then(Succession::default),
@@ -318,6 +321,7 @@ impl QuorumClient {
         self.proposer.receive(reply, proposer_actions);
         if self.proposer.served_epoch() > served_epoch {
             self.lost_duels = 0;
+            self.has_raced = false;
             if let Some(succession) = &mut self.succession {
                 succession.on_primary_served();
             }
@@ -701,10 +705,17 @@ impl QuorumClient {
         let is_tie = own.number == by.number;
         let has_won_tie = is_tie && own.nonce > by.nonce;
         match self.goal {
-            Goal::Activate { op, attempts_left: 0 | 1, .. } => {
-                if op == TAKEOVER_OP && !has_won_tie {
+            Goal::Activate { op: TAKEOVER_OP, attempts_left: 0 | 1, .. } => {
+                if !has_won_tie {
                     self.give_way();
                 }
+                self.goal = Goal::Idle;
+
+                let is_first_race = !std::mem::replace(&mut self.has_raced, true);
+                let text = text::preempted(by);
+                return out.push(Action::Event(Event::TakeoverFailed { text, is_first_race }));
+            }
+            Goal::Activate { op, attempts_left: 0 | 1, .. } => {
                 self.goal = Goal::Idle;
                 return deny(op, text::preempted(by).into(), out);
             }
@@ -965,7 +976,7 @@ fn log_refusal(proposal: Result<(), ProposalError>, out: &mut Vec<Action>) {
 /// Reports a failed activation: to the operator who requested it, or to the log.
 fn deny(op: u64, denial: Denial, out: &mut Vec<Action>) {
     if op == TAKEOVER_OP {
-        out.push(Action::Event(Event::TakeoverFailed { text: denial.text }));
+        out.push(Action::Event(Event::TakeoverFailed { text: denial.text, is_first_race: false }));
     } else {
         out.push(Action::Denied { op, denial });
     }
