@@ -35,7 +35,9 @@ pub(super) async fn establish_and_run<W: ConnectionObserver>(
             }
             Err(error) => {
                 shared.mark_closed();
-                if error.is_protocol_violation() {
+                if matches!(error, Error::TlsHandshake { .. }) {
+                    crate::limited!(tracing::warn!(%remote, "rejecting a peer: {error}"));
+                } else if error.is_protocol_violation() {
                     crate::limited!(tracing::warn!(
                         %remote, %error,
                         "rejecting a peer: it violated the protocol before its greeting; check \

@@ -250,7 +250,8 @@ impl<S: ReplicatedState> Node<S> {
     /// does nothing on a node that already belongs to a group.
     ///
     /// With [`NodeConfig::join`], call it on the first seed, which becomes the only member. Any
-    /// other empty node refuses it.
+    /// other empty node refuses it. A seed that members have contacted since it was opened
+    /// bootstraps nothing: it takes its old place in their group, or refuses.
     ///
     /// Even so, do not call it at every start. Nodes that have lost their disks look like new ones,
     /// so they would bootstrap a second, empty group beside the survivors of the first.

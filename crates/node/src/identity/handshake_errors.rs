@@ -45,8 +45,8 @@ impl HandshakeErrors {
         errors.iter().map(|(address, (error, _))| (address.clone(), error.clone())).collect()
     }
 
-    /// Appends the current errors to the reason why a node waits for its peers.
+    /// Puts the current errors before the reason why a node waits, since they are its likely cause.
     pub(crate) fn explain(&self, reason: String) -> String {
-        self.current().values().fold(reason, |reason, error| format!("{reason}; {error}"))
+        self.current().values().rfold(reason, |reason, error| format!("{error}; {reason}"))
     }
 }

@@ -44,11 +44,21 @@ impl NodeCore {
             return self.survey_with(Task::Phase, entry.introducers.clone());
         };
 
-        let step = match self.options.join {
+        let mut step = match self.options.join {
             Some(join) => seed_step(&self.describe(), &others, join.group, self.options.rules),
             None => entry_step(&self.describe(), &others),
         };
         let Phase::Bootstrap(entry) = &mut self.phase else { return };
+
+        // An introduction proves that a group exists, even if its sender has been silent since.
+        if matches!(step, EntryStep::Bootstrap { .. } | EntryStep::Wait(_))
+            && let Some(member) = entry.introducers.iter().find(|it| !others.contains_key(*it))
+        {
+            step = EntryStep::Blocked(format!(
+                "{member} has looked for a member of its group at this address, so this node waits \
+                 for that group; if it is gone for good, restart this node"
+            ));
+        }
 
         entry.is_peer_restoring = others.values().any(|node| node.is_restoring);
         entry.obstacle = match &step {

@@ -183,7 +183,8 @@ pub enum Request {
     DescribeAt {
         address: String,
     },
-    /// Describe the node. If it is empty, it may find its group at the sender's address.
+    /// Describe the node. The sender misses a voter at this address, so an empty node may find its
+    /// group at the sender's address, and any other node a conflict.
     Introduce {
         address: String,
     },

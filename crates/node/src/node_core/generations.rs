@@ -134,10 +134,7 @@ impl NodeCore {
             *due = self.now.plus(ABSENTEE_PAUSE);
             let addresses = open.quorum.addresses(voter);
             let nodes: Vec<_> = addresses.iter().map(|address| anybody_at(address)).collect();
-            let request = match self.options.join {
-                Some(_) => Request::Introduce { address: self.options.address.clone() },
-                None => Request::Describe,
-            };
+            let request = Request::Introduce { address: self.options.address.clone() };
             self.ask(Task::Absentee, nodes, &request, self.timeouts.describe);
         }
     }

@@ -1,6 +1,7 @@
 //! Tests of the decisions about a node that adds itself. Each guard is tried without its rule too.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind};
 use outrigger_replica::generation::Standing;
@@ -15,7 +16,8 @@ use super::seeds::{foreign_directory, seed_step};
 use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
 use super::tests::Member;
 use super::{
-    Action, Input, JoinOptions, JoinRefusal, MemberChange, QuestionId, Request, RequestId, Response,
+    Action, FileJob, Input, JoinOptions, JoinRefusal, MemberChange, QuestionId, Request, RequestId,
+    Response,
 };
 
 const GROUP: ClusterId = ClusterId(1);
@@ -97,6 +99,94 @@ fn only_the_first_seed_bootstraps_alone_and_only_if_every_seed_is_empty() {
     let mut rival = c;
     rival.terms.peers.reverse();
     assert!(!bootstraps(step(&a, survey([b, rival]))));
+}
+
+#[test]
+fn a_seed_is_not_its_own_second_seed() {
+    let mut me = joiner("a");
+    me.terms.peers = ["a", "alias"].map(str::to_owned).to_vec();
+    let others = Survey::from([("alias".to_owned(), me.clone())]);
+
+    let step = seed_step(&me, &others, None, Rules::all());
+    assert!(matches!(step, EntryStep::Blocked(_)), "{step:?}");
+}
+
+#[test]
+fn no_node_suggests_a_bootstrap_while_a_seed_is_silent() {
+    for address in ["a", "d"] {
+        let me = Description { wants_bootstrap: false, ..joiner(address) };
+        let step = seed_step(&me, &survey([joiner("b")]), None, Rules::all());
+        let (EntryStep::Wait(reason) | EntryStep::Blocked(reason)) = step else { panic!() };
+        assert!(reason.contains("c does not answer") && !reason.contains("init"), "{reason}");
+    }
+}
+
+/// Introduces the node at `address`, and gives this answer to the question that follows.
+fn introduce(node: &mut Member, address: &str, answer: Option<&Description>) {
+    let request = Request::Introduce { address: address.to_owned() };
+    let actions = node.step(Input::Request { id: RequestId(1), request });
+    answer_questions(node, actions, answer);
+}
+
+/// Gives the same answer to every question among the actions, and returns all other actions.
+fn answer_questions(
+    node: &mut Member,
+    mut actions: Vec<Action>,
+    answer: Option<&Description>,
+) -> Vec<Action> {
+    let mut others = Vec::new();
+    while let Some(action) = actions.pop() {
+        if let Action::Ask(question) = action {
+            let response = answer.map(|node| Response::Description(Box::new(node.clone())));
+            actions.extend(node.step(Input::Answered { question: question.id, response }));
+        } else {
+            others.push(action);
+        }
+    }
+    others
+}
+
+#[test]
+fn a_wiped_seed_refuses_init_after_an_introduction_even_if_that_member_falls_silent() {
+    let init = |seed: &mut Member, answer| {
+        let actions = seed.step(Input::Request { id: RequestId(2), request: Request::Init });
+        answer_questions(seed, actions, answer)
+    };
+    let actions = init(&mut Member::lone_seed(), None);
+    assert!(matches!(actions[..], [Action::Files(FileJob::StageFirstState)]), "{actions:?}");
+
+    let survivor = member("b", 1, true);
+    for answer in [Some(&survivor), None] {
+        let mut seed = Member::lone_seed();
+        introduce(&mut seed, "b", answer);
+
+        let mut actions = init(&mut seed, answer);
+        actions.extend(seed.step(Input::Tick));
+        let is_refused =
+            matches!(actions[..], [Action::Respond { response: Response::Refused(_), .. }]);
+        assert!(is_refused, "{actions:?}");
+    }
+}
+
+#[test]
+fn a_conflict_is_reported_once_and_only_while_another_group_lists_the_address() {
+    let mut node = Member::primary(None, Rules::all());
+    introduce(&mut node, "d", Some(&member("d", 1, true)));
+    assert_eq!(node.status().address_conflict, None, "it is of the same group");
+
+    let mut unrelated = member("d", 2, true);
+    unrelated.vote.as_mut().unwrap().accepted = first_value(&[&empty("d", 2)], 1);
+    introduce(&mut node, "d", Some(&unrelated));
+    assert_eq!(node.status().address_conflict, None, "its group does not list this node");
+
+    introduce(&mut node, "d", Some(&member("d", 2, true)));
+    let conflict = node.status().address_conflict.clone();
+    assert!(conflict.is_some());
+    introduce(&mut node, "e", Some(&member("e", 2, true)));
+    assert_eq!(node.status().address_conflict, conflict);
+
+    node.pass(Duration::from_secs(10));
+    assert_eq!(node.status().address_conflict, None);
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl NodeCore {
 
         match round {
             Round::Surveying => self.check_own_address(answers.into_survey()),
-            Round::CheckingAddress(others) => self.decide_formation(others, answers.into_survey()),
+            Round::CheckingAddress(others) => self.decide_formation(others, answers),
             round => self.finish_round(round, answers.into_response()),
         }
     }
@@ -109,7 +109,7 @@ impl NodeCore {
         self.set_round(Round::CheckingAddress(others));
     }
 
-    fn decide_formation(&mut self, others: Survey, at_own_address: Survey) {
+    fn decide_formation(&mut self, others: Survey, at_own_address: Answers) {
         // An embedder who has named the group has vouched for the directory.
         let me = self.describe();
         if self.options.join.is_some_and(|join| join.group.is_none())
@@ -119,15 +119,21 @@ impl NodeCore {
             return self.wait(WaitingFor::Join(JoinRefusal::WrongGroup), reason);
         }
 
+        // Only the node that has tried to reach this one knows why that has failed.
+        let refusal = at_own_address.refusal();
+        let report = refusal.map(|(peer, cause)| format!("; {peer} reports that {cause}"));
+
         let step = next_step(&Findings {
             me: &me,
             others: &others,
-            at_own_address: &Vec::from_iter(at_own_address.into_values()),
+            at_own_address: &Vec::from_iter(at_own_address.into_survey().into_values()),
             previous_address: self.options.previous_address.as_deref(),
         });
 
         match step {
-            FormationStep::Wait(reason) => self.wait(WaitingFor::Peers, reason),
+            FormationStep::Wait(reason) => {
+                self.wait(WaitingFor::Peers, reason + &report.unwrap_or_default());
+            }
             FormationStep::Refuse => self.fail(Failure::Copied),
             FormationStep::Contradict(reason) => self.rejoin(&others, Round::Contradicting(reason)),
             FormationStep::Begin { voters, membership } => {

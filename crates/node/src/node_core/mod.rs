@@ -27,8 +27,10 @@
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
 //! | reporting | `status`, `readiness`, `health`, `conditions`, `failure`, `description` |
+//! | a second group at an address | `address_conflict` |
 //! | plumbing | `event`, `tasks`, `timeouts` |
 
+mod address_conflict;
 mod application;
 mod bootstrap;
 #[cfg(test)]
@@ -72,6 +74,7 @@ use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
+use self::address_conflict::AddressConflict;
 use self::entry::Entry;
 use self::forced_recovery::RecoveryAttempt;
 use self::generations::Interim;
@@ -153,6 +156,7 @@ pub struct NodeCore {
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
     moves: Moves,
+    conflict: Option<AddressConflict>,
     /// Exists while the replica is open.
     open_replica: Option<OpenReplica>,
     /// What the replica showed at the beginning of this step.
@@ -245,6 +249,7 @@ impl NodeCore {
             standing: standing.clone(),
             recorded: None,
             moves: Moves::default(),
+            conflict: None,
             open_replica: None,
             seen: None,
             tasks,
@@ -360,6 +365,7 @@ impl NodeCore {
             Input::Answered { question, response } => {
                 if let Some(Response::Description(node)) = &response {
                     self.hear_of(node);
+                    self.watch_for_conflict(node);
                 }
                 self.tasks.record(question, response);
             }
@@ -389,7 +395,7 @@ impl NodeCore {
                 Phase::BetweenGenerations(_) => self.continue_interim(answers),
                 Phase::Member | Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed => {}
             },
-            Task::Absentee => {}
+            Task::Absentee | Task::Introducer => {}
             Task::Announcement => self.announce_command_version(answers),
             Task::Application => self.continue_application(answers),
             Task::ForcedRecovery => self.continue_forced_recovery(answers),

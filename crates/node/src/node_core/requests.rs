@@ -36,6 +36,7 @@ impl NodeCore {
                 self.actions.push(Action::Respond { id, response });
             }
             Request::Introduce { address } => {
+                self.look_at_introducer(&address);
                 self.note_introduction(address);
                 self.on_request(id, Request::Describe);
             }

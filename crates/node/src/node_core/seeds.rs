@@ -6,6 +6,7 @@
 //!
 //! All nodes can have the same seeds, because only the first seed ever bootstraps a group, and it
 //! does so alone. As with any bootstrap, somebody has to ask for it, and every seed has to be empty.
+//! A lone seed has nobody to ask whether it is new, so its configuration may not hold that request.
 //!
 //! These decisions do no I/O. `entry` gathers their input and carries them out.
 
@@ -159,7 +160,16 @@ fn group_step(me: &Description, others: &Survey, group: ClusterId) -> EntryStep 
 fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep {
     let seeds = &me.terms.peers;
     let is_first = seeds.first() == Some(&me.address) && me.join == Some(MemberKind::Replica);
-    if !is_first && rules.enforces(Rule::S14NoBootstrap) {
+    let is_bystander = !is_first && rules.enforces(Rule::S14NoBootstrap);
+
+    // A silent seed may be the survivor of an existing group, so nothing suggests `init` then.
+    let has_silent_seed =
+        seeds.iter().any(|seed| *seed != me.address && !others.contains_key(seed));
+    if is_bystander && has_silent_seed {
+        let seeds = explain_seeds(me, others);
+        return EntryStep::Blocked(format!("this node only joins the group of its seeds: {seeds}"));
+    }
+    if is_bystander {
         return EntryStep::Blocked(format!(
             "this node only joins a group, which its first seed has to bootstrap as a replica \
              (`init`): {}",
@@ -175,16 +185,21 @@ fn bootstrap_step(me: &Description, others: &Survey, rules: Rules) -> EntryStep 
         ));
     }
 
-    if !me.wants_bootstrap {
-        let reason = "this node is empty, and waits for its group or for the bootstrap of one \
-                      (`init`)";
-        return EntryStep::Wait(reason.to_owned());
+    // Its own answer would make a lone seed look like one of several.
+    if let Some((alias, _)) = others.iter().find(|(_, node)| node.process == me.process) {
+        return EntryStep::Blocked(format!(
+            "{alias} is this node under another name; remove it from the seeds"
+        ));
     }
 
-    // A silent seed may be the survivor of an existing group.
-    if seeds.iter().any(|seed| *seed != me.address && !others.contains_key(seed)) {
+    if has_silent_seed {
         let seeds = explain_seeds(me, others);
-        return EntryStep::Wait(format!("a bootstrap needs an answer from every seed: {seeds}"));
+        return EntryStep::Wait(format!("this node needs an answer from every seed: {seeds}"));
+    }
+    if !me.wants_bootstrap {
+        let reason = "this node is empty, and waits for its group to find it; bootstrap one \
+                      (`init`) only if there has never been one";
+        return EntryStep::Wait(reason.to_owned());
     }
     EntryStep::Bootstrap { first: first_value(&[me], 1) }
 }

@@ -43,8 +43,12 @@ pub struct NodeStatus {
     pub waiting: Option<Waiting>,
     /// The peers with which a handshake has failed in the last 10 s and not succeeded since, by
     /// address. One side rejects the other's secret or certificate, or only one of them uses TLS.
-    /// While the node is `waiting`, that reason includes these errors.
+    /// While the node is `waiting`, that reason begins with these errors.
     pub handshake_errors: BTreeMap<String, Error>,
+    /// Set if, in the last 10 s, another group has answered at the address of a member, or has
+    /// expected a member at this node's address. Either a node has bootstrapped a second group by
+    /// mistake, or an address was reused. Both groups keep serving, so raise an alert.
+    pub address_conflict: Option<Error>,
     /// The address of the primary, if this node knows it.
     pub primary: Option<String>,
     /// The primary's client address, if it has one
@@ -180,6 +184,7 @@ impl NodeCore {
             waiting: self.with_failed_fetch(self.shown_waiting()),
             // Only the owner of the connections knows these.
             handshake_errors: BTreeMap::new(),
+            address_conflict: self.address_conflict().cloned(),
             primary: primary.cloned(),
             primary_client_address: self.primary_client_address(primary, role),
             epoch: config.map_or(0, |config| config.epoch.number),

@@ -24,6 +24,8 @@ pub(super) enum Task {
     Phase,
     /// A question to a node that may be of another generation. Nothing waits for the answer.
     Absentee,
+    /// A question to a node that may be of another group. Nothing waits for this answer either.
+    Introducer,
     /// The request to record this node's version of the commands.
     Announcement,
     /// The request of a replica that has added itself, for a vote and a place in the recorded set.

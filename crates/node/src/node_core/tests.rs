@@ -127,6 +127,30 @@ impl Member {
         first
     }
 
+    /// Returns an empty node that is its own only seed.
+    #[cfg(debug_assertions)]
+    pub(super) fn lone_seed() -> Self {
+        let mut seed = Self::open("a", value_with(3));
+        let mut options = seed.core.options.clone();
+        options.replica_group = None;
+        options.terms.peers.truncate(1);
+        options.join = Some(JoinOptions { kind: MemberKind::Replica, group: None });
+
+        seed.core = NodeCore::new(options, None, Standing::default(), seed.now);
+        seed
+    }
+
+    #[cfg(debug_assertions)]
+    pub(super) const fn status(&self) -> &super::NodeStatus {
+        self.core.status()
+    }
+
+    #[cfg(debug_assertions)]
+    pub(super) fn pass(&mut self, time: Duration) {
+        self.now = self.now.plus(time);
+        self.step(Input::Tick);
+    }
+
     #[cfg(debug_assertions)]
     pub(super) fn note_removal(&mut self, id: NodeId) {
         let value = self.core.recorded.as_mut().unwrap();

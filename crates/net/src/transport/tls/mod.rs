@@ -366,7 +366,7 @@ fn explain(error: &rustls::Error, trust: &Trust) -> String {
             }
             CertificateError::Revoked => "its certificate was revoked".to_owned(),
             CertificateError::UnknownIssuer if matches!(trust, Trust::SharedSecret) => {
-                "it does not use a secret that this side accepts".to_owned()
+                "the secrets differ: it does not use a secret that this side accepts".to_owned()
             }
             CertificateError::UnknownIssuer => "its certificate is of another authority".to_owned(),
             CertificateError::Other(cause) => {
@@ -374,6 +374,9 @@ fn explain(error: &rustls::Error, trust: &Trust) -> String {
             }
             cause => format!("its certificate is not accepted: {cause}"),
         },
+        Tls::AlertReceived(AlertDescription::UnknownCA) if matches!(trust, Trust::SharedSecret) => {
+            "the secrets differ: it does not accept the secret that this side uses".to_owned()
+        }
         Tls::AlertReceived(alert) => format!("it rejects this side: {}", rejection(*alert, trust)),
         Tls::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
             "the key does not belong to the certificate".to_owned()
@@ -385,9 +388,6 @@ fn explain(error: &rustls::Error, trust: &Trust) -> String {
 /// Returns why a peer has sent this alert.
 fn rejection(alert: AlertDescription, trust: &Trust) -> String {
     let reason = match (alert, trust) {
-        (AlertDescription::UnknownCA, Trust::SharedSecret) => {
-            "it does not accept the secret that this side uses"
-        }
         (AlertDescription::UnknownCA, _) => "it does not trust this side's authority",
         (AlertDescription::CertificateExpired, _) => {
             "by its clock, this side's certificate has expired or is not valid yet"

@@ -1,12 +1,14 @@
 //! Administration of a group through one of its nodes.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use outrigger_replica::voters::MemberKind;
+use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
 
-use super::report::reports;
+use super::report::{Reports, reports};
 use crate::error::{Error, ErrorKind};
 use crate::group::rpc::protocol::{NO_MEMBER, NodeRequest, NodeResponse, ask_within, outcome};
 use crate::group::{Node, NodeRole, Shared, WriteError, no_replica};
@@ -37,8 +39,19 @@ pub struct MemberStatus {
     /// The [`command_version`](crate::NodeConfig::command_version) that the member last announced,
     /// which is known even if it does not answer. `None` if it holds no data.
     pub command_version: Option<u32>,
-    /// Why the member has failed, cannot write or is out of date, or what it is waiting for.
+    /// Why the member has failed, cannot write or is out of date, or what it is waiting for. It
+    /// also tells if a node of another group answers in its place.
     pub trouble: Option<String>,
+}
+
+/// Returns a message for each address at which a node of another group than `own` has answered.
+fn strangers(nodes: &Reports, own: Option<ClusterId>) -> BTreeMap<String, String> {
+    let strangers = nodes.iter().filter_map(|(address, node)| {
+        let group = ClusterId(node.as_ref().ok()?.group?);
+        let message = format!("a node of another group, {group}, answers at this address");
+        (!group.is_same_cluster(own?)).then(|| (address.clone(), message))
+    });
+    strangers.collect()
 }
 
 impl<S: ReplicatedState> Node<S> {
@@ -53,6 +66,7 @@ impl<S: ReplicatedState> Node<S> {
         // A node of another group may have taken over a member's address.
         let asked = pin!(reports(local.tls(), members.clone()));
         let mut nodes = on_runtime(self.shared.runtime(), asked).await;
+        let strangers = strangers(&nodes, local.group());
         nodes.retain(|_, node| node.as_ref().is_ok_and(|node| node.group == group));
 
         let newest = nodes.values().flatten().max_by_key(|node| node.recency());
@@ -71,7 +85,10 @@ impl<S: ReplicatedState> Node<S> {
                 is_in_sync: newest.and_then(|newest| newest.is_in_sync(&address)),
                 lag_bytes: node.filter(|_| holds_data).map(|node| applied - node.applied),
                 command_version: at_address.map(|replica| replica.command_version).min(),
-                trouble: node.and_then(|node| node.trouble.clone().or(node.waiting.clone())),
+                trouble: match node {
+                    Some(node) => node.trouble.clone().or(node.waiting.clone()),
+                    None => strangers.get(&address).cloned(),
+                },
                 address,
             });
         }

@@ -131,7 +131,8 @@ impl NodeReport {
             is_primary,
             trouble: trouble(&node)
                 .or_else(|| archive::trouble(local))
-                .or_else(|| local.certificates.trouble()),
+                .or_else(|| local.certificates.trouble())
+                .or_else(|| node.address_conflict.as_ref().map(ToString::to_string)),
             waiting: node.waiting.map(|waiting| waiting.reason),
             not_compared: node.not_compared.map(|reason| reason.to_string()),
             version: Release::own().version,

@@ -58,7 +58,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "ID", requires = "join")]
     group: Option<ClusterId>,
     /// Bootstrap a new group with these peers, which must all be empty; give it once, to one node
-    /// (with --join, to the first seed)
+    /// (with --join, to the first of several seeds)
     #[arg(long)]
     init: bool,
     /// Existing data on the first peer, which a new group begins with; give it to all nodes

@@ -85,8 +85,9 @@ pub struct NodeConfig {
     /// empty, as [`Node::init`](super::Node::init) does. A member of a group ignores it.
     ///
     /// Set it for the first start only. If it stays set, nodes that have lost their disks bootstrap
-    /// a second, empty group beside the survivors of the first. With [`join`](Self::join) and a
-    /// single seed, the loss of that seed's disk is enough. Default `false`.
+    /// a second, empty group beside the survivors of the first. With [`join`](Self::join) it
+    /// needs at least two seeds, because the loss of one disk would otherwise be enough. Default
+    /// `false`.
     #[serde(default)]
     pub init: bool,
     /// Existing data that a new group begins with: the directory of a closed database for a state
@@ -411,6 +412,14 @@ impl NodeConfig {
         }
         if self.join.is_none() && self.group.is_some() {
             return Err(self.invalid("`group` names the group to join, so it needs `join`"));
+        }
+
+        if self.init && self.join.is_some() && self.peers.len() == 1 {
+            return Err(self.invalid(
+                "with `init` and a single seed, that seed would start a second, empty group after \
+                 the loss of its disk; remove `init` and bootstrap the group once with \
+                 `Node::init` or `outrigger group init`, or list several seeds",
+            ));
         }
 
         let mut seen = BTreeSet::new();

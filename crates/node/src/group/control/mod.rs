@@ -270,6 +270,20 @@ fn voter_input(voter: VoterId, reply: Option<voters::VoterReply>) -> Input {
 }
 
 fn log_changes(before: &NodeStatus, after: &NodeStatus) {
+    for (address, error) in &after.handshake_errors {
+        if !before.handshake_errors.contains_key(address) {
+            tracing::warn!("{error}");
+        }
+    }
+    if after.address_conflict != before.address_conflict
+        && let Some(reason) = &after.address_conflict
+    {
+        tracing::warn!(%reason, "two groups claim the same address");
+    }
+
+    if after.readiness.is_ready() && !before.readiness.is_ready() {
+        tracing::info!(role = ?after.role, epoch = after.epoch, "this node is ready");
+    }
     if after.waiting != before.waiting
         && let Some(reason) = &after.waiting
     {

@@ -124,7 +124,7 @@ impl NodeRequests {
         match request {
             NodeRequest::Describe => self.pass_to_core(reply, Request::Describe),
             NodeRequest::DescribeAt { address } => {
-                self.pass_to_core(reply, Request::DescribeAt { address });
+                self.respond_later(reply, describe_at(local, address));
             }
             NodeRequest::Introduce { address } => {
                 self.pass_to_core(reply, Request::Introduce { address });
@@ -169,6 +169,16 @@ impl NodeRequests {
                 self.pass_to_core(reply, Request::TakeOver);
             }
         }
+    }
+}
+
+/// Describes the node at `address`, or gives the cause if the handshake with it has failed.
+async fn describe_at(local: Arc<LocalNode>, address: String) -> NodeResponse {
+    let request = Request::DescribeAt { address: address.clone() };
+    let response = local.inbox.request(request).await.into();
+    match (response, local.handshake_errors.current().get(&address)) {
+        (NodeResponse::Refused(_), Some(error)) => NodeResponse::Refused(error.to_string()),
+        (response, _) => response,
     }
 }
 

@@ -49,7 +49,7 @@ async fn wait_for_membership(node: &Node<Counters>) {
 #[tokio::test]
 async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_seed() {
     let group = Group::new(3);
-    let second = open(group.joining(1, &[0]).with_init(true)).await;
+    let second = open(group.joining(1, &[0])).await;
     assert_eq!(second.init().await.unwrap_err().kind(), ErrorKind::Refused);
 
     let first = group.first_seed(0).await;
@@ -74,6 +74,52 @@ async fn three_nodes_with_one_seed_form_a_group_that_outlives_the_disk_of_that_s
     let total = first.read(ReadLevel::Linearizable, |state| state.0["a"]).await;
     assert_eq!(total, Ok(2));
     assert_eq!(first.members().await.len(), 3);
+}
+
+#[tokio::test]
+async fn the_init_setting_needs_a_second_seed_that_could_prevent_a_second_group() {
+    let group = Group::new(2);
+    let alone = Node::<Counters>::open(group.joining(0, &[0]).with_init(true)).await;
+    assert_eq!(alone.unwrap_err().kind(), ErrorKind::Config);
+
+    let first = open(group.joining(0, &[0, 1]).with_init(true)).await;
+    let second = open(group.joining(1, &[0, 1]).with_init(true)).await;
+    wait_for_ready(&second).await;
+    assert_eq!(first.members().await.len(), 2);
+}
+
+#[tokio::test]
+async fn both_sides_report_a_second_group_on_the_wiped_seed() {
+    let group = Group::new(2);
+
+    // The bootstrap of the guide, in a process of its own.
+    let first = open(group.joining(0, &[0])).await;
+    first.init().await.unwrap();
+    first.shutdown().await.unwrap();
+
+    let first = open(group.joining(0, &[0])).await;
+    let second = open(group.joining(1, &[0])).await;
+    wait_for_ready(&second).await;
+    assert_eq!(second.status().borrow().address_conflict, None);
+
+    first.shutdown().await.unwrap();
+    std::fs::remove_dir_all(group.dir.path().join("0")).unwrap();
+
+    // The new group begins at another address, so that no introduction can prevent it.
+    let elsewhere = Group::new(1);
+    let mut config = elsewhere.joining(0, &[0]);
+    elsewhere.first_seed(0).await.shutdown().await.unwrap();
+    config.previous_address = Some(std::mem::replace(&mut config.address, group.peers[0].clone()));
+    config.peers = vec![group.peers[0].clone()];
+    let twin = open(config).await;
+
+    for node in [&second, &twin] {
+        wait_for_status(node, |status| status.address_conflict.is_some()).await;
+    }
+
+    let members = second.members().await;
+    let seed = members.iter().find(|member| member.address == group.peers[0]).unwrap();
+    assert!(seed.trouble.as_ref().unwrap().contains("another group"), "{seed:?}");
 }
 
 #[tokio::test]
@@ -135,19 +181,24 @@ async fn a_join_without_the_secret_is_refused() {
 
     let group = Group::new(2);
     let secret = Secret::generate().unwrap();
-    let first = open(group.joining(0, &[0]).with_tls(secret.clone()).with_init(true)).await;
+    let first = open(group.joining(0, &[0]).with_tls(secret.clone())).await;
+    first.init().await.unwrap();
     wait_for_ready(&first).await;
 
     let plaintext = group.joining(1, &[0]);
     let wrong = plaintext.clone().with_tls(Secret::generate().unwrap());
     let cases = [
         (plaintext.clone(), "the peer accepts no connection without a certificate"),
-        (wrong, "it does not use a secret that this side accepts"),
+        (wrong, "the secrets differ: it does not use a secret that this side accepts"),
     ];
     for (config, cause) in cases {
         let node = open(config).await;
         wait_for_refusal(&node, &group.peers[0], cause).await;
-        assert_eq!(node.status().borrow().group, None);
+        let status = node.status().borrow().clone();
+        assert_eq!(status.group, None);
+
+        let reason = status.waiting.unwrap().reason;
+        assert!(reason.starts_with("the handshake with") && !reason.contains("`init`"), "{reason}");
         node.shutdown().await.unwrap();
     }
 

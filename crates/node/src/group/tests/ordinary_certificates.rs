@@ -228,7 +228,7 @@ async fn only_a_leaf_that_the_group_lists_as_a_member_can_join() {
     let group = Group::new(4);
     let authority = Authority::new();
     let open = async |at: usize, files: CertificateFiles| {
-        let config = group.joining(at, &[0]).with_init(at == 0).with_tls(files);
+        let config = group.joining(at, &[0]).with_tls(files);
         Node::<Counters>::open(config).await.unwrap()
     };
 
@@ -237,6 +237,7 @@ async fn only_a_leaf_that_the_group_lists_as_a_member_can_join() {
         .with_operators(Names::listed(["ann"]))
         .with_clients(Names::listed(["app"]));
     let seed = open(0, files).await;
+    seed.init().await.unwrap();
     wait_for_ready(&seed).await;
 
     let client = open(1, authority.files("app", &["db", "app"])).await;
@@ -245,6 +246,10 @@ async fn only_a_leaf_that_the_group_lists_as_a_member_can_join() {
     // An operator can ask, but the group accepts no answer from its address.
     let operator = open(2, authority.files("ann", &["db", "ann"])).await;
     wait_until_it_waits_for(&operator, WaitingFor::Peers).await;
+    super::wait_for_status(&operator, |status| {
+        status.waiting.as_ref().is_some_and(|waiting| waiting.reason.contains("certificate"))
+    })
+    .await;
 
     let member = open(3, authority.files("db", &["db"])).await;
     wait_for_ready(&member).await;

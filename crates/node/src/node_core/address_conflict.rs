@@ -1,0 +1,83 @@
+//! Detects that two groups claim one address, as after a second bootstrap on a wiped node.
+//!
+//! A member finds the other group when it looks at a voter that does not answer. That look
+//! introduces it, so the node at the address looks back. Both only report what they find, because
+//! neither can tell a second bootstrap from an address that was merely reused.
+
+use std::time::Duration;
+
+use outrigger_replica::voters::RegisterValue;
+use outrigger_wal::{ClusterId, Micros};
+
+use super::NodeCore;
+use super::description::Description;
+use super::tasks::Task;
+use crate::error::{Error, ErrorKind};
+
+/// How long a conflict is shown unless it is seen again. Members look every two seconds.
+const SHOWN_FOR: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(super) struct AddressConflict {
+    group: ClusterId,
+    error: Error,
+    seen_at: Micros,
+}
+
+impl NodeCore {
+    /// Asks who has introduced itself, if that is no member of this node's group.
+    pub(super) fn look_at_introducer(&mut self, address: &String) {
+        if self.open_replica.is_some()
+            && !lists(self.newest_value(), address)
+            && !self.tasks.is_waiting(Task::Introducer)
+        {
+            self.describe_all(Task::Introducer, [address.clone()]);
+        }
+    }
+
+    /// Takes note of a node of another group, whichever task has asked it.
+    pub(super) fn watch_for_conflict(&mut self, node: &Description) {
+        let Some(own) = self.group() else { return };
+        let Some(group) = node.group().filter(|group| !group.is_same_cluster(own)) else { return };
+
+        let address = &node.address;
+        let message = if lists(self.newest_value(), address) {
+            format!(
+                "{address} is a member of this group {own}, but a node of group {group} answers \
+                 there; if it has bootstrapped a second group by mistake, keep clients away from \
+                 it, save what they wrote there, and start it with an empty directory and without \
+                 `init`. If the address was reused, remove that member"
+            )
+        } else if lists(node.accepted().as_ref(), &self.options.address) {
+            format!(
+                "{address} of group {group} expects a member at this node's address, but this node \
+                 belongs to group {own}; if it has bootstrapped a second group by mistake, keep \
+                 clients away from it, save what they wrote here, and start it with an empty \
+                 directory and without `init`. If the address was reused, remove it from group \
+                 {group}"
+            )
+        } else {
+            return;
+        };
+
+        // The first message stays, so that several nodes of one group cause only one warning.
+        let is_shown = self.address_conflict().is_some();
+        match &mut self.conflict {
+            Some(conflict) if is_shown && conflict.group == group => conflict.seen_at = self.now,
+            Some(_) if is_shown => {}
+            conflict => {
+                let error = Error::new(ErrorKind::Config, message);
+                *conflict = Some(AddressConflict { group, error, seen_at: self.now });
+            }
+        }
+    }
+
+    pub(super) fn address_conflict(&self) -> Option<&Error> {
+        let conflict = self.conflict.as_ref()?;
+        (self.now.since(conflict.seen_at) < SHOWN_FOR).then_some(&conflict.error)
+    }
+}
+
+fn lists(value: Option<&RegisterValue>, address: &String) -> bool {
+    value.is_some_and(|value| value.members().contains(address))
+}
