@@ -367,6 +367,19 @@ fn joins_leave_an_odd_number_of_voters_who_have_all_caught_up() {
 }
 
 #[test]
+fn a_second_replica_needs_no_partner_if_two_copies_are_configured() {
+    let value = alone();
+    let admission = Admission { value: &value, setting: Some(MinInSync::Two), rules: Rules::all() };
+    let witness = applicant(&applying("b", MemberKind::Witness));
+    assert_eq!(admission.next_step(&witness, &[]), Err(JoinDenial::NoPartner));
+
+    let replica = applying("b", MemberKind::Replica);
+    let value = join_all(alone(), std::slice::from_ref(&replica));
+    let step = Admission { value: &value, ..admission }.next_step(&applicant(&replica), &[]);
+    assert!(matches!(step, Ok(MemberStep::Voters(_))), "{step:?}");
+}
+
+#[test]
 fn a_witness_that_joins_never_lowers_the_copies_that_a_write_needs() {
     let witness = applying("d", MemberKind::Witness);
     let pair = first_value(&[&empty("a", 1), &empty("b", 1)], 2);

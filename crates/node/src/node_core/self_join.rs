@@ -8,7 +8,7 @@
 //! recorded set. A witness has only the step in the middle. Each step is decided from the recorded
 //! value, and the node repeats its request, so either side may crash at any time.
 //!
-//! A join never leaves an even number of voters, because the majority would grow by as much as the
+//! A join avoids an even number of voters, because the majority would grow by as much as the
 //! group. A group of one would stop for good if its second node died, and could not even remove it.
 //! So two nodes get their votes in one change if the number is odd, as in LXD and dqlite, and a node
 //! without a partner waits. `docs/design/voters.md` lists the interleavings.
@@ -181,7 +181,7 @@ impl Admission<'_> {
         others: &[Applicant],
     ) -> Result<MemberStep, JoinDenial> {
         let mut entrants = vec![&applicant.node];
-        if self.value.voters.len() % 2 == 1 && self.rules.enforces(Rule::S14OddVoters) {
+        if self.needs_partner(applicant) && self.rules.enforces(Rule::S14OddVoters) {
             let mut partners = others.iter().filter(|other| {
                 other.node.voter != applicant.node.voter
                     && other.may_vote
@@ -192,6 +192,15 @@ impl Admission<'_> {
 
         let add = entrants.iter().map(|node| (node.voter, vec![node.address.clone()])).collect();
         Ok(MemberStep::Voters(VoterChange { remove: None, add }))
+    }
+
+    /// Returns whether a vote for this node alone would make the number of voters even against the
+    /// administrator's wish. Whoever sets `min_in_sync = 2` prefers a second copy to availability.
+    fn needs_partner(&self, applicant: &Applicant) -> bool {
+        let voters = self.value.voters.len();
+        let is_second_copy = voters == 1 && applicant.kind == MemberKind::Replica;
+        let is_wanted_alone = is_second_copy && self.setting == Some(MinInSync::Two);
+        voters % 2 == 1 && !is_wanted_alone
     }
 
     /// Makes a replica that votes a full one.
