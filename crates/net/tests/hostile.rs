@@ -69,7 +69,12 @@ async fn peers_that_send_no_frames_are_dropped_at_once_and_counted() {
     for bytes in hostile {
         let mut stream = TcpStream::connect(listener.local_addr()).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
-        assert!(until_dropped(&mut stream).await.is_empty(), "no answer");
+
+        // Only a TLS client is told why, because that is a mistake in the configuration.
+        let is_tls = bytes.starts_with(b"\x16\x03");
+        let answer: &[u8] = if is_tls { b"this port does not use TLS\n" } else { b"" };
+        assert_eq!(until_dropped(&mut stream).await, answer);
+
         let outbox = events.connected().await;
         let (id, error) = events.closed().await;
         assert_eq!(id, outbox.id());
