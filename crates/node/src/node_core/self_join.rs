@@ -34,7 +34,7 @@ pub(super) const MAX_JOINED_NODES: usize = MAX_VOTERS / 2;
 pub enum JoinDenial {
     /// The primary has not opted in.
     NotAccepted,
-    /// The group has [`MAX_JOINED_NODES`] nodes.
+    /// The group has as many nodes as joins may give it.
     Full,
     /// The node was removed, or the group cannot rule that out.
     Removed,
