@@ -19,6 +19,8 @@ LIBRARY = ["wal", "net", "replica", "archive", "node"]
 
 # Without the pages of dependencies, their types have no links either. These share a name with ours.
 FOREIGN_TYPES = {"Receiver"}
+# For the same reason, the documentation that `NodeArgs` inherits from clap's traits has no links.
+FOREIGN_LINKS = {"ArgGroup", "ArgMatches", "Command", "FromArgMatches"}
 
 SIGNATURES = [
     r'<h4 class="code-header">(.*?)</h4>',
@@ -97,7 +99,8 @@ def rendered_faults(page, unexported):
             yield f"an example imports {crate}"
 
     for name in re.findall(r"\[<code>([^<]*)</code>\]", html):
-        yield f"the link to {name} is not resolved"
+        if page.name != "struct.NodeArgs.html" or name.partition("::")[0] not in FOREIGN_LINKS:
+            yield f"the link to {name} is not resolved"
 
 
 def markdown_faults(page):
