@@ -41,7 +41,10 @@ struct Group {
 impl Group {
     fn open() -> Self {
         rustix::process::umask(rustix::fs::Mode::empty());
-        let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join("group-security");
+
+        // Under nextest, each test has a process, and so a node, of its own.
+        let name = format!("group-security-{}", std::process::id());
+        let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         drop(std::fs::remove_dir_all(&home));
         std::fs::create_dir_all(&home).unwrap();
 
