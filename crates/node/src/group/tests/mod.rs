@@ -1,4 +1,6 @@
 //! Tests of a group of nodes in one process.
+//!
+//! The node is compiled again for each type of state, so use an existing type where one will do.
 
 mod api;
 #[cfg(feature = "archive")]
@@ -130,12 +132,19 @@ fn add(name: &str) -> (String, u64) {
 /// status that lasts only a moment.
 async fn wait_for_status<S: ReplicatedState>(
     node: &Node<S>,
-    holds: impl FnMut(&NodeStatus) -> bool,
+    mut holds: impl FnMut(&NodeStatus) -> bool + Send,
 ) {
-    let mut status = node.status();
+    wait_on_channel(node.status(), &mut holds).await;
+}
+
+/// The part of [`wait_for_status`] that is compiled once, and not for each of its many closures.
+async fn wait_on_channel(
+    mut status: tokio::sync::watch::Receiver<NodeStatus>,
+    holds: &mut (dyn FnMut(&NodeStatus) -> bool + Send),
+) {
     let is_reached =
         matches!(tokio::time::timeout(TIMEOUT, status.wait_for(holds)).await, Ok(Ok(_)));
-    assert!(is_reached, "the expected status did not come: {node:?}");
+    assert!(is_reached, "the expected status did not come: {:?}", *status.borrow());
 }
 
 async fn wait_for_ready<S: ReplicatedState>(node: &Node<S>) {

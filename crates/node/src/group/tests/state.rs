@@ -9,6 +9,7 @@ use outrigger_replica::ReadLevel;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
+use super::api::Journal;
 use super::{Counters, Group, add, bootstrap_config, wait_for_status};
 use crate::group::admin::group_state::GroupState;
 use crate::group::{Node, NodeConfig, NodeRole, Restore};
@@ -166,17 +167,6 @@ async fn a_group_is_bootstrapped_from_an_existing_database_which_stays_as_it_is(
     assert!(file() == before);
 }
 
-/// A state that cannot be read from a snapshot of [`Counters`], so its node stays empty.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Unrelated(u64);
-
-impl StateMachine for Unrelated {
-    type Command = ();
-    type Reply = ();
-
-    fn apply(&mut self, (): ()) {}
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn initial_members_that_lack_the_first_state_do_not_elect_each_other() {
@@ -185,9 +175,10 @@ async fn initial_members_that_lack_the_first_state_do_not_elect_each_other() {
     let file = std::fs::File::create(&path).unwrap();
     ciborium::into_writer(&Counters([add("a")].into()), file).unwrap();
 
+    // A journal cannot be read from a snapshot of counters, so these two nodes stay empty.
     let config = |at| config(&group, at).with_import(&path);
-    let second = Node::<Unrelated>::open(config(1)).await.unwrap();
-    let third = Node::<Unrelated>::open(config(2)).await.unwrap();
+    let second = Node::<Journal>::open(config(1)).await.unwrap();
+    let third = Node::<Journal>::open(config(2)).await.unwrap();
 
     let first = Node::<Counters>::open(config(0)).await.unwrap();
     let is_primary = async || first.shared.local.member().is_some_and(|it| it.is_primary());

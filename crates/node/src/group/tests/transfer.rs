@@ -82,9 +82,10 @@ async fn a_primary_on_a_small_volume_gives_its_state_to_another_node() {
     wait_until_ready(&third).await;
 }
 
-/// A state whose first copy for another node hangs. Each test has its own entry in [`HANGS`].
+/// A state whose first copy for another node hangs. Its command chooses an entry in [`HANGS`], where
+/// each test has its own.
 #[derive(Clone, Default, Deserialize)]
-struct HangsOnce<const TEST: usize>;
+struct HangsOnce(Option<usize>);
 
 struct Hang {
     /// The copy hangs until the sender of this channel is dropped.
@@ -95,56 +96,63 @@ struct Hang {
 static HANGS: [Hang; 3] =
     [const { Hang { release: Mutex::new(None), has_begun: Notify::const_new() } }; 3];
 
-impl<const TEST: usize> HangsOnce<TEST> {
+impl Hang {
     /// Makes the next copy of the first node hang for as long as the returned value exists.
-    fn hang_next_copy(group: &Group) -> Sender<()> {
+    fn hang_next_copy(&self, group: &Group) -> Sender<()> {
         let has_snapshot = group.dir.path().join("0/store/snapshot").exists();
         assert!(!has_snapshot, "with a snapshot at hand, the node would not copy its state");
 
         let (sender, receiver) = channel();
-        *HANGS[TEST].release.lock() = Some(receiver);
+        *self.release.lock() = Some(receiver);
         sender
     }
 
-    async fn wait_until_copy_hangs() {
-        let has_begun = HANGS[TEST].has_begun.notified();
+    async fn wait_until_copy_hangs(&self) {
+        let has_begun = self.has_begun.notified();
         timeout(TIME_LIMIT, has_begun).await.expect("the primary copies its state");
     }
-}
 
-impl<const TEST: usize> Serialize for HangsOnce<TEST> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let hang = &HANGS[TEST];
-        let release = hang.release.lock().take();
+    fn hang_if_asked(&self) {
+        let release = self.release.lock().take();
         if let Some(release) = release {
-            hang.has_begun.notify_one();
+            self.has_begun.notify_one();
             release.recv().ok();
         }
-        serializer.serialize_unit_struct("HangsOnce")
     }
 }
 
-impl<const TEST: usize> StateMachine for HangsOnce<TEST> {
-    type Command = ();
+impl Serialize for HangsOnce {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(test) = self.0 {
+            HANGS[test].hang_if_asked();
+        }
+        serializer.serialize_newtype_struct("HangsOnce", &self.0)
+    }
+}
+
+impl StateMachine for HangsOnce {
+    type Command = usize;
     type Reply = ();
 
-    fn apply(&mut self, (): ()) {}
+    fn apply(&mut self, test: usize) {
+        self.0 = Some(test);
+    }
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_whose_source_hangs_fetches_the_state_from_the_next_primary() {
-    type State = HangsOnce<0>;
+    const TEST: usize = 0;
 
     let group = Group::new(3);
-    let open = async |index| Node::<State>::open(config(&group, index)).await.unwrap();
+    let open = async |index| Node::<HangsOnce>::open(config(&group, index)).await.unwrap();
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
-    first.write(()).await.unwrap();
+    first.write(TEST).await.unwrap();
 
     lose_state(&group, third).await;
-    let _hang = State::hang_next_copy(&group);
+    let _hang = HANGS[TEST].hang_next_copy(&group);
     let third = open(2).await;
-    State::wait_until_copy_hangs().await;
+    HANGS[TEST].wait_until_copy_hangs().await;
 
     second.switch_over(&group.peers[1]).await.unwrap();
     wait_until_ready(&third).await;
@@ -170,23 +178,23 @@ fn impatient_rebuild<S: StateMachine>(group: &Group) -> RebuildOptions {
 /// Clusters, standbys and the command line rebuild through the same function.
 #[tokio::test]
 async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
-    type State = HangsOnce<1>;
+    const TEST: usize = 1;
 
     let group = Group::new(3);
-    let open = async |index| Node::<State>::open(config(&group, index)).await.unwrap();
+    let open = async |index| Node::<HangsOnce>::open(config(&group, index)).await.unwrap();
     let (first, second, third) = tokio::join!(open(0), open(1), open(2));
-    first.write(()).await.unwrap();
+    first.write(TEST).await.unwrap();
     wait_until_ready(&second).await;
     wait_until_ready(&third).await;
 
-    let options = impatient_rebuild::<State>(&group);
+    let options = impatient_rebuild::<HangsOnce>(&group);
     let dir = tempfile::tempdir().unwrap();
     let mut new_replica = ReplicaDir::lock(dir.path()).unwrap();
 
-    let _hang = State::hang_next_copy(&group);
+    let _hang = HANGS[TEST].hang_next_copy(&group);
     let mut rebuilding = pin!(new_replica.rebuild(None, &options));
     let several_checks = async {
-        State::wait_until_copy_hangs().await;
+        HANGS[TEST].wait_until_copy_hangs().await;
         sleep(2 * ROLE_CHECK_INTERVAL + ROLE_CHECK_INTERVAL / 2).await;
     };
     tokio::select! {
@@ -204,24 +212,24 @@ async fn a_rebuild_waits_for_a_silent_source_only_while_that_is_the_primary() {
 /// The source cannot finish closing while its copy hangs, so its connection stays open.
 #[tokio::test]
 async fn a_rebuild_does_not_wait_for_a_silent_source_that_is_closing() {
-    type State = HangsOnce<2>;
+    const TEST: usize = 2;
 
     let group = Group::new(1);
     let config = bootstrap_config(group.dir.path().join("0"), &group.peers[0], &group.peers);
-    let source = Node::<State>::open(config).await.unwrap();
-    source.write(()).await.unwrap();
+    let source = Node::<HangsOnce>::open(config).await.unwrap();
+    source.write(TEST).await.unwrap();
 
-    let options = impatient_rebuild::<State>(&group);
+    let options = impatient_rebuild::<HangsOnce>(&group);
     let dir = tempfile::tempdir().unwrap();
     let mut new_replica = ReplicaDir::lock(dir.path()).unwrap();
-    let hang = State::hang_next_copy(&group);
+    let hang = HANGS[TEST].hang_next_copy(&group);
     let rebuilding = async {
         let outcome = timeout(TIME_LIMIT, new_replica.rebuild(None, &options)).await;
         drop(hang);
         outcome.expect("the rebuild gives up")
     };
     let closing = async {
-        State::wait_until_copy_hangs().await;
+        HANGS[TEST].wait_until_copy_hangs().await;
         source.shutdown().await.unwrap();
     };
     let (outcome, ()) = tokio::join!(rebuilding, closing);

@@ -214,25 +214,12 @@ async fn an_emptied_old_node_refuses_a_snapshot_with_a_renamed_field_until_it_is
 
 #[tokio::test]
 async fn a_snapshot_with_an_unknown_field_is_refused_and_kept_although_its_version_is_known() {
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct RenamedWithoutVersion {
-        #[serde(default, alias = "value")]
-        balance: u64,
-    }
-
-    impl StateMachine for RenamedWithoutVersion {
-        type Command = u64;
-        type Reply = ();
-
-        fn apply(&mut self, balance: u64) {
-            self.balance = balance;
-        }
-    }
-
     let group = Group::new(1);
     let config = || without_failover(&group, 0);
-    let new = Node::<RenamedWithoutVersion>::open(config()).await.unwrap();
-    new.write(42).await.unwrap();
+
+    // A map is encoded like a struct, so this is the snapshot of `Renamed` without its version.
+    let new = Node::<Counters>::open(config()).await.unwrap();
+    new.write(("balance".to_owned(), 42)).await.unwrap();
     new.shutdown().await.unwrap();
 
     let store = config().data_dir.join("store");
