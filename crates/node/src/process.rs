@@ -106,6 +106,11 @@ impl TaskThread {
     pub(crate) const fn handle(&self) -> &Handle {
         &self.handle
     }
+
+    /// Starts a task. It is boxed, so that Tokio's task is not compiled for each type of state.
+    pub(crate) fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.handle.spawn(task);
+    }
 }
 
 /// Lets `work` use the clock, the timers and the sockets of `runtime`, while the calling task still
@@ -127,9 +132,16 @@ pub(crate) fn on_runtime<F: Future + Unpin>(
 }
 
 /// Runs blocking work on a thread for it, and passes on its panic.
-pub(crate) async fn blocking_task<T: Send + 'static>(
+///
+/// The work is boxed, because Tokio's task is otherwise compiled again for every closure, and a
+/// node has a dozen of those for each type of state.
+pub(crate) fn blocking_task<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> T {
+) -> impl Future<Output = T> {
+    boxed_blocking_task(Box::new(work))
+}
+
+async fn boxed_blocking_task<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> T {
     output_of(tokio::task::spawn_blocking(work).await).await
 }
 

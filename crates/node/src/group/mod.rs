@@ -235,7 +235,7 @@ impl<S: ReplicatedState> Node<S> {
         });
 
         shared.start(standing, messages)?;
-        shared.control.handle().spawn(owner::catch_up(Arc::downgrade(&shared)));
+        shared.control.spawn(Box::pin(owner::catch_up(Arc::downgrade(&shared))));
 
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));
         let handle = StateHandle::new(Arc::clone(&shared) as _, last_handle);

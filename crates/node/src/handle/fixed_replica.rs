@@ -29,7 +29,7 @@ impl<S: ReplicatedState> StateHandle<S> {
     pub fn of_replica(replica: Replica, store: Arc<S::Store>) -> Result<Self, Error> {
         let state = OpenState::new(replica, store);
         let owner = FixedReplica { state, timers: TaskThread::start("timers")? };
-        owner.timers.handle().spawn(note_catch_up(Arc::clone(&owner.state)));
+        owner.timers.spawn(Box::pin(note_catch_up(Arc::clone(&owner.state))));
         Ok(Self::new(Arc::new(owner), Arc::new(())))
     }
 }

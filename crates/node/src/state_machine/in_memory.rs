@@ -11,7 +11,7 @@ use outrigger_replica::{FingerprintJob, Snapshot, StoreError};
 use outrigger_wal::Lsn;
 use outrigger_wal::disk::DiskError;
 use outrigger_wal::format::Record;
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
 use super::clone_thread::CloneThread;
@@ -105,9 +105,15 @@ impl<S: StateMachine> InMemory<S> {
         while live.value.machine.try_write_for(patience).is_none() {
             let began = Instant::now();
             let old = Arc::clone(&live.value.machine);
-            let (cloned, clone) = mpsc::channel();
+
+            // The clone travels beside the channel, because a channel for each type of state takes
+            // long to compile.
+            let slot = Arc::new(Mutex::new(None));
+            let slot_of_job = Arc::clone(&slot);
+            let (cloned, has_cloned) = mpsc::channel();
             let job = self.clones.try_start(move || {
-                cloned.send(old.read().clone()).ok();
+                *slot_of_job.lock() = Some(old.read().clone());
+                cloned.send(()).ok();
 
                 // The old state counts as the clone until its last reader has left.
                 drop(std::mem::take(&mut *old.write()));
@@ -115,7 +121,8 @@ impl<S: StateMachine> InMemory<S> {
             });
 
             if let Some(job) = job {
-                let Ok(clone) = clone.recv() else { return job.wait() };
+                has_cloned.recv().ok();
+                let Some(clone) = slot.lock().take() else { return job.wait() };
                 live.value.machine = Arc::new(RwLock::new(clone));
                 live.value.clone_time = began.elapsed();
             } else {

@@ -18,6 +18,7 @@ use outrigger_replica::{RequestPort, Rules, StateStore, StoreError, SyncLevel};
 use outrigger_wal::disk::Shortage;
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::running::Running;
@@ -76,8 +77,8 @@ impl<S: ReplicatedState> Shared<S> {
         }
 
         has_started.store(true, Ordering::Release);
-        self.control.handle().spawn(control.run(inbox));
-        self.control.handle().spawn(run_jobs(Arc::downgrade(self), queued_jobs));
+        self.control.spawn(Box::pin(control.run(inbox)));
+        self.control.spawn(Box::pin(run_jobs(Arc::downgrade(self), queued_jobs)));
         Ok(())
     }
 
@@ -87,10 +88,9 @@ impl<S: ReplicatedState> Shared<S> {
 
     /// Runs `work`, but cancels it and returns `None` if the node starts closing.
     pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut closing = self.closing.subscribe();
         tokio::select! {
             biased;
-            _ = closing.wait_for(|closing| *closing) => None,
+            () = until_set(self.closing.subscribe()) => None,
             done = work => Some(done),
         }
     }
@@ -324,12 +324,12 @@ impl<S: ReplicatedState> Shared<S> {
             open_store: store_opener::<S>(&self.options),
         };
 
-        let mut is_cancelled = local.is_fetch_cancelled.subscribe();
+        let is_cancelled = local.is_fetch_cancelled.subscribe();
         let rebuilding = async {
             let fetch = dir.fetch_replica(local.tls(), &options, is_log_intact);
             tokio::select! {
                 biased;
-                _ = is_cancelled.wait_for(|is_cancelled| *is_cancelled) => {
+                () = until_set(is_cancelled) => {
                     Err(Error::new(ErrorKind::NotPrimary, "this node no longer follows the source"))
                 }
                 fetched = fetch => fetched,
@@ -431,6 +431,11 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
             inbox.send(Input::FilesDone { job: job.clone(), result });
         }
     }
+}
+
+/// Waits until the flag is set, or its sender is dropped.
+async fn until_set(mut flag: watch::Receiver<bool>) {
+    flag.wait_for(|is_set| *is_set).await.ok();
 }
 
 /// Closes a replica. A state that a majority has outvoted is marked first, so that it does not open
