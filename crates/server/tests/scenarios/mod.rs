@@ -32,11 +32,12 @@ macro_rules! scenarios {
     };
 }
 
+// Tests start in the order of their names, and the longest scenario should start first.
+mod dual_networks;
 mod expansion;
 mod failover;
 mod recovery;
 mod restart;
-mod two_networks;
 
 use crate::support::hosts::{Hosts, TOLERANT, Workload};
 
