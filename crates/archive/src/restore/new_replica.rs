@@ -146,14 +146,14 @@ pub(crate) fn decode_end(file: &Bytes) -> std::result::Result<Position, SlotErro
     postcard::from_bytes(&body).map_err(|_| SlotError::Corrupt("body"))
 }
 
-/// Turns a staged data directory into a replica with these ids, in the place of `Replica::init`.
-/// Its store is in the directory `store`. The call can be repeated after a crash.
+/// Turns a locked data directory with a staged store into a replica with these ids. Its store is in
+/// the directory `store`. The call can be repeated after a crash.
 ///
 /// # Errors
 /// Nothing is staged, or the disk fails.
-pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
-    let lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
-    Replica::claim_volumes(&lock).map_err(ArchiveError::volume)?;
+pub fn create_replica(lock: &DirLock, identity: Identity) -> Result<()> {
+    let data_dir = lock.dir();
+    Replica::claim_volumes(lock).map_err(ArchiveError::volume)?;
     let dir = staging_dir(data_dir);
     if !data_dir.join(FileId::Control(0).name()).exists() {
         let end = read_end(&dir.join(COMPLETE))?;
@@ -164,7 +164,7 @@ pub fn create_replica(data_dir: &Path, identity: Identity) -> Result<()> {
 
         // The hash depends on the restored position, so that logs of different plans differ.
         let hash = RunningHash((end.nonce ^ u128::from(end.lsn) << 1) | 1);
-        create_seeded_log(data_dir, identity, seeded_log_start(Lsn(end.lsn)), hash)
+        create_seeded_log(lock, identity, seeded_log_start(Lsn(end.lsn)), hash)
             .map_err(ArchiveError::replica)?;
     }
 

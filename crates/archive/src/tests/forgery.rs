@@ -2,6 +2,7 @@
 
 use outrigger_replica::{Identity, PairStore};
 use outrigger_wal::ClusterId;
+use outrigger_wal::disk::DirLock;
 
 use super::site::{Site, open_store, time};
 use crate::archive::ObjectRef;
@@ -191,15 +192,16 @@ fn a_staged_restore_with_any_flipped_bit_in_its_position_creates_no_replica() {
     restore::stage(&site.archive, &plan, dir.path(), &open_store, &[], &mut |_| {}).unwrap();
 
     let identity = Identity { segment_bytes: 1 << 20, ..Identity::default() };
+    let lock = DirLock::acquire(dir.path()).unwrap();
     let path = dir.path().join(restore::STAGING_DIR).join("complete");
     let sound = std::fs::read(&path).unwrap();
     for at in 0..sound.len() {
         let mut flipped = sound.clone();
         flipped[at] ^= 1;
         std::fs::write(&path, flipped).unwrap();
-        assert!(restore::create_replica(dir.path(), identity).is_err(), "byte {at}");
+        assert!(restore::create_replica(&lock, identity).is_err(), "byte {at}");
     }
 
     std::fs::write(&path, sound).unwrap();
-    restore::create_replica(dir.path(), identity).unwrap();
+    restore::create_replica(&lock, identity).unwrap();
 }

@@ -364,7 +364,7 @@ fn create(dir: &Path, identity: Identity, restored_contents: u32) -> Result<(), 
 
     if u32::try_from(identity.shard.0).is_ok_and(|shard| shard < restored_contents) {
         if restore::is_staged(dir) {
-            return Ok(restore::create_replica(dir, identity)?);
+            return ReplicaDir::lock(dir)?.init_restored(identity);
         }
 
         // An empty primary would hide that the restored rows are gone.

@@ -7,9 +7,9 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
-use outrigger_replica::{DataPart, Identity, Replica};
-use outrigger_wal::InstanceId;
+use outrigger_replica::{DataPart, Identity, Replica, create_seeded_log};
 use outrigger_wal::disk::{DiskError, make_dir, remove_all};
+use outrigger_wal::{InstanceId, Lsn, RunningHash};
 
 use super::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use super::replica_dir::{ReplicaDir, read_identity};
@@ -31,10 +31,38 @@ impl ReplicaDir {
     /// The directory holds other files, or cannot be read or written.
     pub fn init(&mut self, identity: Identity) -> Result<(), Error> {
         if prepare(self, identity.instance)? {
-            Replica::init_locked(&self.lock, identity)
-                .map_err(|error| replica_error(self.path(), error))?;
+            self.init_in_place(identity)?;
         }
         Ok(())
+    }
+
+    /// Creates a replica beside whatever else the directory holds. Only a blank log is replaced, so
+    /// the call can be repeated after a crash, and refuses a replica that has lost its control file.
+    ///
+    /// A node needs no more than this, because its vote proves that the directory is its own. The
+    /// marker of [`init`](Self::init) would allow the next start to delete the log and the store.
+    pub(crate) fn init_in_place(&mut self, identity: Identity) -> Result<(), Error> {
+        Replica::init_locked(&self.lock, identity)
+            .map_err(|error| replica_error(self.path(), error))
+    }
+
+    /// Creates a replica around an imported store that is durable at `start`. The directory must
+    /// have no control file. The call can be repeated after a crash.
+    pub(crate) fn init_imported(&mut self, identity: Identity, start: Lsn) -> Result<(), Error> {
+        create_seeded_log(&self.lock, identity, start, RunningHash(identity.log.0 | 1))
+            .map_err(|error| replica_error(self.path(), error))
+    }
+
+    /// Creates a replica around the store that a restore has staged in the directory. The call can
+    /// be repeated after a crash.
+    ///
+    /// Needs the feature `archive`.
+    ///
+    /// # Errors
+    /// Nothing is staged, or the disk fails.
+    #[cfg(feature = "archive")]
+    pub fn init_restored(&mut self, identity: Identity) -> Result<(), Error> {
+        Ok(outrigger_archive::restore::create_replica(&self.lock, identity)?)
     }
 
     /// Replaces the marker of an unfinished creation by that of the owner.

@@ -3,9 +3,7 @@
 //! The log starts at a non-zero LSN, as if everything before had been recycled. This forces an
 //! empty replica to fetch a base backup, since the initial state is not in the log.
 
-use std::path::Path;
-
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, PlainDisk, PlainOptions};
+use outrigger_wal::disk::{DirLock, DiskExt, DiskOp, FileId, PlainDisk, PlainOptions};
 use outrigger_wal::format::{Block, EpochEntry, MAX_SEGMENT_BYTES, Seal, SegmentHead};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
 
@@ -20,18 +18,19 @@ pub const fn seeded_log_start(applied: Lsn) -> Lsn {
     Lsn((applied.0 / MAX_SEGMENT_BYTES + 2).saturating_mul(MAX_SEGMENT_BYTES))
 }
 
-/// Creates the log and the control file in a directory that is locked and has no control file. The
-/// store must be durable at `start`, and `hash` identifies its history. The log of an interrupted
-/// call is replaced.
+/// Creates the log and the control file in a locked directory that has no control file. The store
+/// must be durable at `start`, and `hash` identifies its history. The log of an interrupted call is
+/// replaced.
 ///
 /// # Errors
 /// The disk fails.
 pub fn create_seeded_log(
-    data_dir: &Path,
+    lock: &DirLock,
     identity: Identity,
     start: Lsn,
     hash: RunningHash,
 ) -> Result<(), ReplicaError> {
+    let data_dir = lock.dir();
     let Identity { log, shard, segment_bytes, .. } = identity;
 
     // Epoch 0 stands for the history of the store, so the first primary has epoch 1, as everywhere.

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_archive::restore::{self, STAGING_DIR, create_replica, is_staged};
+use outrigger_archive::restore::{self, STAGING_DIR, is_staged};
 use outrigger_archive::{
     Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
 };
@@ -20,7 +20,7 @@ use crate::group::Node;
 use crate::group::config::NodeConfig;
 use crate::group::local_node::LocalNode;
 use crate::host::rebuild::OpenStore;
-use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
 use crate::settings::archive::archive_options;
 use crate::state_machine::ReplicatedState;
 
@@ -86,7 +86,11 @@ fn check_can_restore(dir: &Path) -> Result<(), Error> {
 
 /// Creates the replica of the first primary from what [`stage`] has read. Returns `false` if the
 /// group begins with the empty state. The call can be repeated after a crash.
-pub(crate) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
+pub(crate) fn create_restored_replica(
+    locked: &mut ReplicaDir,
+    identity: Identity,
+) -> Result<bool, Error> {
+    let dir = locked.path();
     let staging = bootstrap_dir(dir);
 
     // After a crash, the state may already have been moved.
@@ -99,7 +103,7 @@ pub(crate) fn create_restored_replica(dir: &Path, identity: Identity) -> Result<
     }
 
     remove_all(&staging).map_err(|cause| move_error(&staging, cause))?;
-    create_replica(dir, identity)?;
+    locked.init_restored(identity)?;
     Ok(true)
 }
 

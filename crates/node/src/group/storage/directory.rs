@@ -4,15 +4,15 @@
 //! without a replica, the next start creates the replica.
 //!
 //! There are two locks. The lock of `vote/` is held for as long as the node is open or its store
-//! exists. The lock of the data directory itself is held by the replica, or by a rebuild while the
-//! replica is closed.
+//! exists. The lock of the data directory itself is held by the replica, or by a [`ReplicaDir`]
+//! while the replica is created or rebuilt.
 
 use std::path::{Path, PathBuf};
 
 use outrigger_net::rpc::Encoding;
 use outrigger_replica::generation::Standing;
 use outrigger_replica::voters::{Acceptor, VoterFile};
-use outrigger_replica::{DataPart, DualSlotFile, FileKind, FileSlots, Identity, Replica, Rules};
+use outrigger_replica::{DataPart, DualSlotFile, FileKind, FileSlots, Identity, Rules};
 use outrigger_wal::disk::{DirLock, LOCK_NAME, Shortage, replace, write_private};
 use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
 
@@ -22,7 +22,7 @@ use crate::host::rebuild::OpenStore;
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, data_dir, ownership};
 use crate::node_core::{SHARD, standing_at_start};
-use crate::process::{random, replica_error};
+use crate::process::random;
 use crate::state_machine::external::markers::Markers;
 use crate::voter_host::{VoterHost, vote_slots};
 
@@ -301,6 +301,8 @@ pub(crate) fn create_replica(
     vote: &Acceptor,
 ) -> Result<(), Error> {
     let dir = &config.data_dir;
+
+    // A replica that exists may be open, so the directory is locked only if there is none.
     if read_identity(dir)?.is_none() {
         init_replica(config, instance, vote)?;
     }
@@ -312,14 +314,15 @@ pub(crate) fn create_replica(
 fn init_replica(config: &NodeConfig, instance: InstanceId, vote: &Acceptor) -> Result<(), Error> {
     let dir = &config.data_dir;
     let identity = identity(config, vote.cluster(), instance);
+    let mut locked = ReplicaDir::lock(dir)?;
 
     // ORDER: the markers of a replica that was lost must not hold for the one that is created now.
     Markers::new(dir).clear().map_err(|error| Error::at(dir, error))?;
 
     // Only the first primary has an imported or restored state. The other nodes fetch it later.
     if vote.accepted().config.primary == instance {
-        if super::import::create_replica(dir, identity)?
-            || super::archive::create_restored_replica(dir, identity)?
+        if super::import::create_replica(&mut locked, identity)?
+            || super::archive::create_restored_replica(&mut locked, identity)?
         {
             return Ok(());
         }
@@ -331,8 +334,7 @@ fn init_replica(config: &NodeConfig, instance: InstanceId, vote: &Acceptor) -> R
         }
     }
 
-    Replica::init(dir, identity).map_err(|error| replica_error(dir, error))?;
-    Ok(())
+    locked.init_in_place(identity)
 }
 
 pub(crate) const fn identity(
@@ -352,6 +354,7 @@ mod tests {
 
     use outrigger_replica::voters::{PaxosRequest, VoterRequest};
     use outrigger_wal::Epoch;
+    use outrigger_wal::disk::FileId;
 
     use super::*;
     use crate::node_core::{first, first_voter};
@@ -379,6 +382,33 @@ mod tests {
         });
         let text = fs::read_to_string(log.path()).unwrap();
         assert_eq!(text.matches("no longer votes").count(), 1, "{text}");
+    }
+
+    #[test]
+    fn the_creation_of_a_replica_is_repeated_over_a_blank_log_and_deletes_nothing_else() {
+        let dir = tempfile::tempdir().unwrap();
+        let (vote, request) = new_vote(dir.path());
+        let config = NodeConfig::new(dir.path(), "a:1", ["a:1"]).with_segment_bytes(1 << 20);
+        let table = dir.path().join("store/table");
+        fs::create_dir(dir.path().join("store")).unwrap();
+        fs::write(&table, "precious").unwrap();
+
+        for _ in 0..2 {
+            create_replica(&config, request.from, vote.acceptor()).unwrap();
+            assert_eq!(read_identity(dir.path()).unwrap().unwrap().instance, request.from);
+            for slot in 0..2 {
+                data_dir::remove_entry(&dir.path().join(FileId::Control(slot).name())).unwrap();
+            }
+        }
+
+        let segment = dir.path().join("wal").join(FileId::Segment(0).name());
+        fs::write(&segment, "precious").unwrap();
+        for _ in 0..2 {
+            create_replica(&config, request.from, vote.acceptor()).unwrap_err();
+        }
+        for file in [table, segment] {
+            assert_eq!(fs::read_to_string(file).unwrap(), "precious");
+        }
     }
 
     #[test]

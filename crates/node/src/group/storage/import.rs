@@ -6,13 +6,13 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{DataPart, Identity, create_seeded_log, seeded_log_start};
-use outrigger_wal::disk::{DirLock, DiskError, remove_all};
-use outrigger_wal::{Lsn, RunningHash};
+use outrigger_replica::{DataPart, Identity, seeded_log_start};
+use outrigger_wal::Lsn;
+use outrigger_wal::disk::{DiskError, remove_all};
 
 use super::directory::bootstrap_dir;
 use crate::error::Error;
-use crate::process::replica_error;
+use crate::host::ReplicaDir;
 use crate::state_machine::ReplicatedState;
 use crate::state_machine::external::markers::Markers;
 
@@ -56,12 +56,11 @@ fn clear_staging(dir: &Path) -> Result<(), Error> {
 
 /// Creates the replica of the first primary from what [`stage`] has copied. Returns `false` if
 /// there is no import. The call can be repeated after a crash.
-pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Error> {
+pub(crate) fn create_replica(locked: &mut ReplicaDir, identity: Identity) -> Result<bool, Error> {
+    let dir = &locked.path().to_owned();
     if !staging(dir).exists() {
         return Ok(false);
     }
-
-    let _lock = DirLock::acquire(dir)?;
 
     // After a crash, the store may already have been moved.
     let store = staging(dir).join("store");
@@ -72,8 +71,7 @@ pub(crate) fn create_replica(dir: &Path, identity: Identity) -> Result<bool, Err
     // ORDER: once the log exists, nobody looks at the staging directory again.
     Markers::new(dir).adopt(&Markers::new(&staging(dir)))?;
 
-    create_seeded_log(dir, identity, START, RunningHash(identity.log.0 | 1))
-        .map_err(|error| replica_error(dir, error))?;
+    locked.init_imported(identity, START)?;
     remove_all(&bootstrap_dir(dir)).map_err(disk_error)?;
     Ok(true)
 }

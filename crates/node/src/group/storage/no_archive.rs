@@ -10,7 +10,7 @@ use crate::group::NodeConfig;
 use crate::group::local_node::LocalNode;
 use crate::host::ownership::RESTORED_DIR;
 use crate::host::rebuild::OpenStore;
-use crate::host::{LockedReplica, ReplicaHost, ReplicaParts};
+use crate::host::{LockedReplica, ReplicaDir, ReplicaHost, ReplicaParts};
 
 pub(crate) fn open_host(
     _: &NodeConfig,
@@ -32,8 +32,8 @@ pub(crate) fn stage(config: &NodeConfig, _: &OpenStore) -> Result<(), Error> {
     refuse_restore(&config.data_dir)
 }
 
-pub(crate) fn create_restored_replica(dir: &Path, _: Identity) -> Result<bool, Error> {
-    refuse_restore(dir).map(|()| false)
+pub(crate) fn create_restored_replica(locked: &mut ReplicaDir, _: Identity) -> Result<bool, Error> {
+    refuse_restore(locked.path()).map(|()| false)
 }
 
 /// Refuses a directory with an unfinished restore or import, because bootstrapping an empty group
