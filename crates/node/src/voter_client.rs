@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{RpcConnection, RpcTarget};
+use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{ConfigVersion, Role, ShardConfig, Tls};
 use outrigger_replica::LogReport;
 use outrigger_replica::voters::{
@@ -24,8 +24,6 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
-
-use crate::identity::HandshakeErrors;
 
 /// Time limit of one answer from a voter, and by default also of opening the connection.
 pub(crate) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -392,6 +390,8 @@ pub(crate) fn log_voters_event(event: &Event) {
     }
 }
 
+type OnConnect = Box<dyn Fn(&[String], Result<(), &RpcError>) + Send + Sync>;
+
 /// Connection to a voter in another process.
 pub struct VoterConnection {
     identity: Identity,
@@ -399,7 +399,7 @@ pub struct VoterConnection {
     addresses: Vec<String>,
     connection: watch::Sender<Option<Arc<RpcConnection>>>,
     connecting: tokio::sync::Mutex<()>,
-    handshake_errors: Arc<HandshakeErrors>,
+    on_connect: Option<OnConnect>,
 }
 
 impl VoterConnection {
@@ -411,12 +411,16 @@ impl VoterConnection {
             addresses,
             connection: watch::Sender::default(),
             connecting: tokio::sync::Mutex::default(),
-            handshake_errors: Arc::default(),
+            on_connect: None,
         }
     }
 
-    pub(crate) fn reporting_to(self, handshake_errors: Arc<HandshakeErrors>) -> Self {
-        Self { handshake_errors, ..self }
+    /// Calls `on_connect` with the addresses and the outcome of each attempt to connect.
+    pub(crate) fn with_on_connect(
+        self,
+        on_connect: impl Fn(&[String], Result<(), &RpcError>) + Send + Sync + 'static,
+    ) -> Self {
+        Self { on_connect: Some(Box::new(on_connect)), ..self }
     }
 
     pub(crate) fn addresses(&self) -> &[String] {
@@ -474,7 +478,10 @@ impl VoterConnection {
         };
 
         let connected = RpcConnection::connect(&target, self.tls.as_ref()).await;
-        self.handshake_errors.record(&self.addresses, &connected);
+        if let Some(on_connect) = &self.on_connect {
+            on_connect(&self.addresses, connected.as_ref().map(drop));
+        }
+
         let connection = match connected {
             Ok(connection) => Arc::new(connection),
             Err(error) => {

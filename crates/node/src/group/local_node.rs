@@ -24,7 +24,7 @@ use super::replica::build_id::BuildId;
 use super::replica::member::Member;
 use super::storage::directory::NodeFiles;
 use crate::error::Error;
-use crate::identity::{Certificates, HandshakeErrors, ProcessKind};
+use crate::identity::{Certificates, ProcessKind};
 use crate::node_core::{NodeStatus, Outlook};
 
 pub(crate) struct LocalNode {
@@ -46,7 +46,6 @@ pub(crate) struct LocalNode {
     pub(crate) write_permits: Semaphore,
     /// When another process last sent a request.
     pub(crate) asked_at: Mutex<Instant>,
-    pub(crate) handshake_errors: Arc<HandshakeErrors>,
     pub(crate) certificates: Certificates,
     member: Mutex<Weak<Member>>,
     /// Shared with the store, which a reader may keep after the node has closed.
@@ -68,7 +67,6 @@ impl LocalNode {
 
         Ok(Self {
             certificates: Certificates::from_config(config.tls.as_ref(), kind)?,
-            handshake_errors: Arc::default(),
             write_permits: Semaphore::new(config.max_pending_writes.min(Semaphore::MAX_PERMITS)),
             build: BuildId::new(config.build.as_deref())?,
             import: config.import.as_deref().map(crate::process::absolute).transpose()?,

@@ -270,10 +270,7 @@ impl<S: ReplicatedState> Node<S> {
         match self.shared.local.inbox.request(Request::Init).await {
             Response::Done => Ok(()),
             Response::Refused(reason) => Err(Error::new(ErrorKind::Refused, reason)),
-            Response::InDoubt(reason) => {
-                let reason = self.shared.local.handshake_errors.explain(reason);
-                Err(Error::new(ErrorKind::Timeout, reason))
-            }
+            Response::InDoubt(reason) => Err(Error::new(ErrorKind::Timeout, reason)),
             other => Err(unexpected_response(&other)),
         }
     }

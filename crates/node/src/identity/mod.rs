@@ -33,7 +33,6 @@ pub(crate) mod dev_ca;
 mod directory;
 #[cfg(feature = "tls")]
 mod expiry;
-mod handshake_errors;
 #[cfg(feature = "tls")]
 mod issue;
 #[cfg(feature = "tls")]
@@ -57,7 +56,6 @@ pub use self::certificates::{ReloadFailure, credentials};
 pub use self::config::{CertificateFiles, TlsConfig};
 #[cfg(feature = "tls")]
 pub use self::expiry::{EXPIRY_WARNING, Expiry};
-pub(crate) use self::handshake_errors::HandshakeErrors;
 #[cfg(feature = "tls")]
 pub use self::revocations::Revocations;
 pub use self::secret::Secret;

@@ -4,25 +4,12 @@
 //! introduces it, so the node at the address looks back. Both only report what they find, because
 //! neither can tell a second bootstrap from an address that was merely reused.
 
-use std::time::Duration;
-
 use outrigger_replica::voters::RegisterValue;
-use outrigger_wal::{ClusterId, Micros};
 
 use super::NodeCore;
 use super::description::Description;
 use super::tasks::Task;
 use crate::error::{Error, ErrorKind};
-
-/// How long a conflict is shown unless it is seen again. Members look every two seconds.
-const SHOWN_FOR: Duration = Duration::from_secs(10);
-
-#[derive(Debug)]
-pub(super) struct AddressConflict {
-    group: ClusterId,
-    error: Error,
-    seen_at: Micros,
-}
 
 impl NodeCore {
     /// Asks who has introduced itself, if that is no member of this node's group.
@@ -61,20 +48,13 @@ impl NodeCore {
         };
 
         // The first message stays, so that several nodes of one group cause only one warning.
-        let is_shown = self.address_conflict().is_some();
-        match &mut self.conflict {
-            Some(conflict) if is_shown && conflict.group == group => conflict.seen_at = self.now,
-            Some(_) if is_shown => {}
-            conflict => {
-                let error = Error::new(ErrorKind::Config, message);
-                *conflict = Some(AddressConflict { group, error, seen_at: self.now });
-            }
-        }
+        let shown = self.address_conflicts.remove(&group);
+        let error = shown.unwrap_or_else(|| Error::new(ErrorKind::Config, message));
+        self.address_conflicts.record(group, error, self.now);
     }
 
     pub(super) fn address_conflict(&self) -> Option<&Error> {
-        let conflict = self.conflict.as_ref()?;
-        (self.now.since(conflict.seen_at) < SHOWN_FOR).then_some(&conflict.error)
+        self.address_conflicts.iter().next().map(|(_, error)| error)
     }
 }
 

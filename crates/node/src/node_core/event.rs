@@ -47,6 +47,11 @@ pub enum Input {
         question: QuestionId,
         response: Option<Response>,
     },
+    /// A peer that this node has dialled was reached, or the two do not agree on TLS.
+    Handshake {
+        address: String,
+        result: Result<(), Error>,
+    },
     /// The answer to [`ReplicaOrder::ConfirmPrimary`].
     PrimaryConfirmed {
         id: RequestId,

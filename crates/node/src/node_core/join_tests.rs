@@ -190,6 +190,23 @@ fn a_conflict_is_reported_once_and_only_while_another_group_lists_the_address() 
 }
 
 #[test]
+fn a_failed_handshake_is_reported_until_it_succeeds_or_no_longer_recurs() {
+    let mut node = Member::primary(None, Rules::all());
+    let refusal = crate::Error::refused("another secret");
+    for address in ["b", "c", "d"] {
+        node.step(Input::Handshake { address: address.to_owned(), result: Err(refusal.clone()) });
+    }
+
+    node.pass(Duration::from_secs(9));
+    node.step(Input::Handshake { address: "b".to_owned(), result: Ok(()) });
+    node.step(Input::Handshake { address: "c".to_owned(), result: Err(refusal) });
+    assert_eq!(Vec::from_iter(node.status().handshake_errors.keys()), ["c", "d"]);
+
+    node.pass(Duration::from_secs(1));
+    assert_eq!(Vec::from_iter(node.status().handshake_errors.keys()), ["c"]);
+}
+
+#[test]
 fn a_node_that_joins_accepts_no_bootstrap_that_names_it() {
     let named = Description { join: Some(MemberKind::Replica), ..empty("b", 1) };
     let step = seed_step(&named, &survey([member("a", 1, false)]), None, Rules::all());

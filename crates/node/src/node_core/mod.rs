@@ -27,7 +27,7 @@
 //! | requests | `requests`, `member_change`, `switchover` |
 //! | a lost majority | `forced_recovery` on the driving node, `generations` on every node |
 //! | reporting | `status`, `readiness`, `health`, `conditions`, `failure`, `description` |
-//! | a second group at an address | `address_conflict` |
+//! | trouble with other nodes | `address_conflict`, `handshake_errors`, `recent_errors` |
 //! | plumbing | `event`, `tasks`, `timeouts` |
 
 mod address_conflict;
@@ -44,6 +44,7 @@ mod failure;
 mod forced_recovery;
 mod formation;
 mod generations;
+mod handshake_errors;
 mod health;
 #[cfg(test)]
 #[cfg(debug_assertions)]
@@ -54,6 +55,7 @@ mod moves;
 mod open_replica;
 mod readiness;
 mod rebuilding;
+mod recent_errors;
 mod requests;
 mod seeds;
 mod self_join;
@@ -74,13 +76,13 @@ use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
-use self::address_conflict::AddressConflict;
 use self::entry::Entry;
 use self::forced_recovery::RecoveryAttempt;
 use self::generations::Interim;
 use self::moves::Moves;
 use self::open_replica::OpenReplica;
 use self::rebuilding::{FailedFetch, Rebuild};
+use self::recent_errors::RecentErrors;
 use self::requests::Pending;
 use self::switchover::Departure;
 use self::tasks::{Answers, PollPause, Task, Tasks};
@@ -156,7 +158,10 @@ pub struct NodeCore {
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
     moves: Moves,
-    conflict: Option<AddressConflict>,
+    /// By the id of the other group.
+    address_conflicts: RecentErrors<ClusterId>,
+    /// By the address that this node has dialled.
+    handshake_errors: RecentErrors<String>,
     /// Exists while the replica is open.
     open_replica: Option<OpenReplica>,
     /// What the replica showed at the beginning of this step.
@@ -249,7 +254,8 @@ impl NodeCore {
             standing: standing.clone(),
             recorded: None,
             moves: Moves::default(),
-            conflict: None,
+            address_conflicts: RecentErrors::default(),
+            handshake_errors: RecentErrors::default(),
             open_replica: None,
             seen: None,
             tasks,
@@ -285,6 +291,8 @@ impl NodeCore {
     ) {
         self.now = self.now.max(now);
         self.seen = replica;
+        self.address_conflicts.expire(self.now);
+        self.handshake_errors.expire(self.now);
 
         // A corrupt store takes no part in comparisons. Two copies of one could otherwise outvote
         // the only sound store.
@@ -369,6 +377,7 @@ impl NodeCore {
                 }
                 self.tasks.record(question, response);
             }
+            Input::Handshake { address, result } => self.on_handshake(address, result),
             Input::LogRead(report) => self.on_log_read(report),
             Input::PrimaryConfirmed { id, result } => match result {
                 Ok(()) => self.respond(id, Response::Done),

@@ -191,6 +191,8 @@ impl NodeCore {
 
         let reason =
             self.waiting.as_ref().map_or("the nodes are still starting", |waiting| &waiting.reason);
-        self.respond(id, Response::InDoubt(format!("the bootstrap has not finished: {reason}")));
+        let reason =
+            self.with_handshake_errors(format!("the bootstrap has not finished: {reason}"));
+        self.respond(id, Response::InDoubt(reason));
     }
 }

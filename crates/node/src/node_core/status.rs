@@ -172,6 +172,9 @@ impl NodeCore {
         let config = config.as_deref();
         let primary = config.and_then(|config| config.replica(config.primary)?.addresses.first());
         let role = self.role(config);
+        let waiting = self.with_failed_fetch(self.shown_waiting()).map(|Waiting { on, reason }| {
+            Waiting { on, reason: self.with_handshake_errors(reason) }
+        });
 
         let replica = self.replica();
         let time_ahead =
@@ -181,9 +184,8 @@ impl NodeCore {
             readiness: Readiness::default(),
             role,
             group: self.vote.as_ref().map(Acceptor::cluster),
-            waiting: self.with_failed_fetch(self.shown_waiting()),
-            // Only the owner of the connections knows these.
-            handshake_errors: BTreeMap::new(),
+            waiting,
+            handshake_errors: self.shown_handshake_errors(),
             address_conflict: self.address_conflict().cloned(),
             primary: primary.cloned(),
             primary_client_address: self.primary_client_address(primary, role),

@@ -6,18 +6,18 @@
 pub(super) mod inbox;
 pub(super) mod vote;
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outrigger_net::rpc::RpcError;
 use outrigger_replica::voters::{self, VoterId, VoterRequest};
 use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use self::inbox::Message;
+use self::inbox::{Inbox, Message};
 use super::local_node::LocalNode;
 use super::rpc::protocol::{NodeRequest, NodeResponse, ask_within};
 use super::storage::directory;
@@ -116,8 +116,7 @@ impl Control {
             *self.local.outlook.write() = outlook;
         }
 
-        let status = self.status();
-        let status = &*status;
+        let status = self.core.status();
         self.local.status.send_if_modified(|shown| {
             // These change with every write, so they are updated without waking subscribers.
             shown.commit = status.commit;
@@ -130,21 +129,6 @@ impl Control {
             }
             is_new
         });
-    }
-
-    /// Returns the status of the core, with the causes for which peers do not answer it.
-    fn status(&self) -> Cow<'_, NodeStatus> {
-        let errors = &self.local.handshake_errors;
-        let handshake_errors = errors.current();
-        if handshake_errors.is_empty() {
-            return Cow::Borrowed(self.core.status());
-        }
-
-        let mut status = NodeStatus { handshake_errors, ..self.core.status().clone() };
-        if let Some(waiting) = &mut status.waiting {
-            waiting.reason = errors.explain(std::mem::take(&mut waiting.reason));
-        }
-        Cow::Owned(status)
     }
 
     fn perform(&mut self, action: Action) {
@@ -191,12 +175,11 @@ impl Control {
     fn ask(&self, Question { id, to, request, limit }: Question) {
         let tls = self.local.tls().cloned();
         let inbox = self.local.inbox.clone();
-        let handshake_errors = Arc::clone(&self.local.handshake_errors);
         tokio::spawn(async move {
             let answer = match NodeRequest::of_core(request) {
                 Some(request) => {
                     let answer = ask_within(tls.as_ref(), &to, &request, limit).await;
-                    handshake_errors.record(&to.addresses, &answer);
+                    report_handshake(&inbox, &to.addresses, answer.as_ref().map(drop));
                     answer.ok()
                 }
                 None => None,
@@ -231,8 +214,11 @@ impl Control {
 
         let local = &self.local;
         let identity = directory::identity(&local.config, request.cluster, local.instance);
+        let inbox = local.inbox.clone();
         let connection = VoterConnection::new(identity, local.tls().cloned(), addresses)
-            .reporting_to(Arc::clone(&local.handshake_errors));
+            .with_on_connect(move |addresses, outcome| {
+                report_handshake(&inbox, addresses, outcome)
+            });
         let connection = Arc::new(connection);
         self.voters.insert(request.voter, Arc::clone(&connection));
         connection
@@ -263,6 +249,25 @@ impl Drop for Control {
             });
         }
     }
+}
+
+/// Tells the core what an attempt to reach a peer has shown about their agreement on TLS.
+fn report_handshake(inbox: &Inbox, addresses: &[String], outcome: Result<(), &RpcError>) {
+    use outrigger_net::Error::{NotAFrame, TlsHandshake};
+
+    let Some(address) = addresses.first() else { return };
+    let result = match outcome {
+        Ok(()) => Ok(()),
+        // A peer that demands TLS answers plaintext with something that is not a frame.
+        Err(RpcError::Transport(cause))
+            if matches!(**cause, TlsHandshake { .. } | NotAFrame { .. }) =>
+        {
+            let message = format!("the handshake with {address} failed: {cause}");
+            Err(Error::new(ErrorKind::Refused, message))
+        }
+        Err(_) => return,
+    };
+    inbox.send(Input::Handshake { address: address.clone(), result });
 }
 
 fn voter_input(voter: VoterId, reply: Option<voters::VoterReply>) -> Input {

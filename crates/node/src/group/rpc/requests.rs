@@ -176,7 +176,7 @@ impl NodeRequests {
 async fn describe_at(local: Arc<LocalNode>, address: String) -> NodeResponse {
     let request = Request::DescribeAt { address: address.clone() };
     let response = local.inbox.request(request).await.into();
-    match (response, local.handshake_errors.current().get(&address)) {
+    match (response, local.status.borrow().handshake_errors.get(&address)) {
         (NodeResponse::Refused(_), Some(error)) => NodeResponse::Refused(error.to_string()),
         (response, _) => response,
     }
