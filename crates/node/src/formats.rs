@@ -8,7 +8,7 @@ use outrigger_wal::format::Record;
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};
 use crate::host::ownership::{OWNER_MARKER, read_marker, write_owner_marker};
-use crate::parts::{Assembly, PART_BYTES, split};
+use crate::parts::{ABORT_BATCH, Assembly, PART_BYTES, split};
 use crate::release::{Release, ReleaseRequest, check_release};
 pub use crate::state_machine::formats::snapshots;
 use crate::state_machine::formats::{cbor_command_record, command_record, record};
@@ -42,10 +42,12 @@ pub fn stored() -> Vec<Format> {
     ]
 }
 
-/// Returns the kind of each part of a large record, each followed by one byte of its payload.
+/// Returns the kinds of the parts of an aborted and of a complete record, each followed by one byte
+/// in place of its payload.
 fn write_parts() -> Outcome<Bytes> {
     let large = vec![b'x'; 3 * PART_BYTES];
-    Ok(split(&large).flat_map(|[kind, payload]| [kind, &payload[..1]].concat()).collect())
+    let batches = split(&large).take(1).chain([ABORT_BATCH]).chain(split(&large));
+    Ok(batches.flat_map(|[kind, _]| [kind, &large[..1]].concat()).collect())
 }
 
 fn read_parts(parts: &Bytes) -> Outcome<Bytes> {

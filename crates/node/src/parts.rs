@@ -7,7 +7,8 @@
 //! part. The tag also serves as the format version: a new layout needs higher tag values.
 //!
 //! The parts of a record are consecutive in the log, but the last ones may be missing, as after a
-//! failover. The incomplete record is then discarded when the next epoch or record begins.
+//! failover. The incomplete record is then discarded when the next epoch or record begins. A primary
+//! that gives a record up within its epoch logs [`ABORT_BATCH`], since neither may ever follow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,6 +21,10 @@ use parking_lot::Mutex;
 const FIRST: &[u8] = &[1];
 const MIDDLE: &[u8] = &[2];
 const LAST: &[u8] = &[3];
+const ABORT: &[u8] = &[4];
+
+/// Discards the incomplete record before it, if there is one.
+pub(crate) const ABORT_BATCH: [&[u8]; 2] = [ABORT, &[]];
 
 /// The size of a part's payload. The smallest segment allows twice as much.
 pub(crate) const PART_BYTES: usize = 128 << 10;
@@ -92,7 +97,11 @@ impl Assembly {
                 payloads.push(payload.body.clone());
                 Ok(Some(Logged::InParts { lsn, end: payload.end, payloads }))
             }
-            ([kind, _], _) if kind.body > LAST => Err(StoreError::Command {
+            ([kind, _], _) if kind.body == ABORT => {
+                *self = Self::default();
+                Ok(None)
+            }
+            ([kind, _], _) if kind.body > ABORT => Err(StoreError::Command {
                 lsn: kind.lsn,
                 cause: "it was written by a newer release; upgrade this replica".to_owned(),
             }),

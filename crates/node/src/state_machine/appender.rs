@@ -6,7 +6,7 @@
 //! longer polled would stop the writes of the whole group.
 //!
 //! A large command takes effect only with its last part. If anything fails before that part is
-//! appended, nothing was written, and the parts in the log are discarded.
+//! appended, nothing was written, and the command is aborted so that the replicas discard its parts.
 
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 use tokio::time::timeout_at;
 
 use super::entry::MAX_HEAD_BYTES;
-use crate::parts;
+use crate::parts::{self, ABORT_BATCH};
 use crate::process::{blocking_task, in_task};
 
 /// A larger record is split even if the segments allow it, so that it is checked and copied on a
@@ -126,7 +126,7 @@ impl CommandAppender {
     /// the deadline.
     pub(super) fn append_in_parts(
         &self,
-        _turn: Turn,
+        turn: Turn,
         epoch: Epoch,
         record: &[u8],
         deadline: Instant,
@@ -142,6 +142,11 @@ impl CommandAppender {
         for Queued { epoch, record, appended } in queued {
             // The writer may have stopped waiting.
             appended.send(self.append_batch(epoch, &[&record])).ok();
+        }
+        drop(queue);
+
+        if last_part.is_err() {
+            self.abort(turn, epoch);
         }
         last_part
     }
@@ -160,6 +165,24 @@ impl CommandAppender {
             latest = Some(self.append_batch(epoch, &part)?);
         }
         latest.ok_or(AppendError::Interrupted)
+    }
+
+    /// Makes the replicas discard the parts of a command. Until then they hold the parts in memory,
+    /// and no checkpoint passes them.
+    fn abort(&self, turn: Turn, epoch: Epoch) {
+        // A full buffer or a switchover may pass while the epoch goes on. Waiting for a log that is
+        // corrupt would fail a replica that can still serve reads.
+        if let Err(AppendError::Full | AppendError::Refused(ReplicaError::NotPrimary)) =
+            self.append_batch(epoch, &ABORT_BATCH)
+        {
+            // The writer's time may be over, so another thread waits.
+            let replica = self.replica.clone();
+            tokio::task::spawn_blocking(move || {
+                // ORDER: the turn is kept, or the batch could abort the next large command.
+                replica.append_or_wait(epoch, &ABORT_BATCH);
+                drop(turn);
+            });
+        }
     }
 
     /// Waits until at most [`MAX_UNCOMMITTED_BYTES`] up to the end of `part` await their commit.

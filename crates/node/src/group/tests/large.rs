@@ -43,6 +43,16 @@ async fn pause_commits([primary, mirrors @ ..]: &[Node<Journal>; 3]) -> impl Siz
     stalls
 }
 
+/// Waits until the node can recycle its log up to `lsn`, without a write that would help it.
+async fn wait_for_snapshot_at(node: &Node<Journal>, lsn: Lsn) {
+    eventually_async("a snapshot passes the parts", async || {
+        node.take_snapshot().await.unwrap();
+        let store = &node.shared.running().unwrap().store;
+        outrigger_replica::StateStore::checkpointed(&**store) >= lsn
+    })
+    .await;
+}
+
 fn with_short_apply_lag(config: NodeConfig) -> NodeConfig {
     config.with_max_command_bytes(LIMIT).with_max_apply_lag_bytes(PART_BYTES as u64 / 2)
 }
@@ -172,10 +182,16 @@ async fn a_large_command_that_runs_out_of_time_between_two_parts_is_not_written(
         |config| with_short_apply_lag(config).with_write_timeout(Duration::from_secs(1));
     let nodes = start(&group, impatient).await;
     let paused = pause_commits(&nodes).await;
+    let inside = replica(&nodes[0]).status().durable.saturating_add(4 * PART_BYTES as u64);
 
     let written = nodes[0].write(command(MANY_PARTS)).await;
     assert!(matches!(written, Err(WriteError::NotWritten { .. })), "{written:?}");
     drop(paused);
+
+    // The group may stay idle for good, and must not keep the parts meanwhile.
+    for node in &nodes {
+        wait_for_snapshot_at(node, inside).await;
+    }
 
     eventually_async("the next write succeeds", async || {
         nodes[0].write_once(1, 2, SMALL).await.is_ok()
@@ -190,6 +206,35 @@ async fn a_large_command_that_runs_out_of_time_between_two_parts_is_not_written(
 }
 
 #[tokio::test]
+async fn a_large_command_that_fails_in_a_switchover_is_aborted_when_the_primary_resumes() {
+    let group = Group::new(3);
+    let impatient = |config: NodeConfig| {
+        config.with_max_command_bytes(LIMIT).with_write_timeout(Duration::from_secs(1))
+    };
+    let nodes = start(&group, impatient).await;
+    let primary = replica(&nodes[0]);
+    let successor = replica(&nodes[1]);
+    let epoch = primary.serving_epoch();
+
+    // The successor cannot catch up, so the log takes no record until the switchover is abandoned.
+    let _stall = successor.stall_store();
+    commit_first_parts(&nodes[0]).await;
+    let inside = primary.status().durable;
+    let max_pause = Duration::from_secs(2);
+    primary.request_switchover(successor.identity().instance, max_pause).unwrap();
+    eventually_async("the switchover begins", async || {
+        primary.status().switchover_target.is_some()
+    })
+    .await;
+
+    // The parts above stand for its first ones. It succeeds only if it begins after the pause.
+    nodes[0].write(command(1 << 20)).await.ok();
+
+    wait_for_snapshot_at(&nodes[0], inside).await;
+    assert_eq!(primary.serving_epoch(), epoch);
+}
+
+#[tokio::test]
 async fn a_failover_between_two_parts_discards_the_command_on_every_replica() {
     let group = Group::new(3);
     let [first, second, third] = start(&group, |it| it.with_max_command_bytes(LIMIT)).await;
@@ -199,12 +244,7 @@ async fn a_failover_between_two_parts_discards_the_command_on_every_replica() {
     first.shutdown().await.unwrap();
 
     // An idle group must not keep the parts, and the log since them, for good.
-    eventually_async("a snapshot passes the parts", async || {
-        second.take_snapshot().await.unwrap();
-        let store = &second.shared.running().unwrap().store;
-        outrigger_replica::StateStore::checkpointed(&**store) >= inside
-    })
-    .await;
+    wait_for_snapshot_at(&second, inside).await;
 
     let first = open(config(&group, 0).with_max_command_bytes(LIMIT)).await;
     let large = command(2 << 20);
