@@ -64,6 +64,10 @@ impl Capabilities {
     /// Optional feature: a replica answers [`Message::ReadIndex`].
     pub const READ_INDEX: u64 = 1;
 
+    /// Optional feature: the sender stands in for a replica that is not open. It closes the
+    /// connection when that replica opens, even if requests are under way.
+    pub const STAND_IN: u64 = 2;
+
     /// Capabilities of this version, with the largest block of any log.
     pub const CURRENT: Self = Self {
         protocols: (1, 1),

@@ -60,6 +60,7 @@ pub struct RpcTarget {
 #[derive(Debug)]
 pub struct RpcConnection {
     instance: InstanceId,
+    is_stand_in: bool,
     target: RpcTarget,
     tls: Option<Tls>,
     shared: Arc<Shared>,
@@ -111,7 +112,7 @@ impl RpcConnection {
         tls: Option<&Tls>,
         idle_timeout: Duration,
     ) -> Result<Self, RpcError> {
-        let Welcomed { mut connection, envelope, instance, address } =
+        let Welcomed { mut connection, envelope, instance, is_stand_in, address } =
             timeout(HANDSHAKE_TIMEOUT, handshake(target, tls, idle_timeout))
                 .await
                 .map_err(|_| RpcError::HandshakeTimeout { limit: HANDSHAKE_TIMEOUT })??;
@@ -135,6 +136,7 @@ impl RpcConnection {
                 .abort_handle();
         let mut rpc = Self {
             instance,
+            is_stand_in,
             target: target.clone(),
             tls: tls.cloned(),
             shared,
@@ -155,6 +157,12 @@ impl RpcConnection {
     /// Returns the instance that answered; nil if the process is none.
     pub const fn instance(&self) -> InstanceId {
         self.instance
+    }
+
+    /// Returns whether the server only stands in for a replica that is not open. See
+    /// [`Capabilities::STAND_IN`].
+    pub const fn is_stand_in(&self) -> bool {
+        self.is_stand_in
     }
 
     /// Closes the connection if a response is due, the server is silent, and one of these addresses
@@ -272,6 +280,7 @@ struct Welcomed {
     /// The envelope of all further messages.
     envelope: Envelope,
     instance: InstanceId,
+    is_stand_in: bool,
     address: String,
 }
 
@@ -313,10 +322,11 @@ async fn handshake(
     }
 
     match answer.message {
-        Message::Welcome { from, .. } => {
+        Message::Welcome { from, capabilities, .. } => {
             check_names(target, answer.envelope.cluster, from)?;
             let envelope = Envelope { session: sent.session, ..answer.envelope };
-            Ok(Welcomed { connection, envelope, instance: from, address })
+            let is_stand_in = capabilities.optional_features & Capabilities::STAND_IN != 0;
+            Ok(Welcomed { connection, envelope, instance: from, is_stand_in, address })
         }
         Message::Refuse { reason, text } => Err(RpcError::Refused { reason, text }),
         _ => Err(RpcError::UnexpectedAnswer),

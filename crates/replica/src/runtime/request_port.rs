@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use outrigger_net::rpc::{ClientHandle, ConnectionHandle, Services};
 use outrigger_net::{
-    ConnectionId, Envelope, Frame, Listener, Message, Outbox, PeerEvent, Port, RefusalReason, Role,
-    TransportConfig,
+    Capabilities, ConnectionId, Envelope, Frame, Listener, LocalIdentity, Message, Outbox,
+    PeerEvent, Port, RefusalReason, Role, TransportConfig,
 };
 use parking_lot::Mutex;
 
@@ -82,7 +82,8 @@ impl Clients {
 
     fn on_hello(&self, outbox: &Outbox, envelope: &Envelope, hello: &Message) {
         let Some(identity) = (self.identity)() else { return outbox.close() };
-        let local = identity.into();
+        let mut local = LocalIdentity::from(identity);
+        local.capabilities.optional_features |= Capabilities::STAND_IN;
 
         if !matches!(hello, Message::Hello { role: Role::Client | Role::Operator, .. }) {
             let text = "no replica is open at this address".to_owned();

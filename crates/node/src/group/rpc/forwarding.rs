@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::Tls;
 use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::{RefusalReason, Tls};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{MutexGuard, watch};
@@ -223,7 +223,7 @@ impl Forwarder {
         let target = target.clone();
         let tls = self.tls.clone();
         self.tasks.spawn(async move {
-            let connected = RpcConnection::connect(&target, tls.as_ref()).await;
+            let connected = connect_to_replica(&target, tls.as_ref()).await;
             if connected.is_err() {
                 sleep(RECONNECT_PAUSE).await;
             }
@@ -231,6 +231,20 @@ impl Forwarder {
         });
         outcome
     }
+}
+
+/// Connects to a node whose replica is open. An earlier connection would close when the replica
+/// opens, and a write that was under way then would be in doubt although nothing has failed.
+async fn connect_to_replica(
+    target: &RpcTarget,
+    tls: Option<&Tls>,
+) -> Result<RpcConnection, RpcError> {
+    let connection = RpcConnection::connect(target, tls).await?;
+    if connection.is_stand_in() {
+        let text = "the primary has not opened its replica yet".to_owned();
+        return Err(RpcError::Refused { reason: RefusalReason::NotReady, text });
+    }
+    Ok(connection)
 }
 
 fn send(to: &RpcConnection, request: &NodeRequest) -> Result<PendingResponse, Unsent> {
@@ -278,11 +292,37 @@ async fn answers(node: &RpcConnection, limit: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_wal::{ClusterId, InstanceId};
+    use outrigger_net::rpc::Services;
+    use outrigger_net::{Port, TcpOptions, TransportConfig};
+    use outrigger_replica::{Identity, RequestPort};
+    use outrigger_wal::{ClusterId, InstanceId, LogId};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::node_core::target;
+    use crate::node_core::{SHARD, target};
+
+    #[tokio::test]
+    async fn nothing_is_forwarded_on_a_connection_that_closes_when_the_primary_opens_its_replica() {
+        let port = Port::bind("127.0.0.1:0", &TcpOptions::default()).unwrap();
+        let identity = Identity {
+            cluster: ClusterId(1),
+            shard: SHARD,
+            instance: InstanceId(1),
+            log: LogId::default(),
+            segment_bytes: 1 << 20,
+        };
+        let settings = TransportConfig::default();
+        let _stand_in =
+            RequestPort::open(&port, settings, move || Some(identity), Services::default());
+        let primary = target(vec![port.local_addr().to_string()], ClusterId(1), InstanceId(1));
+        assert!(RpcConnection::connect(&primary, None).await.is_ok());
+
+        let connected = Forwarder::new(Handle::current(), None).connect(&primary).await;
+        assert!(matches!(
+            connected,
+            Err(RpcError::Refused { reason: RefusalReason::NotReady, .. })
+        ));
+    }
 
     #[tokio::test]
     async fn requests_that_wait_at_the_same_time_share_one_attempt_to_connect() {
