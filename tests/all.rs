@@ -11,7 +11,6 @@ mod fuzz_corpora;
 mod hostile_host;
 mod house_style;
 mod linearizability;
-mod metrics;
 mod mirror;
 mod mirrored_log;
 mod queue;

@@ -1,5 +1,9 @@
 //! What a recorder gets from the nodes of two groups in one process, compared with
 //! docs/embedding/groups.md.
+//!
+//! This test has an executable of its own, because the recorder gets the metrics of every replica
+//! in the process.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::BTreeSet;
 
@@ -7,10 +11,10 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
 use outrigger_node::{CertificateAuthority, Subject};
 use outrigger_replica::PairStore;
-use outrigger_testkit::{TIMEOUT, eventually};
+use outrigger_testkit::{LoopbackNetwork, TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};
 
-use crate::support::unused_addresses;
+const PORT: u16 = 7430;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Nothing;
@@ -44,7 +48,9 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     let recorder =
         PrometheusBuilder::new().set_buckets(&[1.0]).unwrap().install_recorder().unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let addresses = unused_addresses();
+    let network = LoopbackNetwork::reserve(4, &[PORT]).unwrap();
+    let address = |host| format!("{}:{PORT}", network.address(host));
+    let addresses = [0, 1, 2].map(address);
     let config = |index: usize, peers: &[String]| {
         let config = NodeConfig::new(dir.path().join(index.to_string()), &addresses[index], peers);
         config.with_init(true).with_replicas(peers.len()).with_write_timeout(TIMEOUT)
@@ -73,7 +79,7 @@ fn nodes_report_exactly_the_metrics_of_the_guide_for_each_group() {
     }
     assert_eq!(value("commit_seconds_count", &single), Some(5.0));
 
-    let [address, ..] = unused_addresses();
+    let address = address(3);
     let config = NodeConfig::new(dir.path().join("engine"), &address, [&address]).with_init(true);
     let engine = outrigger::Engine::new(PairStore::open);
     let node = Node::<outrigger::Engine<PairStore>>::open_with_blocking(config, engine).unwrap();
