@@ -9,11 +9,11 @@ mod format_fixtures;
 mod fuzz_corpora;
 #[cfg(target_os = "linux")]
 mod hostile_host;
-mod house_style;
 mod linearizability;
 mod mirror;
 mod mirrored_log;
 mod queue;
+mod repository;
 mod rolling_upgrade;
 mod sqlite;
 mod support;
