@@ -34,25 +34,25 @@ outrigger_node::settings! {
         /// Whether the standby waits for `outrigger standby activate`, or takes over by itself.
         /// It takes effect when a coordinator or standby starts.
         coordinator_failover: CoordinatorFailover = CoordinatorFailover::Manual;
-        /// How long the coordinator may be silent before an automatic failover.
+        /// Advanced: how long the coordinator may be silent before an automatic failover.
         coordinator_takeover: Duration = ms(2_000), in ms(200)..=DAY;
         /// The most bytes of rows that an expansion copies per second; 0 is no limit.
         expand_rate_bytes: u64 = 64 << 20;
-        /// How long an instance may take to start before it counts as failed.
+        /// Advanced: how long an instance may take to start before it counts as failed.
         first_heartbeat: Duration = ms(2_000), in ms(100)..=DAY;
-        /// How long a mirror may hear nothing from its primary before `state` shows it as down. It
-        /// counts as at least `fts_probe_timeout`.
+        /// Advanced: how long a mirror may hear nothing from its primary before `state` shows it as
+        /// down. It counts as at least `fts_probe_timeout`.
         fts_mark_mirror_down_grace_period: Duration = ms(500), in ms(10)..=DAY;
         /// How often each instance is probed. Unless it is set, it grows to 300 ms between 670 and
         /// 2,000 instances, and `fts_probe_timeout` grows by twice as much.
         fts_probe_interval: Duration = ms(100), in ms(10)..=ms(3_600_000);
-        /// How many further refused probes it takes after the first before an instance counts as
-        /// dead.
+        /// Advanced: how many further refused probes it takes after the first before an instance
+        /// counts as dead.
         fts_probe_retries: u32 = 1, in 0..=100;
         /// How long an instance may be silent before it counts as dead. From its next start on, the
         /// coordinator is as patient with the stream to its standby.
         fts_probe_timeout: Duration = ms(500), in ms(50)..=DAY;
-        /// How often a mirror may connect without catching up before it is excluded.
+        /// Advanced: how often a mirror may connect without catching up before it is excluded.
         fts_replication_attempt_count: u32 = 10, in 1..=1_000_000;
         /// On how many replicas of a mirrored content a write has to be. With 1, a primary goes on
         /// alone, as in WarehousePG. With 2, writes wait until a failed replica is recovered.
@@ -63,19 +63,19 @@ outrigger_node::settings! {
         mirroring: MirroringPolicy = MirroringPolicy::Group;
         /// The first port of primaries on each host.
         port_base: u16 = 6_000;
-        /// How long the recovery of an instance may make no progress.
+        /// Advanced: how long the recovery of an instance may make no progress.
         recovery_stall: Duration = ms(2_000), in ms(100)..=DAY;
-        /// How long a primary may answer without serving and without progress, or wait for its
-        /// store beside a mirror that could serve, before that mirror is promoted.
+        /// Advanced: how long a primary may answer without serving and without progress, or wait
+        /// for its store beside a mirror that could serve, before that mirror is promoted.
         serve_within: Duration = ms(10_000), in ms(1_000)..=DAY;
         /// How long a replica may be unreachable, or its disk late, and still rejoin by itself, if
         /// its process has not exited. A cluster without mirrors waits as long before it shuts
         /// down. With 0, every outage counts as a failure.
         short_outage: Duration = ms(30_000), in ms(0)..=DAY;
-        /// How long the worker threads of a serving instance may make no progress while it answers
-        /// heartbeats.
+        /// Advanced: how long the worker threads of a serving instance may make no progress while
+        /// it answers heartbeats.
         stuck_after: Duration = ms(3_000), in ms(1_000)..=DAY;
-        /// How long writes may wait for a switchover before it is abandoned.
+        /// Advanced: how long writes may wait for a switchover before it is abandoned.
         switchover_timeout: Duration = ms(1_000), in ms(10)..=ms(60_000);
     }
 }

@@ -28,19 +28,22 @@ const PROBES: u32 = 3;
 ///
 /// The kernel sizes the buffers of a socket, up to `net.ipv4.tcp_wmem` and `net.ipv4.tcp_rmem`. Raise
 /// those for a distant replica. On other systems than Linux, only `keepalive` applies.
+///
+/// A setting that is marked *advanced* should rarely need a change. It is outside the compatibility
+/// promise, so any version may rename or remove it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TcpOptions {
-    /// Largest number of bytes in the send buffer that were not sent yet; urgent frames wait only
-    /// for these. Default 512 KiB.
+    /// Advanced: largest number of bytes in the send buffer that were not sent yet; urgent frames
+    /// wait only for these. Default 512 KiB.
     pub unsent_bytes: u32,
-    /// Time after which the connection closes if the peer's kernel acknowledges
-    /// nothing or keeps its window closed. It counts as at least 1 s. Default 30 s.
+    /// Advanced: time after which the connection closes if the peer's kernel acknowledges nothing
+    /// or keeps its window closed. It counts as at least 1 s. Default 30 s.
     #[serde(with = "humantime_serde")]
     pub user_timeout: Duration,
-    /// Idle time after which the kernel probes the peer, rounded down to whole
-    /// seconds. Default 10 s.
+    /// Advanced: idle time after which the kernel probes the peer, rounded down to whole seconds.
+    /// Default 10 s.
     #[serde(with = "humantime_serde")]
     pub keepalive: Duration,
     /// Whether one connection uses several networks at once (MPTCP), if both kernels support it.

@@ -28,24 +28,27 @@ pub const DAY: Duration = Duration::from_secs(86_400);
 crate::settings! {
     /// The settings of a replica. Configuration files have them under the names of these fields.
     ///
+    /// A setting that is marked *advanced* should rarely need a change. It is outside the
+    /// compatibility promise, so any version may rename or remove it.
+    ///
     /// ```
     /// # use outrigger_node::settings::ReplicaSettings;
     /// let mut settings = ReplicaSettings::default();
     /// settings.replica_grace = std::time::Duration::from_millis(500);
     /// ```
     pub struct ReplicaSettings {
-        /// The limit of all base backups from one replica together; 0 is no limit, and any other
-        /// limit counts as at least 64 KiB.
+        /// Advanced: the limit of all base backups from one replica together; 0 is no limit, and
+        /// any other limit counts as at least 64 KiB.
         backup_bytes_per_second: u64 = 0;
         /// The log space between two checkpoints of the store. A restart replays up to twice as
         /// much. A state in memory that is larger than this takes its own size instead.
         checkpoint_bytes: u64 = 64 << 20, in 1 << 20..=64 << 30;
         /// Whether a primary compresses blocks before it writes and sends them.
         compress: Compress = Compress::Off;
-        /// The level of zstd, from 1 (fastest) to 9.
+        /// Advanced: the level of zstd, from 1 (fastest) to 9.
         compress_level: u8 = 1, in 1..=9;
-        /// The pause between two disk probes, each of which writes and syncs 4 KiB in the data
-        /// directory and in that of the log.
+        /// Advanced: the pause between two disk probes, each of which writes and syncs 4 KiB in the
+        /// data directory and in that of the log.
         disk_probe_interval: Duration = Duration::from_millis(500),
             in Duration::from_millis(10)..=Duration::from_secs(60);
         /// How long a disk probe may take before the replica is replaced.
@@ -60,8 +63,8 @@ crate::settings! {
         /// How much log is retained although no replica needs it. While the whole log is shorter,
         /// a new replica needs no snapshot.
         retain_bytes: u64 = 1 << 30;
-        /// How fast old log and the store are read again, to find bit rot while another replica
-        /// can still repair it; 0 disables that.
+        /// Advanced: how fast old log and the store are read again, to find bit rot while another
+        /// replica can still repair it; 0 disables that.
         scrub_bytes_per_second: u64 = 8 << 20;
         /// What a primary does when an absent replica reaches one of the next three limits: it
         /// retains no more log for it, or it makes writes wait.

@@ -14,6 +14,9 @@ const SIMILAR: f64 = 0.7;
 
 /// Defines a struct of settings. Each field has its documentation, its type, its default and
 /// optionally its range; files, commands, help and the reference are derived from these.
+///
+/// Unless some page gives a reason to change a setting, its documentation begins with `Advanced:`,
+/// which keeps it outside the compatibility promise.
 #[macro_export]
 macro_rules! settings {
     (

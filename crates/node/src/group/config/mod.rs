@@ -44,6 +44,9 @@ pub use self::arguments::NodeArgs;
 ///
 /// It can also be read from TOML, or from any other format of serde. With the feature `clap`,
 /// `NodeConfig::from_args` reads it from the command line.
+///
+/// A setting that is marked *advanced* should rarely need a change. It is outside the compatibility
+/// promise, so any version may rename or remove it.
 #[derive(Clone, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct NodeConfig {
@@ -105,7 +108,8 @@ pub struct NodeConfig {
     /// whatever `save` omits.
     #[serde(default)]
     pub import_value: bool,
-    /// The address to listen on. Default: `address`.
+    /// The address to listen on. Set it if `address` is not one of this host's own, as behind NAT
+    /// or in a container. Default: `address`.
     #[serde(default)]
     pub listen: Option<String>,
     #[serde(skip)]
@@ -124,9 +128,9 @@ pub struct NodeConfig {
     /// writes.
     #[serde(default)]
     pub min_in_sync: Option<u8>,
-    /// How far a mirror may lag behind its primary in applying the log, in bytes of log space. A
-    /// mirror that lags further does not count towards commits, so writes that need it wait. This
-    /// bounds what a new primary has to apply before it serves. Default 128 MiB.
+    /// Advanced: how far a mirror may lag behind its primary in applying the log, in bytes of log
+    /// space. A mirror that lags further does not count towards commits, so writes that need it
+    /// wait. This bounds what a new primary has to apply before it serves. Default 128 MiB.
     #[serde(default = "max_apply_lag_bytes")]
     pub max_apply_lag_bytes: u64,
     /// How long a primary may be silent before another node takes over, or unable to work before
@@ -186,9 +190,9 @@ pub struct NodeConfig {
     /// commit itself, so its node also refuses `"applied"`.
     #[serde(default, deserialize_with = "sync_level")]
     pub sync_level: SyncLevel,
-    /// The size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an empty log has
-    /// two segments. All nodes need the same value, which cannot change after bootstrap. Default
-    /// 4 MiB.
+    /// Advanced: the size of a log segment, a power of two from 4 MiB to 1 GiB. A node with an
+    /// empty log has two segments. All nodes need the same value, which cannot change after
+    /// bootstrap. Default 4 MiB.
     #[serde(default = "segment_bytes")]
     pub segment_bytes: u64,
     /// The options of the sockets that carry the log.
