@@ -55,7 +55,6 @@ macro_rules! counters {
     };
 }
 
-// The rows are those of the fault table in docs/design/testing.md.
 counters! {
     commits [Shard Group] "commits";
     reads [Shard Group] "linearizable reads";
@@ -174,23 +173,23 @@ counters! {
     caught_up_voters [] "voters that catch up at their start";
     alarms [] "alarms";
 
-    stale_appends [Cluster] "row 42: a replaced primary appends a write";
-    late_promotions [Cluster] "row 43: a promotion arrives after a later one was recorded";
-    rival_coordinators [Cluster] "row 44: two coordinators run at once, or one was replaced";
-    refused_promotions [Cluster] "row 45: a promotion is refused because commits may be lost";
-    blocked_removals [Cluster] "row 46: no coordinator records the removal of a replica";
-    promotion_kills [Cluster] "row 47: a process is killed during a promotion";
-    diverged_logs [Cluster] "row 48: the log of an old primary is truncated";
-    truncation_crashes [Cluster] "row 49: a crash during the truncation of a log";
-    rebuild_crashes [Cluster] "row 50: a crash during the rebuild of a replica";
-    segment_crashes [Cluster] "row 51: a crash while segments are created, renamed or removed";
-    checkpoint_crashes [Cluster] "row 52: a crash while a checkpoint or control file is written";
-    longer_logs [Cluster] "row 53: a replica has a longer log than the next primary";
-    stale_coordinators [Cluster] "row 54: a coordinator lacks records, and that is noticed";
-    lone_starts [Cluster] "row 55: all replicas are down, and one returns";
-    duplicate_answers [Cluster] "row 56: two processes answer under one identity";
-    flaps [Cluster] "row 57: mirrors disconnect and reconnect under load";
-    stopped_hosts [Cluster] "row 58: a host is stopped normally and started again under load";
+    stale_appends [Cluster] "a replaced primary appends a write";
+    late_promotions [Cluster] "a promotion arrives after a later one was recorded";
+    rival_coordinators [Cluster] "two coordinators run at once, or one was replaced";
+    refused_promotions [Cluster] "a promotion is refused because commits may be lost";
+    blocked_removals [Cluster] "no coordinator records the removal of a replica";
+    promotion_kills [Cluster] "a process is killed during a promotion";
+    diverged_logs [Cluster] "the log of an old primary is truncated";
+    truncation_crashes [Cluster] "a crash during the truncation of a log";
+    rebuild_crashes [Cluster] "a crash during the rebuild of a replica";
+    segment_crashes [Cluster] "a crash while segments are created, renamed or removed";
+    checkpoint_crashes [Cluster] "a crash while a checkpoint or control file is written";
+    longer_logs [Cluster] "a replica has a longer log than the next primary";
+    stale_coordinators [Cluster] "a coordinator lacks records, and that is noticed";
+    lone_starts [Cluster] "all replicas are down, and one returns";
+    duplicate_answers [Cluster] "two processes answer under one identity";
+    flaps [Cluster] "mirrors disconnect and reconnect under load";
+    stopped_hosts [Cluster] "a host is stopped normally and started again under load";
     short_outages [Cluster] "a short outage that no operator follows";
     held_primaries [Cluster] "a primary that its old store holds for good, beside a sound mirror";
     confirmed_verdicts [Cluster] "a write to a shard that is called healthy";
@@ -199,15 +198,15 @@ counters! {
     moved_mirrors [Cluster] "a mirror moves to another host";
     expansions [Cluster] "a shard is added to a running cluster";
     planned_activations [Cluster] "an operation moves the coordinator";
-    invalid_requests [Cluster] "row 59: an invalid request is refused";
-    blackouts [Cluster] "row 60: all hosts lose power at once";
-    restored_agents [Cluster] "row 61: an agent is restored from a snapshot that lacks votes";
-    voter_changes [Cluster] "row 62: the list of voters changes";
-    restored_replicas [Cluster] "row 63: a replica is restored from a snapshot that lacks log";
-    closed_channels [Cluster] "row 64: one channel to a host is closed, and the others work";
-    renamed_hosts [Cluster] "row 65: the name of a host changes";
-    dead_hosts [Cluster] "row 66: a host stays dead, and the others must commit";
-    restored_standbys [Cluster] "row 67: the standby is restored from a snapshot and activated";
+    invalid_requests [Cluster] "an invalid request is refused";
+    blackouts [Cluster] "all hosts lose power at once";
+    restored_agents [Cluster] "an agent is restored from a snapshot that lacks votes";
+    voter_changes [Cluster] "the list of voters changes";
+    restored_replicas [Cluster] "a replica is restored from a snapshot that lacks log";
+    closed_channels [Cluster] "one channel to a host is closed, and the others work";
+    renamed_hosts [Cluster] "the name of a host changes";
+    dead_hosts [Cluster] "a host stays dead, and the others must commit";
+    restored_standbys [Cluster] "the standby is restored from a snapshot and activated";
 
     events [] "events";
 }

@@ -3,7 +3,7 @@
 //! The model runs `ReplicaCore::step` with everything below it (log, sender, receiver, handshake).
 //! It also runs the recovery of log and control file, and the `Register` of the configuration
 //! store. It has two or three replicas, the connections between them, and the coordinator.
-//! docs/design/testing.md lists the abstractions and what each exploration covers.
+//! docs/design/testing.md lists the events, the properties and the abstractions.
 
 mod connections;
 mod node;

@@ -1,6 +1,6 @@
 //! The explorations: with all safety rules, and without each one.
 //!
-//! [`Bounds`] explains the limits, and docs/design/testing.md lists the results.
+//! [`Bounds`] explains the limits, and docs/design/testing.md what the model leaves out.
 
 use outrigger_replica::Rule;
 
