@@ -1,7 +1,7 @@
 //! The encodings of commands and replies: `postcard` by default, or CBOR.
 //!
-//! Every write encodes a command, and every replica decodes it. CBOR costs more than 5 % of the
-//! write rate there (docs/design/performance.md), so a state machine has to ask for it.
+//! Every write encodes a command, and every replica decodes it. CBOR takes several times as long
+//! as `postcard` for that, so a state machine has to ask for it.
 
 use std::fmt;
 
