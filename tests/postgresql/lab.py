@@ -267,9 +267,9 @@ class Group:
 
     def protect(self, server, names=NAMES):
         server.configure(synchronous_standby_names=names)
-        until(lambda: (it := self.state())["promise"] and all(
+        until(lambda: (it := self.state())["guarantee"] and all(
             node["readiness"] == "Ready" for node in it["nodes"]),
-              what="the promise is in force, and all nodes are ready")
+              what="the guarantee is in force, and all nodes are ready")
         return self
 
     def primary(self):

@@ -56,7 +56,7 @@ def init_names_a_failed_login_while_it_still_waits():
     assert "ready for synchronous_standby_names" in output, output
 
 
-def one_node_that_can_log_in_keeps_the_promise_in_force():
+def one_node_that_can_log_in_keeps_the_guarantee_in_force():
     group, a, b = protected(takeover="2s")
     with_own_passwords(group)
     for node in set(group.nodes) - {group.primary()}:

@@ -116,11 +116,11 @@ def a_change_that_only_a_node_without_a_majority_saw_stops_a_take_over():
     for node in others:
         node.kill()
     a.configure(synchronous_standby_names="")
-    until(lambda: "withdrawing the promise" in last.log(), what="the node has seen the change")
+    until(lambda: "withdrawing the guarantee" in last.log(), what="the node has seen the change")
     a.kill()
     for node in others:
         node.start()
-    until(lambda: (it := group.state())["mode"] and not it["promise"], what="the promise is gone")
+    until(lambda: (it := group.state())["mode"] and not it["guarantee"], what="the guarantee is gone")
     assert "on the primary synchronous_standby_names" in group.take_over(b.follow(), code=1)
 
 
@@ -199,7 +199,7 @@ def a_primary_to_which_the_group_refuses_to_log_in_stops_a_take_over():
     assert "could not be read" in group.take_over(b.follow(), code=1)
 
 
-def a_primary_that_restarts_as_a_standby_without_the_name_withdraws_the_promise():
+def a_primary_that_restarts_as_a_standby_without_the_name_withdraws_the_guarantee():
     group, a = protected(1, size=1)
     a.stop()
     before = len(group.nodes[0].log())

@@ -69,20 +69,20 @@ impl ObjectRef {
 }
 
 /// A manifest and its revision, which grows with each change.
-struct Revised<T> {
+struct VersionedManifest<T> {
     revision: u64,
     manifest: T,
 }
 
 /// One of the two copies of a manifest, as it was read.
-struct Stored<T> {
+struct ManifestCopy<T> {
     /// An error if the copy is missing or corrupt.
-    contents: Result<Revised<T>>,
+    contents: Result<VersionedManifest<T>>,
     /// The condition under which a write replaces exactly what was read.
     condition: Condition,
 }
 
-impl<T> Stored<T> {
+impl<T> ManifestCopy<T> {
     fn revision(&self) -> Option<u64> {
         self.contents.as_ref().ok().map(|found| found.revision)
     }
@@ -244,18 +244,18 @@ impl Archive {
         decode_index(&object.name, &payload)
     }
 
-    fn read_copy<T: Checked>(&self, name: &str) -> Result<Stored<T>> {
+    fn read_copy<T: Checked>(&self, name: &str) -> Result<ManifestCopy<T>> {
         let (stored, version) = self.objects.read(name)?.unzip();
         let condition = version.map_or(Condition::Absent, Condition::Unchanged);
 
         let decoded =
             self.payload(name, stored).and_then(|payload| decode_manifest(name, &payload));
         let contents = match decoded {
-            Ok((revision, manifest)) => Ok(Revised { revision, manifest }),
+            Ok((revision, manifest)) => Ok(VersionedManifest { revision, manifest }),
             Err(corruption @ ArchiveError::Corrupt { .. }) => Err(corruption),
             Err(error) => return Err(error),
         };
-        Ok(Stored { contents, condition })
+        Ok(ManifestCopy { contents, condition })
     }
 
     pub(crate) fn read_manifest<T: Checked>(&self, name: &str) -> Result<Option<T>> {
@@ -278,7 +278,7 @@ impl Archive {
         let copy = self.read_copy::<T>(&copy_of(name))?;
         let main = self.read_copy::<T>(name)?;
 
-        let mut newest: Option<Revised<T>> = None;
+        let mut newest: Option<VersionedManifest<T>> = None;
         for stored in [copy, main] {
             match (stored.contents, &newest) {
                 (Err(corruption), _) => findings.push(corruption),
@@ -362,7 +362,7 @@ impl Archive {
 }
 
 /// Returns the newer sound copy of a manifest, or `None` if it was never written.
-fn newer<T>(main: Stored<T>, copy: Stored<T>) -> Result<Option<Revised<T>>> {
+fn newer<T>(main: ManifestCopy<T>, copy: ManifestCopy<T>) -> Result<Option<VersionedManifest<T>>> {
     if main.condition == Condition::Absent && copy.condition == Condition::Absent {
         return Ok(None);
     }

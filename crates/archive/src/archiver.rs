@@ -16,7 +16,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::Archive;
-use crate::cluster_manifest::{Cut, Layout, RestorePoint};
+use crate::cluster_manifest::{ConsistentCut, Layout, RestorePoint};
 use crate::error::{ArchiveError, Result};
 use crate::maintenance::Maintenance;
 use crate::manifest::Manifest;
@@ -59,7 +59,7 @@ pub struct ArchiveStatus {
 /// Who takes an empty archive into use, by writing the cluster's manifest.
 #[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Claimant {
+pub enum ArchiveInitializer {
     /// The replica itself, as in a group.
     Replica,
     /// The coordinator of the cluster.
@@ -87,7 +87,7 @@ struct State {
 }
 
 /// What the callers of the archiver expect of one round, as [`State`] had it when that began.
-struct Demand {
+struct RoundRequest {
     is_urgent: bool,
     is_stopping: bool,
     closed: Option<ClosedReplica>,
@@ -137,7 +137,7 @@ impl Archiver {
         archive: Archive,
         options: ArchiveOptions,
     ) -> Result<Self> {
-        Self::start_with(replica, store, archive, options, Claimant::Replica)
+        Self::start_with(replica, store, archive, options, ArchiveInitializer::Replica)
     }
 
     /// As [`Self::start`], with a choice of who writes the cluster's manifest.
@@ -147,7 +147,7 @@ impl Archiver {
         store: Arc<dyn StateStore>,
         archive: Archive,
         options: ArchiveOptions,
-        claimant: Claimant,
+        initializer: ArchiveInitializer,
     ) -> Result<Self> {
         options.check()?;
         let source = ReplicaSource {
@@ -167,7 +167,7 @@ impl Archiver {
 
         // If a thread cannot be started, dropping the archiver stops the earlier ones.
         let uploader = Arc::clone(&shared);
-        let thread = spawn("archive-log", move || uploader.upload(claimant))?;
+        let thread = spawn("archive-log", move || uploader.upload(initializer))?;
         let mut archiver = Self { shared, threads: vec![thread] };
         archiver.spawn("archive-state", Shared::maintain)?;
         archiver.spawn("archive-lag", Shared::measure)?;
@@ -253,8 +253,11 @@ impl Archiver {
         let position = source
             .confirm()
             .ok_or_else(|| ArchiveError::local("only the primary creates restore points"))?;
-        let cut =
-            Cut { began, ended: Time::now(), positions: [(identity.shard.0, position)].into() };
+        let cut = ConsistentCut {
+            began,
+            ended: Time::now(),
+            positions: [(identity.shard.0, position)].into(),
+        };
         let layout = Layout { shards: [identity.shard.0].into(), ..Layout::default() };
         let point = RestorePoint { name: name.to_owned(), layout, cut };
 
@@ -306,8 +309,8 @@ impl Shared {
 
     /// Runs a round of the uploader after each interval, or sooner if the log has grown by a whole
     /// object or a caller waits.
-    fn upload(&self, claimant: Claimant) {
-        let mut must_claim = claimant == Claimant::Replica;
+    fn upload(&self, initializer: ArchiveInitializer) {
+        let mut must_claim = initializer == ArchiveInitializer::Replica;
         let mut uploader = Uploader::new(self.archive.clone(), self.options.clone());
         let started = Instant::now();
         let mut due_at = started;
@@ -315,7 +318,7 @@ impl Shared {
         let mut last_epoch = None;
 
         loop {
-            let demand = self.wait_for_demand(due_at);
+            let request = self.wait_for_round(due_at);
             let began = Instant::now();
             let commit = self.source.view().commit;
 
@@ -329,8 +332,8 @@ impl Shared {
             // A witness has no log, so it has nothing to upload.
             let has_log = commit > Lsn::ZERO;
             let has_whole_object = due_lsn.is_some_and(|due_lsn| commit >= due_lsn);
-            if has_log && (demand.is_urgent || began >= due_at || has_whole_object) {
-                let result = self.upload_round(&mut uploader, &mut must_claim, &demand);
+            if has_log && (request.is_urgent || began >= due_at || has_whole_object) {
+                let result = self.upload_round(&mut uploader, &mut must_claim, &request);
                 self.publish(&uploader, result.as_ref().err());
 
                 due_at = began + self.pause_after(&uploader, &result, started);
@@ -343,12 +346,12 @@ impl Shared {
                 let has_more = matches!(result, Ok(true));
                 if has_more {
                     due_at = began;
-                    self.state.lock().is_urgent |= demand.is_urgent;
+                    self.state.lock().is_urgent |= request.is_urgent;
                     continue;
                 }
             }
 
-            if demand.is_stopping {
+            if request.is_stopping {
                 self.notify(|state| state.has_stopped = true);
                 return;
             }
@@ -356,7 +359,7 @@ impl Shared {
     }
 
     /// Waits until `due_at`, for one tick at most, or until a caller needs a round.
-    fn wait_for_demand(&self, due_at: Instant) -> Demand {
+    fn wait_for_round(&self, due_at: Instant) -> RoundRequest {
         let mut pause = due_at.saturating_duration_since(Instant::now()).min(TICK);
         // A replica without log runs no round, so it stays due and would spin.
         if pause.is_zero() && self.source.view().commit == Lsn::ZERO {
@@ -366,7 +369,7 @@ impl Shared {
         // ORDER: the lock is released before the replica is queried again, because a query may call
         // a listener that asks for the status.
         let mut state = self.wait_until(pause, |state| state.is_urgent || state.is_stopping);
-        Demand {
+        RoundRequest {
             is_urgent: std::mem::take(&mut state.is_urgent) || state.is_stopping,
             is_stopping: state.is_stopping,
             closed: state.closed,
@@ -378,7 +381,7 @@ impl Shared {
         &self,
         uploader: &mut Uploader,
         must_claim: &mut bool,
-        demand: &Demand,
+        request: &RoundRequest,
     ) -> Result<bool> {
         if *must_claim {
             let identity = self.source.identity();
@@ -386,8 +389,8 @@ impl Shared {
             *must_claim = false;
         }
 
-        let has_more = uploader.round(&self.source, demand.is_urgent)?;
-        if let Some(closed) = demand.closed
+        let has_more = uploader.round(&self.source, request.is_urgent)?;
+        if let Some(closed) = request.closed
             && uploader.record_close(&self.source, closed.primary_at)?
         {
             self.state.lock().is_complete = true;

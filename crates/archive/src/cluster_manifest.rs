@@ -68,7 +68,7 @@ impl Layout {
 
 /// The commit positions of all shards under one partition map.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Cut {
+pub struct ConsistentCut {
     /// The cut has all commits before this time.
     pub began: Time,
     /// It has none after this time.
@@ -85,14 +85,14 @@ pub struct RestorePoint {
     /// The layout during the cut.
     pub layout: Layout,
     /// One LSN for each shard.
-    pub cut: Cut,
+    pub cut: ConsistentCut,
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Period {
     pub(crate) layout: Layout,
-    pub(crate) first: Cut,
-    pub(crate) last: Cut,
+    pub(crate) first: ConsistentCut,
+    pub(crate) last: ConsistentCut,
     /// The generations that have recorded these two cuts.
     first_generation: ClusterId,
     last_generation: ClusterId,
@@ -150,7 +150,7 @@ impl Period {
 
     /// Returns whether a shard of the cut is before this period. That happens when an earlier
     /// generation has begun the period with commits that no survivor has.
-    fn begins_after(&self, cut: &Cut) -> bool {
+    fn begins_after(&self, cut: &ConsistentCut) -> bool {
         cut.positions.iter().any(|(shard, at)| self.first.positions.get(shard) > Some(at))
     }
 
@@ -214,7 +214,7 @@ impl Checked for ClusterManifest {
 }
 
 impl ClusterManifest {
-    fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&Cut>) {
+    fn observe(&mut self, layout: &Layout, is_open: bool, cut: Option<&ConsistentCut>) {
         if cut.is_some() {
             self.uncut_shards.clear();
         } else if !layout.is_key_value {
@@ -349,7 +349,7 @@ impl Archive {
         epoch: u64,
         layout: &Layout,
         is_open: bool,
-        cut: Option<&Cut>,
+        cut: Option<&ConsistentCut>,
     ) -> Result<()> {
         self.change_cluster(cluster, |manifest| {
             if manifest.epoch > epoch {
@@ -392,7 +392,7 @@ mod tests {
 
     fn observe(manifest: &mut ClusterManifest, map: u8, is_open: bool, lsn: Option<u64>) {
         let map = Some(RowMap { version: map.into(), moves: None, value: vec![map] });
-        let cut = lsn.map(|lsn| Cut {
+        let cut = lsn.map(|lsn| ConsistentCut {
             began: Time(lsn),
             ended: Time(lsn),
             positions: [(0, at(lsn))].into(),
@@ -429,7 +429,8 @@ mod tests {
 
             let old = manifest.periods[0].layout.clone();
             let layout = Layout { shards: [0, 1].into(), is_key_value, ..old };
-            let cut = Cut { began: Time(20), ended: Time(20), ..Cut::default() };
+            let cut =
+                ConsistentCut { began: Time(20), ended: Time(20), ..ConsistentCut::default() };
             manifest.cluster = ClusterId(generation);
             manifest.observe(&layout, OPEN, Some(&cut));
 

@@ -58,8 +58,8 @@ mod verification;
 mod worker;
 
 pub use archive::{Archive, Rule};
-pub use archiver::{ArchiveStatus, Archiver, Claimant};
-pub use cluster_manifest::{Cut, Layout, RestorePoint, RowMap};
+pub use archiver::{ArchiveInitializer, ArchiveStatus, Archiver};
+pub use cluster_manifest::{ConsistentCut, Layout, RestorePoint, RowMap};
 pub use detached::detached;
 pub use error::ArchiveError;
 pub use follow_source::{FollowSource, SourceActivity};

@@ -16,7 +16,7 @@ pub(crate) struct Listing {
 
 impl Listing {
     /// Returns whether the object is listed with the size that it was written with.
-    pub(crate) fn has_whole(&self, object: &ObjectRef) -> bool {
+    pub(crate) fn has_complete(&self, object: &ObjectRef) -> bool {
         self.size_of(object) == object.bytes.saturating_add(self.envelope_bytes)
     }
 

@@ -225,7 +225,7 @@ impl Maintenance {
             let directory = format!("{}/{kind}", Manifest::directory(manifest.shard));
             self.archive.objects.list(&directory, &mut |name, _| {
                 let is_old = Manifest::series_of(&name).is_some_and(|series| {
-                    needed.spared_series < series && series < manifest.series
+                    needed.protected_series < series && series < manifest.series
                 });
                 if is_old && !needed.names.contains(&name_hash(&name)) {
                     garbage.push(name);
@@ -276,7 +276,7 @@ struct NeededObjects {
     /// The hashes of their names. A collision only spares garbage.
     names: BTreeSet<u64>,
     /// All objects up to this series stay, because a corrupt index may name any of them.
-    spared_series: u64,
+    protected_series: u64,
 }
 
 impl NeededObjects {
@@ -295,7 +295,7 @@ impl NeededObjects {
             }
             Err(ArchiveError::Corrupt { .. }) => {
                 let series = Manifest::series_of(&index.name).unwrap_or(u64::MAX);
-                self.spared_series = self.spared_series.max(series);
+                self.protected_series = self.protected_series.max(series);
             }
             Err(error) => return Err(error),
         }

@@ -34,7 +34,7 @@ pub(crate) fn upload(
 
     // An earlier attempt may have uploaded most of the state.
     let listing = archive.listing(&format!("{}/state", Manifest::directory(manifest.shard)))?;
-    known.retain(|_, object| listing.has_whole(object));
+    known.retain(|_, object| listing.has_complete(object));
 
     let mut uploaded = BTreeSet::new();
     let mut chunks = Vec::new();
@@ -42,7 +42,7 @@ pub(crate) fn upload(
         archive.check_running()?;
         let new = archive.hashed(manifest, "state", &payload)?;
         let object = known.get(&new.hash).cloned().unwrap_or(new);
-        if !listing.has_whole(&object) && uploaded.insert(object.hash) {
+        if !listing.has_complete(&object) && uploaded.insert(object.hash) {
             let created = archive.create_hashed(&object, payload);
             if matches!(created, Err(ArchiveError::Corrupt { .. })) {
                 // A corrupt object has taken the name, so the next attempt needs other names.

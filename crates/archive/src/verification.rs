@@ -178,7 +178,7 @@ impl ShardCheck<'_> {
     }
 
     fn is_unknown(&self, object: &ObjectRef) -> bool {
-        !self.trusted.has_whole(object)
+        !self.trusted.has_complete(object)
             && !self.read.contains(&name_hash(&object.name))
             && !self.found.contains_key(&object.name)
     }

@@ -15,7 +15,7 @@ use crate::archive::restore::{HostJob, RestoreCall, Task};
 use crate::archive::{ArchiveReport, ArchiveSettings};
 use crate::catalog::{CatalogBackup, CatalogState, Record, image};
 use crate::client::machine_rpc::MachineRequest;
-use crate::client::routes::{RoutesNews, WatchRoutes};
+use crate::client::routes::{RoutesUpdate, WatchRoutes};
 use crate::daemon::agent::machine;
 use crate::daemon::exit_report::ExitReport;
 use crate::daemon::heartbeat_auth::{Direction, HeartbeatKey};
@@ -40,7 +40,7 @@ pub fn requests() -> Vec<Format> {
         Format::derived::<<RestoreCall as Call>::Response>("restore_response"),
         Format::derived::<DiskVerdict>("disk_verdict"),
         Format::derived::<WatchRoutes>("routes_request"),
-        Format::derived::<RoutesNews>("routes_response"),
+        Format::derived::<RoutesUpdate>("routes_response"),
         part_of_response::<ArchiveReport>("archive_report"),
         part_of_response::<Vec<Option<Bytes>>>("relayed_objects"),
         Format::by_contents("heartbeat_signature", sign, verify).version(Version::Elsewhere),

@@ -9,7 +9,7 @@ use outrigger_cluster::{
     InstanceSpec, ProcessState, Rebuild, StoredCatalogBackup,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Fence, FencedLog, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, GenerationState};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_replica::{Denial, first_config};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
@@ -623,8 +623,8 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
     };
 
     let response = AgentResponse::Inventory {
-        awaits_witness: false,
-        standing: Standing::new(CLUSTER),
+        awaits_generation_check: false,
+        generation_state: GenerationState::new(CLUSTER),
         host: "h1".to_owned(),
         coordinator_epoch: 9,
         catalog_backup: StoredCatalogBackup {
@@ -706,7 +706,7 @@ fn start_only_voter(hosts: &[&str], found: &[(Dbid, u32)]) -> Host {
 
     let mut host = Host::with(disk);
     let mut out = Vec::new();
-    host.agent.require_witness(&vote, |_| !found.is_empty());
+    host.agent.require_generation_check(&vote, |_| !found.is_empty());
     host.agent.start(found, &mut out);
     host.take(out);
     host
@@ -715,19 +715,19 @@ fn start_only_voter(hosts: &[&str], found: &[(Dbid, u32)]) -> Host {
 #[test]
 fn the_only_voter_starts_nothing_until_another_host_shows_that_it_has_not_taken_over() {
     let later = CLUSTER.next_generation(1, 0);
-    let mut fenced = Standing::new(CLUSTER);
+    let mut fenced = GenerationState::new(CLUSTER);
     let fence = Fence { parent: CLUSTER, generation: later, ..Fence::default() };
     fenced.fence(fence, outrigger_replica::Rules::all()).unwrap();
 
     for (answers, starts) in [
         (vec![], false),
-        (vec![Standing::default()], false),
+        (vec![GenerationState::default()], false),
         (vec![fenced], false),
-        (vec![Standing::new(later)], false),
-        (vec![Standing::new(CLUSTER)], true),
+        (vec![GenerationState::new(later)], false),
+        (vec![GenerationState::new(CLUSTER)], true),
     ] {
         let mut host = start_only_voter(TWO_HOSTS, &[]);
-        host.step(AgentInput::Witnesses(answers.clone()));
+        host.step(AgentInput::PeerGenerations(answers.clone()));
         host.save();
         assert_eq!(!host.asked.is_empty(), starts, "{answers:?}");
     }
@@ -741,9 +741,9 @@ fn an_administrator_can_start_the_only_voter_alone() {
 }
 
 #[test]
-fn the_only_host_and_one_that_has_kept_running_await_no_witness() {
+fn the_only_host_and_one_that_has_kept_running_skip_the_generation_check() {
     assert_eq!(start_only_voter(&["sdw1"], &[]).asked, ["start 2 Up"]);
-    assert!(!start_only_voter(TWO_HOSTS, &[(ONE, 7)]).agent.awaits_witness());
+    assert!(!start_only_voter(TWO_HOSTS, &[(ONE, 7)]).agent.awaits_generation_check());
 }
 
 #[test]
@@ -752,10 +752,10 @@ fn hosts_that_were_lost_with_the_only_voter_do_not_let_it_start() {
         let names: Vec<_> = (1..=count).map(|number| format!("sdw{number}")).collect();
         let mut host = start_only_voter(&names.iter().map(String::as_str).collect::<Vec<_>>(), &[]);
 
-        host.step(AgentInput::Witnesses(vec![Standing::new(CLUSTER); count - 2]));
+        host.step(AgentInput::PeerGenerations(vec![GenerationState::new(CLUSTER); count - 2]));
         assert!(host.asked.is_empty(), "the silent one of {count} hosts may have taken over");
 
-        host.step(AgentInput::Witnesses(vec![Standing::new(CLUSTER); count - 1]));
+        host.step(AgentInput::PeerGenerations(vec![GenerationState::new(CLUSTER); count - 1]));
         assert_eq!(host.asked, ["start 2 Up"]);
     }
 }

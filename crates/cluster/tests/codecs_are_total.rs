@@ -4,10 +4,10 @@
 
 use bytes::Bytes;
 use outrigger_cluster::admin::{
-    Answer, Caveat, CaveatKind, CertificateEnd, CertificateReport, ClusterSpec, ClusterState,
-    Diagnostics, FailedReload, HostState, Incident, InstanceCondition, InstanceState, LossPolicy,
-    RecoverMode, ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, Task,
-    VoteState, VoteStatus,
+    Answer, CertificateEnd, CertificateReport, ClusterSpec, ClusterState, ConsistencyWarning,
+    ConsistencyWarningKind, Diagnostics, FailedReload, HostState, Incident, InstanceCondition,
+    InstanceState, LossPolicy, RecoverMode, ReplicaState, Request, ShardCondition, ShardLocation,
+    ShardState, Subject, Task, VoteState, VoteStatus,
 };
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{
@@ -386,8 +386,8 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 status: if entry.agent_connected { VoteStatus::Voting } else { VoteStatus::Lost },
             };
 
-            let caveat = |instance: &InstanceState| Caveat {
-                kind: CaveatKind::EpochConflict,
+            let warning = |instance: &InstanceState| ConsistencyWarning {
+                kind: ConsistencyWarningKind::EpochConflict,
                 dbid: instance.dbid,
                 since_micros: coordinator_epoch,
                 text: instance.health_text.clone(),
@@ -400,7 +400,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 is_outdated: expanding.is_some(),
                 run_state: up,
                 votes: hosts.iter().map(vote).collect(),
-                caveats: instances.iter().map(caveat).collect(),
+                consistency_warnings: instances.iter().map(warning).collect(),
                 shards,
                 hosts,
                 instances,

@@ -8,7 +8,7 @@ use outrigger_cluster::admin::Request;
 use outrigger_cluster::placement::Role::Mirror;
 use outrigger_cluster::{Action, AgentRequest, AgentResponse, Input};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
 
 use crate::support::CLUSTER;
@@ -78,7 +78,8 @@ impl Cluster {
             }
             AgentRequest::ReadVoter if self.fleet.hosts.get(&host) == Some(&true) => {
                 let body = self.files.get(&host).cloned().unwrap_or_default();
-                let response = AgentResponse::Voted { body, standing: Standing::new(CLUSTER) };
+                let response =
+                    AgentResponse::Voted { body, generation_state: GenerationState::new(CLUSTER) };
                 self.fleet.world.step(Input::AgentResponse { host, response });
             }
             _ => {}

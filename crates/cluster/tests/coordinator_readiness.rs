@@ -8,13 +8,13 @@ use outrigger_cluster::admin::{RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_net::Message;
 use outrigger_net::rpc::{Call, Encoding};
-use outrigger_replica::Holdup;
+use outrigger_replica::ServingBlocker;
 use outrigger_wal::ShardId;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 
 const SECOND: Duration = Duration::from_secs(1);
-const HELD: Option<WaitReason> = Some(WaitReason::Holdup(Holdup::StoreInUse));
+const HELD: Option<WaitReason> = Some(WaitReason::ServingBlocker(ServingBlocker::StoreInUse));
 
 fn is_healthy(fleet: &mut Fleet) -> bool {
     fleet.state().unhealthy_shards().is_empty()
@@ -152,7 +152,8 @@ fn a_primary_that_clients_cannot_find_is_not_healthy() {
 #[test]
 fn recover_does_not_restart_a_store_that_is_opening() {
     let mut fleet = Fleet::mirrored(1, 2);
-    fleet.fake(0, Mirror).waits_for = Some(WaitReason::Holdup(Holdup::StoreOpening));
+    fleet.fake(0, Mirror).waits_for =
+        Some(WaitReason::ServingBlocker(ServingBlocker::StoreOpening));
     fleet.run(SECOND * 30);
     let answer = fleet.done(&Request::Submit(Task::Recover(RecoverMode::Auto)));
     assert_eq!(answer, "nothing has to be done");

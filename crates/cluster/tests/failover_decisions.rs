@@ -8,7 +8,7 @@ use outrigger_cluster::{
     WaitReason, decide_failover,
 };
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Holdup, StoreCall};
+use outrigger_replica::{ServingBlocker, StoreCall};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 
@@ -59,7 +59,7 @@ fn replica_view(instance: InstanceId, health: Health) -> ReplicaView {
 
 /// Lets a replica report a wait, with a store that lags.
 fn make_wait(replica: &mut ReplicaView, reason: WaitReason, seconds: u64) {
-    let is_serving = replica.instance == A && !matches!(reason, WaitReason::Holdup(_));
+    let is_serving = replica.instance == A && !matches!(reason, WaitReason::ServingBlocker(_));
     replica.readiness = Readiness { is_serving, waits_for: Some(reason) };
     replica.waited_for = Duration::from_secs(seconds);
     replica.applied = Lsn(4096);
@@ -110,7 +110,7 @@ impl Case {
 }
 
 const PROMOTE_B: Decision = Decision::Promote { to: B };
-const HELD: WaitReason = WaitReason::Holdup(Holdup::StoreInUse);
+const HELD: WaitReason = WaitReason::ServingBlocker(ServingBlocker::StoreInUse);
 
 #[test]
 fn nothing_happens_while_all_replicas_are_healthy() {

@@ -19,7 +19,7 @@ use outrigger_cluster::{
 };
 use outrigger_net::rpc::{Codec, Encoding};
 use outrigger_net::{ConfigVersion, History, ShardConfig};
-use outrigger_replica::generation::{Fence, FencedLog, ForcedRecoveryError, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, ForcedRecoveryError, GenerationState};
 use outrigger_replica::{Identity, Register, Rules, first_config};
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -39,7 +39,7 @@ struct Agents {
     rows: CatalogState,
     /// The encoded rows, once an agent was asked.
     backup: Option<Bytes>,
-    standings: BTreeMap<String, Standing>,
+    generation_states: BTreeMap<String, GenerationState>,
     /// An instance without an entry has an empty directory.
     replicas: BTreeMap<u16, Replica>,
     /// The replicas whose files are completed while the plan is shown.
@@ -152,7 +152,10 @@ impl Agents {
         Self {
             rows: rows(),
             backup: None,
-            standings: hosts.iter().map(|it| ((*it).to_owned(), Standing::new(CLUSTER))).collect(),
+            generation_states: hosts
+                .iter()
+                .map(|it| ((*it).to_owned(), GenerationState::new(CLUSTER)))
+                .collect(),
             replicas: (2..=6).map(|dbid| (dbid, replica())).collect(),
             late: BTreeMap::new(),
             checkpoint: None,
@@ -174,14 +177,15 @@ impl Agents {
     fn refused_plan(&mut self, options: ForcedRecoveryOptions) -> ForcedRecoveryPlan {
         let refusal = self.recover_with(options).err();
         let Some(ClusterRecoveryError::NeedsConsent(plan)) = refusal else { panic!("{refusal:?}") };
-        assert!(self.standings.values().all(Standing::is_active));
+        assert!(self.generation_states.values().all(GenerationState::is_active));
         *plan
     }
 
     /// Lets these hosts work in a generation, with its first catalog as their backup.
     fn enter(&mut self, recovered: Recovered, hosts: &[&str]) {
-        let standing = Standing::new(recovered.plan.generation);
-        self.standings = hosts.iter().map(|it| ((*it).to_owned(), standing.clone())).collect();
+        let generation_state = GenerationState::new(recovered.plan.generation);
+        self.generation_states =
+            hosts.iter().map(|it| ((*it).to_owned(), generation_state.clone())).collect();
         self.rows = recovered.outcome.catalog;
         self.backup = None;
     }
@@ -224,24 +228,27 @@ impl Agents {
     }
 
     fn answer(&mut self, host: &str, request: &AgentRequest) -> Result<AgentResponse, String> {
-        let standing = self.standings.get_mut(host).ok_or("it is off")?;
+        let generation_state = self.generation_states.get_mut(host).ok_or("it is off")?;
         match request {
             AgentRequest::Inspect => {}
             AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|(_, dir)| dir == "/used") => {
                 return Ok(AgentResponse::Denied("/used is not empty".to_owned().into()));
             }
-            AgentRequest::Fence(fence) => standing.fence(fence.clone(), Rules::all()).unwrap(),
+            AgentRequest::Fence(fence) => {
+                generation_state.fence(fence.clone(), Rules::all()).unwrap()
+            }
             _ => return Ok(AgentResponse::Accepted { number: 1 }),
         }
 
-        let standing = standing.clone();
+        let generation_state = generation_state.clone();
         let own = self.rows.instances.clone().into_iter().filter(|(_, row)| row.host == host);
-        let instances = own.map(|(dbid, row)| self.inventory(dbid, &row, &standing)).collect();
+        let instances =
+            own.map(|(dbid, row)| self.inventory(dbid, &row, &generation_state)).collect();
         let backup = || CatalogBackup::from_state(&self.rows, InstanceId(1)).encode().unwrap();
         let body = self.backup.get_or_insert_with(backup).clone();
         Ok(AgentResponse::Inventory {
-            awaits_witness: false,
-            standing,
+            awaits_generation_check: false,
+            generation_state,
             host: host.to_owned(),
             coordinator_epoch: 5,
             catalog_backup: StoredCatalogBackup { coordinator_epoch: 5, number: 1, body },
@@ -249,7 +256,12 @@ impl Agents {
         })
     }
 
-    fn inventory(&mut self, dbid: Dbid, row: &Instance, standing: &Standing) -> InstanceInventory {
+    fn inventory(
+        &mut self,
+        dbid: Dbid,
+        row: &Instance,
+        generation_state: &GenerationState,
+    ) -> InstanceInventory {
         let spec = InstanceSpec {
             shard: row.shard,
             instance: row.instance,
@@ -272,8 +284,9 @@ impl Agents {
             .map(|state| Codec { version: 1 }.encode_compressed(&(state, Lsn::ZERO)).unwrap());
 
         let data = self.replicas.get_mut(&dbid.0).map_or(DataDirState::Empty, |replica| {
-            replica.label = standing.fenced_label(row.instance, replica.label);
-            let is_fenced = standing.last_fence().is_some_and(|it| it.generation == replica.label);
+            replica.label = generation_state.fenced_label(row.instance, replica.label);
+            let is_fenced =
+                generation_state.last_fence().is_some_and(|it| it.generation == replica.label);
             let history = replica.history.clone();
             let log = FencedLog { epoch: history.rank().epoch, history, ..FencedLog::default() };
             let InstanceSpec { shard, instance, log: log_id, segment_bytes, .. } = spec;
@@ -460,7 +473,7 @@ fn nothing_is_fenced_unless_every_host_answers_or_is_named_and_every_content_has
         let Err(ClusterRecoveryError::ForcedRecovery(error)) = agents.recover(lost) else {
             panic!()
         };
-        assert!(agents.standings.values().all(Standing::is_active));
+        assert!(agents.generation_states.values().all(GenerationState::is_active));
         error
     };
 
@@ -490,7 +503,7 @@ fn nothing_is_fenced_if_the_coordinator_cannot_be_created_in_its_directory() {
     let options = without(&[]).with_data_dir(Some("/used".to_owned()));
 
     assert!(agents.recover_with(options).err().unwrap().to_string().contains("/used is not empty"));
-    assert!(agents.standings.values().all(Standing::is_active));
+    assert!(agents.generation_states.values().all(GenerationState::is_active));
 }
 
 #[test]
@@ -630,7 +643,7 @@ fn a_survivor_with_commits_that_the_best_log_lacks_stays_in_its_generation() {
     agents.set_log(5, log(&[(1, 0), (2, 100)], 200, 200));
 
     let recovered = agents.recover(&[]).unwrap();
-    assert_eq!(recovered.outcome.dissenters, [Dbid(3)]);
+    assert_eq!(recovered.outcome.diverged_replicas, [Dbid(3)]);
     assert_eq!(recovered.row(3).desired_state, DesiredState::Down);
     assert_eq!(agents.replicas[&3].label, CLUSTER);
 }
@@ -651,10 +664,11 @@ fn a_replica_that_the_fence_did_not_read_never_takes_the_new_id() {
     agents.recover(&[]).unwrap();
 
     // The first fence, which did not exclude it, arrives once more over the other network.
-    let standing = agents.standings.get_mut("h3").unwrap();
-    let first = Fence { excluded: BTreeSet::new(), ..standing.last_fence().unwrap().clone() };
-    standing.fence(first, Rules::all()).unwrap();
-    assert_eq!(standing.fenced_label(InstanceId(5), CLUSTER), CLUSTER);
+    let generation_state = agents.generation_states.get_mut("h3").unwrap();
+    let first =
+        Fence { excluded: BTreeSet::new(), ..generation_state.last_fence().unwrap().clone() };
+    generation_state.fence(first, Rules::all()).unwrap();
+    assert_eq!(generation_state.fenced_label(InstanceId(5), CLUSTER), CLUSTER);
 }
 
 #[test]
@@ -662,7 +676,10 @@ fn a_replica_of_an_earlier_generation_stays_there_if_one_of_the_last_turns_up() 
     let last = CLUSTER.next_generation(500, 1);
     let mut agents = Agents::answering(&["h1", "h2", "h3"]);
     agents.rows.cluster = Some(last);
-    agents.standings.values_mut().for_each(|standing| *standing = Standing::new(last));
+    agents
+        .generation_states
+        .values_mut()
+        .for_each(|generation_state| *generation_state = GenerationState::new(last));
     for dbid in [2, 4, 5] {
         agents.replicas.get_mut(&dbid).unwrap().label = last;
     }
@@ -745,7 +762,7 @@ fn the_catalog_of_the_largest_cluster_fits_into_its_backup_and_its_first_record(
 
         let history = log(&[(1, 0)], random.u64(1 << 30..1 << 40), 100);
         agents.replicas.insert(dbid, Replica { label: CLUSTER, history });
-        agents.standings.insert(host.clone(), Standing::new(CLUSTER));
+        agents.generation_states.insert(host.clone(), GenerationState::new(CLUSTER));
         let agent_addresses = addresses(7070).into();
         agents
             .rows

@@ -158,7 +158,7 @@ fn ages() -> impl Strategy<Value = Option<u64>> {
 }
 
 fn readiness() -> impl Strategy<Value = Readiness> {
-    use outrigger_replica::Holdup::{Log, Replay, StoreInUse, StoreOpening};
+    use outrigger_replica::ServingBlocker::{Log, Replay, StoreInUse, StoreOpening};
 
     let mut reasons = vec![
         WaitReason::Repair,
@@ -167,7 +167,7 @@ fn readiness() -> impl Strategy<Value = Readiness> {
         WaitReason::Mirror,
         WaitReason::Apply,
     ];
-    reasons.extend([StoreInUse, StoreOpening, Replay, Log].map(WaitReason::Holdup));
+    reasons.extend([StoreInUse, StoreOpening, Replay, Log].map(WaitReason::ServingBlocker));
     (any::<bool>(), prop::option::of(prop::sample::select(reasons)))
         .prop_map(|(is_serving, waits_for)| Readiness { is_serving, waits_for })
 }

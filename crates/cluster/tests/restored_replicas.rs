@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{CaveatKind, RecoverMode, Request, Task};
+use outrigger_cluster::admin::{ConsistencyWarningKind, RecoverMode, Request, Task};
 use outrigger_cluster::placement::Role::{Mirror, Primary};
 use outrigger_cluster::{Dbid, DesiredState, ExitCause, placement};
 use outrigger_net::{Envelope, Message, Role, SessionId};
@@ -18,8 +18,8 @@ use crate::support::{CLUSTER, hello};
 
 const WRITTEN: u64 = 40_960;
 
-fn caveats(fleet: &mut Fleet) -> Vec<(Dbid, CaveatKind)> {
-    fleet.state().caveats.iter().map(|caveat| (caveat.dbid, caveat.kind)).collect()
+fn consistency_warnings(fleet: &mut Fleet) -> Vec<(Dbid, ConsistencyWarningKind)> {
+    fleet.state().consistency_warnings.iter().map(|warning| (warning.dbid, warning.kind)).collect()
 }
 
 /// A replica connects with the recorded configuration, and reports a log of this epoch.
@@ -29,7 +29,7 @@ fn report(
     role: placement::Role,
     epoch: Epoch,
     lsn: u64,
-) -> Vec<(Dbid, CaveatKind)> {
+) -> Vec<(Dbid, ConsistencyWarningKind)> {
     let config = fleet.config(0);
     let at = Lsn(lsn);
     let envelope = Envelope {
@@ -46,7 +46,7 @@ fn report(
         Message::Report { log_epoch: 1, durable: at, commit: at, applied: at, truncated_to: None };
     fleet.world.frame(LinkId(link), Envelope { epoch, ..envelope }, report);
     fleet.carry_out();
-    caveats(fleet)
+    consistency_warnings(fleet)
 }
 
 /// Returns a pair after a power failure. Only the mirror is back, with this much log.
@@ -66,18 +66,24 @@ fn after_power_failure(mirror_lsn: u64) -> Fleet {
 fn a_rolled_back_mirror_is_not_promoted_after_a_restart_of_everything() {
     let mut fleet = after_power_failure(4_096);
     assert_eq!(fleet.primary(0), instance_of(0, Primary));
-    assert_eq!(caveats(&mut fleet), [(dbid_of(0, Mirror), CaveatKind::BelowFloor)]);
+    assert_eq!(
+        consistency_warnings(&mut fleet),
+        [(dbid_of(0, Mirror), ConsistencyWarningKind::BelowFloor)]
+    );
     assert_eq!(fleet.history("went back in time"), 1);
     fleet.fake(0, Primary).silent = false;
     fleet.settle();
-    assert_eq!(caveats(&mut fleet), []);
+    assert_eq!(consistency_warnings(&mut fleet), []);
 }
 
 #[test]
 fn a_promotion_that_only_the_recorded_floor_vouches_for_is_said() {
     let mut fleet = after_power_failure(WRITTEN);
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));
-    assert_eq!(caveats(&mut fleet), [(dbid_of(0, Primary), CaveatKind::NotCompared)]);
+    assert_eq!(
+        consistency_warnings(&mut fleet),
+        [(dbid_of(0, Primary), ConsistencyWarningKind::NotCompared)]
+    );
     assert_eq!(fleet.history("were not compared"), 1);
 }
 
@@ -87,7 +93,7 @@ fn a_replica_that_boots_later_than_the_others_rejoins_without_a_person() {
     assert!(fleet.config(0).is_excluded(instance_of(0, Primary)));
     fleet.fake(0, Primary).silent = false;
     fleet.settle();
-    assert_eq!((fleet.note(0), caveats(&mut fleet)), ("ok".to_owned(), Vec::new()));
+    assert_eq!((fleet.note(0), consistency_warnings(&mut fleet)), ("ok".to_owned(), Vec::new()));
 }
 
 #[test]
@@ -95,7 +101,7 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
     let mut fleet = after_power_failure(WRITTEN);
     let dbid = dbid_of(0, Primary);
     let found = report(&mut fleet, 501, Primary, Epoch { number: 1, nonce: 7 }, 2 * WRITTEN);
-    assert_eq!(found, [(dbid, CaveatKind::HasLostCommits)]);
+    assert_eq!(found, [(dbid, ConsistencyWarningKind::HasLostCommits)]);
 
     fleet.fake(0, Primary).fails = Some((ExitCause::Failed, "needs a base backup".to_owned()));
     fleet.kill(dbid);
@@ -108,17 +114,20 @@ fn a_replica_with_commits_that_its_primary_lacks_is_named_and_not_overwritten_un
     fleet.fake(0, Primary).silent = false;
     fleet.done(&recover(RecoverMode::Full));
     fleet.settle();
-    assert_eq!(caveats(&mut fleet), []);
+    assert_eq!(consistency_warnings(&mut fleet), []);
 }
 
 #[test]
-fn an_ordinary_failover_has_no_caveat() {
+fn an_ordinary_failover_has_no_consistency_warning() {
     let mut fleet = Fleet::mirrored(1, 2);
     fleet.restart(4);
     fleet.settle();
     fleet.kill(dbid_of(0, Primary));
     fleet.settle();
-    assert_eq!((fleet.primary(0), caveats(&mut fleet)), (instance_of(0, Mirror), Vec::new()));
+    assert_eq!(
+        (fleet.primary(0), consistency_warnings(&mut fleet)),
+        (instance_of(0, Mirror), Vec::new())
+    );
 }
 
 #[test]
@@ -135,7 +144,7 @@ fn two_epochs_with_one_number_show_in_the_state_until_the_replica_is_replaced() 
     let config = fleet.config(0);
     for link in [501, 502] {
         let found = report(&mut fleet, link, Mirror, Epoch { nonce: 99, ..config.epoch }, 4_096);
-        assert_eq!(found, [(dbid_of(0, Mirror), CaveatKind::EpochConflict)]);
+        assert_eq!(found, [(dbid_of(0, Mirror), ConsistencyWarningKind::EpochConflict)]);
     }
 
     assert_eq!(report(&mut fleet, 503, Mirror, config.epoch, 4_096), []);

@@ -15,9 +15,11 @@ pub(crate) enum Rule {
     SameTail,
     /// Let only the latest connection append, and keep a fenced server out.
     OneSession,
-    /// Record a weaker promise however late it comes, and any other only if it is the latest news.
-    WeakerPromiseWins,
-    /// Rely on the promise only from where on a node that still runs has been watching the source.
+    /// Record a weaker guarantee however late it comes, and any other only if it is the latest
+    /// news.
+    WeakerGuaranteeWins,
+    /// Rely on the guarantee only from where on a node that still runs has been watching the
+    /// source.
     Watched,
     /// After the loss of a majority, trust neither the fence nor the end of the log.
     NewGeneration,
@@ -59,7 +61,7 @@ mod tests {
         /// Asserts that the scenario returns `true` with this rule, and `false` without it.
         #[track_caller]
         pub(crate) fn decides(self, is_safe: impl Fn() -> bool) {
-            assert!(is_safe(), "the promise is broken");
+            assert!(is_safe(), "the guarantee is broken");
             SWITCHED_OFF.set(Some(self));
             assert!(!is_safe(), "the scenario does not depend on {self:?}");
             SWITCHED_OFF.set(None);

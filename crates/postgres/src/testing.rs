@@ -11,7 +11,8 @@ use crc32c::{crc32c, crc32c_append};
 use outrigger::wal::Lsn;
 
 use crate::log::{
-    Command, Digest, History, Log, Promise, Receipt, Refusal, Scanner, Server, State, System,
+    Command, CommitGuarantee, Digest, History, Log, Receipt, Refusal, Scanner, Server, State,
+    System,
 };
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, Socket, Wire, identify};
 use crate::service::{Answer, Next, Report, Request, TlsRequest, answer, negotiate};
@@ -81,7 +82,7 @@ impl Postgres {
             history: History::parse(self.promotions + 1, self.history.clone()).unwrap(),
             flushed: self.end(),
             is_standby: false,
-            promise: Promise::InGroup,
+            guarantee: CommitGuarantee::InGroup,
         }
     }
 
@@ -195,8 +196,8 @@ pub fn fuzz_client(input: &[u8]) {
     block_on(receive(input, &mut State::default())).ok();
 
     let names = String::from_utf8_lossy(input);
-    let promise = Promise::of(&names, "g", &["b".to_owned()], 2);
-    assert!(!promise.is_given() || names.contains(['g', 'G']));
+    let guarantee = CommitGuarantee::of(&names, "g", &["b".to_owned()], 2);
+    assert!(!guarantee.is_given() || names.contains(['g', 'G']));
 }
 
 pub(crate) async fn receive(input: &[u8], state: &mut State) -> Result<()> {

@@ -7,7 +7,7 @@ use outrigger_net::rpc::{Call, Encoding};
 use crate::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
 use crate::control::{ControlFile, Truncation};
 use crate::format_check::{Format, Outcome, Samples, Version, numbered, sample, samples};
-use crate::generation::Standing;
+use crate::generation::GenerationState;
 use crate::rebuild::state_file::{RebuildState, RebuildStep};
 use crate::runtime::ReadToken;
 use crate::runtime::applier::Mark;
@@ -15,7 +15,7 @@ use crate::transfer::{TransferRequest, TransferResponse};
 use crate::voters::{Acceptor, VoterRequest};
 
 const FILE_KINDS: [FileKind; 4] =
-    [FileKind::Catalog, FileKind::Agent, FileKind::Voter, FileKind::Standing];
+    [FileKind::Catalog, FileKind::Agent, FileKind::Voter, FileKind::GenerationState];
 
 /// Returns the formats that come from a peer.
 #[inline]
@@ -60,7 +60,7 @@ pub fn stored() -> Vec<Format> {
         )
         .in_slot(),
         Format::derived::<Acceptor>("vote"),
-        Format::derived::<Standing>("standing"),
+        Format::derived::<GenerationState>("generation_state"),
         Format::exact(
             "control",
             control_files,

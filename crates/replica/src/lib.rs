@@ -102,9 +102,9 @@ pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
 pub use core::Timer;
 pub use core::{
     Action, AtLimit, BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event,
-    FailureCause, Fitness, Growth, Holdup, HostFault, Input, Levels, Limit, LinkId, OldStore,
-    ReplicaCore, RetainReason, Role, SlotBudget, SlotNeed, SlotStatus, StreamState, StreamStatus,
-    SwitchoverRequest, SyncLevel, slot_time_left,
+    FailureCause, Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, OldStore, ReplicaCore,
+    RetainReason, Role, ServingBlocker, SlotBudget, SlotNeed, SlotStatus, StreamState,
+    StreamStatus, SwitchoverRequest, SyncLevel, slot_time_left,
 };
 pub use data_part::{DataPart, VolumeError, check_volumes};
 pub use log_recovery::recover_log;

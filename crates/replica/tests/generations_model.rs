@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_net::{History, MinInSync};
 use outrigger_replica::Rules;
 use outrigger_replica::generation::{
-    Choice, FencedLog, ForcedRecovery, ForcedRecoveryRequest, HostReport, Meeting, Placement,
-    PrimaryHistory, Progress, ReplicaReport, Standing, Survey, admitted_end,
+    Choice, FencedLog, ForcedRecovery, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
+    HostReport, Placement, PrimaryHistory, Progress, ReplicaReport, Survey, admitted_end,
 };
 use outrigger_wal::format::EpochEntry;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
@@ -31,7 +31,7 @@ type Log = Vec<Epoch>;
 
 /// A host with the only shard's replica.
 struct Host {
-    standing: Standing,
+    generation_state: GenerationState,
     label: ClusterId,
     /// The generation in which the replica has last run.
     ran_in: ClusterId,
@@ -94,7 +94,7 @@ impl World {
     fn new(seed: u64, rules: Rules) -> Self {
         let count = 2 + usize::from(seed % 2 == 1);
         let host = |_| Host {
-            standing: Standing::new(FIRST),
+            generation_state: GenerationState::new(FIRST),
             label: FIRST,
             ran_in: FIRST,
             log: Log::new(),
@@ -137,11 +137,11 @@ impl World {
 
     /// Returns the generation in which the replica of a host runs.
     fn running(&self, host: usize) -> Option<ClusterId> {
-        let Host { standing, label, ran_in, .. } = &self.hosts[host];
-        if standing.is_active() {
-            return Some(*label).filter(|label| *label == standing.generation());
+        let Host { generation_state, label, ran_in, .. } = &self.hosts[host];
+        if generation_state.is_active() {
+            return Some(*label).filter(|label| *label == generation_state.generation());
         }
-        standing.allows_replicas(self.rules).then_some(*ran_in)
+        generation_state.allows_replicas(self.rules).then_some(*ran_in)
     }
 
     fn write(&mut self, host: usize) {
@@ -251,14 +251,19 @@ impl World {
     }
 
     fn report(&self, host: usize, with_log: bool) -> HostReport {
-        let Host { standing, label, log, known_commit, known_epoch, .. } = &self.hosts[host];
-        let is_fenced = with_log && standing.last_fence().is_some_and(|it| it.generation == *label);
+        let Host { generation_state, label, log, known_commit, known_epoch, .. } =
+            &self.hosts[host];
+        let is_fenced =
+            with_log && generation_state.last_fence().is_some_and(|it| it.generation == *label);
         let history = history(log, *known_commit);
         let log =
             is_fenced.then(|| FencedLog { history, epoch: *known_epoch, ..FencedLog::default() });
 
         let report = ReplicaReport { generation: *label, is_lost: false, log };
-        HostReport { standing: standing.clone(), replicas: [(instance(host), Ok(report))].into() }
+        HostReport {
+            generation_state: generation_state.clone(),
+            replicas: [(instance(host), Ok(report))].into(),
+        }
     }
 
     /// Delivers the next request of a forced recovery to a host.
@@ -279,11 +284,11 @@ impl World {
     /// Returns whether the forced recovery goes on.
     fn fence(&mut self, attempt: &mut Attempt, host: usize) -> bool {
         let own = &mut self.hosts[host];
-        if own.standing.fence(attempt.recovery.fence().clone(), self.rules).is_err() {
+        if own.generation_state.fence(attempt.recovery.fence().clone(), self.rules).is_err() {
             return false;
         }
 
-        own.label = own.standing.fenced_label(instance(host), own.label);
+        own.label = own.generation_state.fenced_label(instance(host), own.label);
         attempt.logs.insert(host, own.log.clone());
         attempt.answers.hosts.insert(host.to_string(), Ok(self.report(host, true)));
         if attempt.answers.hosts.len() < attempt.recovery.survivors().len() {
@@ -304,9 +309,9 @@ impl World {
 
     fn create(&mut self, attempt: &Attempt, choice: &Choice, base: Log, host: usize) {
         let fence = attempt.recovery.fence();
-        let standing = &mut self.hosts[host].standing;
-        if standing.last_fence() != Some(fence)
-            || standing.meet(fence.generation) != Meeting::Entered
+        let generation_state = &mut self.hosts[host].generation_state;
+        if generation_state.last_fence() != Some(fence)
+            || generation_state.observe_generation(fence.generation) != GenerationOutcome::Entered
         {
             return;
         }
@@ -323,22 +328,23 @@ impl World {
     }
 
     fn hear_of(&mut self, host: usize, from: usize) {
-        let started = self.hosts[from].standing.latest_started();
-        self.hosts[host].standing.meet(started);
+        let started = self.hosts[from].generation_state.latest_started();
+        self.hosts[host].generation_state.observe_generation(started);
     }
 
     /// Readmits a host, or else its replica.
     fn take_back(&mut self, host: usize) -> Result<(), String> {
-        let standing = &mut self.hosts[host].standing;
-        let id = standing.latest_started();
-        if standing.readmit(id) {
+        let generation_state = &mut self.hosts[host].generation_state;
+        let id = generation_state.latest_started();
+        if generation_state.readmit(id) {
             self.generations.get_mut(&id).unwrap().lost.remove(&host);
             return Ok(());
         }
 
         let primary = self.generations[&id].primary;
         let own = &self.hosts[host];
-        if !own.standing.is_active() || own.label == id || self.running(primary) != Some(id) {
+        if !own.generation_state.is_active() || own.label == id || self.running(primary) != Some(id)
+        {
             return Ok(());
         }
 
@@ -372,8 +378,8 @@ impl World {
 
         let (latest, generation) = self.generations.last_key_value().unwrap();
         let works_apart = |(host, own): &(usize, &Host)| {
-            own.standing.is_active()
-                && own.standing.generation() != *latest
+            own.generation_state.is_active()
+                && own.generation_state.generation() != *latest
                 && !generation.lost.contains(host)
         };
         match self.hosts.iter().enumerate().find(works_apart) {

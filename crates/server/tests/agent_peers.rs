@@ -27,7 +27,7 @@ fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
 
 /// Sends specifications as a coordinator would whose epoch is higher by `epoch_step`.
 fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) -> AgentResponse {
-    let AgentResponse::Inventory { standing, coordinator_epoch, .. } =
+    let AgentResponse::Inventory { generation_state, coordinator_epoch, .. } =
         ask(cluster, &AgentRequest::Inspect)
     else {
         panic!("no inventory");
@@ -35,7 +35,7 @@ fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) 
 
     let request = AgentRequest::SetDesiredStates {
         number: 1,
-        cluster: standing.generation(),
+        cluster: generation_state.generation(),
         coordinator_epoch: coordinator_epoch.saturating_add(epoch_step),
         specs,
         catalog_backup: bytes::Bytes::new(),
@@ -164,12 +164,13 @@ fn a_new_generation_ends_a_forged_epoch() {
 #[ignore = "slow"]
 fn the_advice_for_a_fenced_host_is_to_repeat_the_forced_recovery() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
-    let AgentResponse::Inventory { standing, .. } = ask(&cluster, &AgentRequest::Inspect) else {
+    let AgentResponse::Inventory { generation_state, .. } = ask(&cluster, &AgentRequest::Inspect)
+    else {
         panic!("no inventory");
     };
 
     // The forced recovery has got no further than this host.
-    let parent = standing.generation();
+    let parent = generation_state.generation();
     let fence = Fence { parent, generation: parent.next_generation(1, 0), ..Fence::default() };
     ask(&cluster, &AgentRequest::Fence(fence));
 

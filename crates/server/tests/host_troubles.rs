@@ -22,8 +22,8 @@ const REBUILD: &str = "rebuild -a --config /data/sdw2/agent/instances/4.toml --f
 fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
     let mut cluster = Hosts::cluster(2, 2, KEYS);
     cluster.ask("stop --host sdw2 -a").ok();
-    let witness = cluster.path(MIRROR).join("wal");
-    let inode = witness.metadata().unwrap().ino();
+    let log_dir = cluster.path(MIRROR).join("wal");
+    let inode = log_dir.metadata().unwrap().ino();
     let taken = TcpListener::bind(cluster.localize("sdw2:8000")).unwrap();
 
     cluster.write(20);
@@ -42,7 +42,7 @@ fn recover_names_a_taken_port_and_replaces_no_data_while_rows_are_written() {
                 recovery.is_finished()
             });
         });
-        assert_eq!(witness.metadata().unwrap().ino(), inode, "{mode}");
+        assert_eq!(log_dir.metadata().unwrap().ino(), inode, "{mode}");
     }
 
     drop(taken);

@@ -124,10 +124,10 @@ fn copies_start_no_process_and_say_why() {
     let (network, _copies) = boot_copies(&cluster);
     let copy = format!("--cluster copy.toml --coordinator {}:7000", network.address(0));
     let state = cluster.ask(&format!("state {copy}")).out;
-    assert!(state.contains("this machine stays out of the cluster"), "{state}");
+    assert!(state.contains("this machine is quarantined from the cluster"), "{state}");
 
-    cluster.expect_refusal(&format!("start {copy} --timeout 1"), "stays out");
-    cluster.expect_refusal(&format!("standby activate {copy} -a --lost"), "stays out");
+    cluster.expect_refusal(&format!("start {copy} --timeout 1"), "is quarantined");
+    cluster.expect_refusal(&format!("standby activate {copy} -a --lost"), "is quarantined");
     assert_eq!(cluster.shell("ls copy?/instances/*.log").out, "");
 }
 
@@ -156,10 +156,16 @@ fn no_command_for_copies_takes_the_place_of_a_cluster_that_runs() {
     let shared: String = copy.lines().zip(original.lines()).map(with_both).collect();
     std::fs::write(cluster.path("shared.toml"), shared).unwrap();
     cluster.expect_refusal("start --cluster shared.toml --new-id -a", "of the original");
-    cluster.expect_refusal(&format!("{PRODUCTION} restart --cluster shared.toml -a"), "stays out");
+    cluster.expect_refusal(
+        &format!("{PRODUCTION} restart --cluster shared.toml -a"),
+        "is quarantined",
+    );
 
     for command in ["state", "start", "restart -a", "restart --content 0 -a", "recover -a"] {
-        cluster.expect_refusal(&format!("{PRODUCTION} {command} --cluster copy.toml"), "stays out");
+        cluster.expect_refusal(
+            &format!("{PRODUCTION} {command} --cluster copy.toml"),
+            "is quarantined",
+        );
     }
 
     cluster.write(20);

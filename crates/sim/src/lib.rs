@@ -63,7 +63,7 @@ pub use {
     shard_sim::{ScriptedCoordinator, ShardSim, StaleAck},
     stats::{Counter, Stats, Suite},
     suite::{Runner, Summary},
-    world::{Faults, Outcome, Plan, Terrain, World},
+    world::{Faults, Outcome, Plan, Topology, World},
 };
 
 /// Compiles the cluster's example, which needs both `outrigger` and `outrigger-cluster`.

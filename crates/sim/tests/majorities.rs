@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::{Fitness, Holdup, HostFault, Rule, Rules, StreamState};
-use outrigger_sim::{Latency, Plan, ShardSim, Terrain};
+use outrigger_replica::{Fitness, HostFault, Rule, Rules, ServingBlocker, StreamState};
+use outrigger_sim::{Latency, Plan, ShardSim, Topology};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, remove_member, serving};
 
@@ -165,7 +165,7 @@ fn a_set_of_three_commits_without_one_member_and_never_shrinks() {
 fn a_distant_member_delays_no_commit() {
     let distance = Duration::from_millis(75);
     let mut plan = plan_of_three(1);
-    plan.terrain = Terrain { distance, remote_hosts: 0b100, ..Terrain::default() };
+    plan.topology = Topology { distance, remote_hosts: 0b100, ..Topology::default() };
     let mut shard = started(plan);
     let version = shard.config().version;
 
@@ -664,7 +664,9 @@ fn a_candidate_that_lags_far_behind_gives_way_and_still_wins_if_nobody_else_stan
     let slow = Latency { sync_micros: 60_000..60_001, ..Latency::default() };
     shard.disk(2).set_latency(slow.clone());
     shard.promote_to(2);
-    shard.wait_until(PATIENCE, |shard| shard.core(2).unwrap().holdup() == Some(Holdup::Log));
+    shard.wait_until(PATIENCE, |shard| {
+        shard.core(2).unwrap().serving_blocker() == Some(ServingBlocker::Log)
+    });
     shard.wait_until(PATIENCE, |shard| {
         matches!(shard.core(2).unwrap().fitness(), Fitness::SteppedDown(_))
     });

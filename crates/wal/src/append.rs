@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::format::{
     BlockBuilder, Compress, EpochBegin, HEADER_BYTES, OpenMark, RecordFlag, record_frame_bytes,
 };
-use crate::group_commit::{GroupCommit, Successor, Turn};
+use crate::group_commit::{GroupCommit, Successor, WriterRole};
 use crate::lsn::{Lsn, Micros, PAGE_BYTES};
 
 /// LSN range of an appended record or batch.
@@ -121,13 +121,13 @@ struct Inner {
     start: Lsn,
     pending: VecDeque<PendingBlock>,
     buffers: BufferPool,
-    flush_duty: FlushDuty,
+    flush_state: FlushState,
     group: GroupCommit,
 }
 
-/// State of the duty to poll the log so that it writes the appended records.
+/// Whether a thread has to poll the log so that it writes the appended records.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum FlushDuty {
+enum FlushState {
     /// A write is in flight or due, and its completion continues with the next one.
     #[default]
     InFlight,
@@ -177,7 +177,7 @@ impl Appender {
                 start: Lsn::ZERO,
                 pending: VecDeque::new(),
                 buffers: BufferPool::default(),
-                flush_duty: FlushDuty::default(),
+                flush_state: FlushState::default(),
                 group: GroupCommit::default(),
             }),
             segment_bytes,
@@ -264,11 +264,14 @@ impl Appender {
     }
 
     /// Asks the group commit what a waiting writer does, and claims the flush for it if one is due.
-    pub(crate) fn take_turn(&self, ask: impl FnOnce(&mut GroupCommit) -> Turn) -> Turn {
+    pub(crate) fn take_writer_role(
+        &self,
+        ask: impl FnOnce(&mut GroupCommit) -> WriterRole,
+    ) -> WriterRole {
         let mut inner = self.inner.lock();
-        let turn = ask(&mut inner.group);
-        let is_due = turn.must_poll || !inner.pending.is_empty();
-        Turn { must_poll: is_due && inner.claim_flush(), ..turn }
+        let writer_role = ask(&mut inner.group);
+        let is_due = writer_role.must_poll || !inner.pending.is_empty();
+        WriterRole { must_poll: is_due && inner.claim_flush(), ..writer_role }
     }
 
     pub(crate) fn leave_group(&self, end: Lsn) -> Successor {
@@ -354,7 +357,7 @@ impl Appender {
             start: block.saturating_add(u64::from(start)),
             end: block.saturating_add(u64::from(end)),
         };
-        let must_poll = inner.assign_flush_duty(hint);
+        let must_poll = inner.assign_flush(hint);
         Ok((appended, must_poll))
     }
 
@@ -381,7 +384,7 @@ impl Appender {
     pub(crate) fn continue_flush(&self) -> bool {
         let mut inner = self.inner.lock();
         let is_empty = inner.pending.is_empty() && inner.open_block.is_empty();
-        inner.flush_duty = if is_empty { FlushDuty::Unclaimed } else { FlushDuty::InFlight };
+        inner.flush_state = if is_empty { FlushState::Unclaimed } else { FlushState::InFlight };
         !is_empty
     }
 
@@ -503,7 +506,7 @@ impl Appender {
 
         // Holding the open block would save no fsync if other blocks are written anyway.
         if inner.pending.is_empty() && inner.is_held(now) {
-            inner.flush_duty = FlushDuty::Unclaimed;
+            inner.flush_state = FlushState::Unclaimed;
             let is_awaited = !inner.open_block.is_empty() || inner.group.has_leader();
             return inner.group.deadline(now).filter(|_| is_awaited);
         }
@@ -526,8 +529,8 @@ impl Appender {
             let end = inner.pending.front().map_or(inner.start, PendingBlock::lsn);
             inner.group.on_sealed(now, end);
         }
-        inner.flush_duty =
-            if taken.is_empty() { FlushDuty::Unclaimed } else { FlushDuty::InFlight };
+        inner.flush_state =
+            if taken.is_empty() { FlushState::Unclaimed } else { FlushState::InFlight };
         None
     }
 }
@@ -539,7 +542,7 @@ impl Inner {
     }
 
     fn claim_flush(&mut self) -> bool {
-        std::mem::take(&mut self.flush_duty) != FlushDuty::InFlight
+        std::mem::take(&mut self.flush_state) != FlushState::InFlight
     }
 
     fn check_open(&self) -> Result<(), Error> {
@@ -559,11 +562,11 @@ impl Inner {
 
     /// Returns whether the appending caller must poll the log, and records that it will.
     #[inline]
-    fn assign_flush_duty(&mut self, hint: FlushHint) -> bool {
-        self.flush_duty = match (hint, self.flush_duty) {
-            (_, FlushDuty::InFlight) => return false,
-            (FlushHint::OnFirstAppend, FlushDuty::Unclaimed) => FlushDuty::Scheduled,
-            (FlushHint::WhenBlockFull, _) if !self.pending.is_empty() => FlushDuty::InFlight,
+    fn assign_flush(&mut self, hint: FlushHint) -> bool {
+        self.flush_state = match (hint, self.flush_state) {
+            (_, FlushState::InFlight) => return false,
+            (FlushHint::OnFirstAppend, FlushState::Unclaimed) => FlushState::Scheduled,
+            (FlushHint::WhenBlockFull, _) if !self.pending.is_empty() => FlushState::InFlight,
             _ => return false,
         };
         true

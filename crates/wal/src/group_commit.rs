@@ -60,7 +60,7 @@ enum Stage {
 
 /// What a waiting writer has to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct WriterRole {
     /// It has to poll the log, which then starts the write or sets a deadline for the hold.
     pub(crate) must_poll: bool,
     /// It has to ask again when its waker is woken.
@@ -73,7 +73,7 @@ pub(crate) enum Successor {
     /// The one that leaves does not start it, because its own next record would just miss it.
     Leader(Waker),
     /// No writer leads, but records that nobody waits for may have been held.
-    Leaver,
+    LeavingWriter,
 }
 
 impl GroupCommit {
@@ -87,10 +87,15 @@ impl GroupCommit {
     }
 
     /// Returns what a writer that has joined does next.
-    pub(crate) fn turn(&mut self, now: Micros, end: Lsn, waker: impl FnOnce() -> Waker) -> Turn {
+    pub(crate) fn writer_role(
+        &mut self,
+        now: Micros,
+        end: Lsn,
+        waker: impl FnOnce() -> Waker,
+    ) -> WriterRole {
         let is_unsealed = end > self.sealed_to;
         if !is_unsealed || !self.is_held(now) {
-            return Turn { must_poll: is_unsealed, is_leader: false };
+            return WriterRole { must_poll: is_unsealed, is_leader: false };
         }
 
         let is_leader = self.leader.as_ref().is_none_or(|leader| leader.end == end);
@@ -99,7 +104,7 @@ impl GroupCommit {
         }
 
         // The completion of an fsync polls the log anyway.
-        Turn { must_poll: is_leader && self.stage != Stage::Syncing, is_leader }
+        WriterRole { must_poll: is_leader && self.stage != Stage::Syncing, is_leader }
     }
 
     /// Removes a writer whose wait has ended or was cancelled.
@@ -120,7 +125,9 @@ impl GroupCommit {
         if self.holders > 0 {
             return Successor::Nobody;
         }
-        self.leader.take().map_or(Successor::Leaver, |leader| Successor::Leader(leader.waker))
+        self.leader
+            .take()
+            .map_or(Successor::LeavingWriter, |leader| Successor::Leader(leader.waker))
     }
 
     /// Notes that the log is sealed up to `end`.

@@ -19,7 +19,7 @@ use outrigger_net::{
     SessionId, ShardConfig, TransportConfig, agent_id, dial, encode_frame,
 };
 use outrigger_node::build_runtime;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::{Identity, RequestPort};
 use outrigger_testkit::{Error, LoopbackNetwork};
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -170,7 +170,7 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
             AgentRequest::Certificate => AgentResponse::Certificate(None),
             AgentRequest::ReadVoter => AgentResponse::Voted {
                 body: voter.lock().clone(),
-                standing: Standing::new(CLUSTER),
+                generation_state: GenerationState::new(CLUSTER),
             },
             AgentRequest::CreateVoter { body } => {
                 *voter.lock() = body;

@@ -34,7 +34,7 @@ fn an_embedders_cluster_is_not_restored_past_a_forced_recovery_that_may_have_add
     let map = Some(RowMap { version: 1, moves: None, value: Vec::new() });
     let layout = Layout { shards: [0].into(), map, is_key_value: false };
     let positions = [(0, old.replica.end())].into();
-    let cut = Cut { began: time(1005), ended: time(1005), positions };
+    let cut = ConsistentCut { began: time(1005), ended: time(1005), positions };
     old.archive.record_layout(CLUSTER, 1, &layout, OPEN, Some(&cut)).unwrap();
 
     // The shard uploads before the new coordinator has said which shards there are.

@@ -327,7 +327,7 @@ fn a_corrupt_index_neither_stops_retention_nor_loses_its_objects() {
 fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
     let mut site = Site::new();
     let map = Some(RowMap { version: 2, moves: None, value: vec![2] });
-    let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
+    let cut = ConsistentCut { began: time(1004), ended: time(1004), ..ConsistentCut::default() };
     let record =
         |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();
     record(Layout::default());
@@ -345,7 +345,7 @@ fn the_latest_state_is_not_the_one_before_a_lost_shard_was_added() {
 fn the_latest_state_does_not_need_a_new_shard_to_which_no_rows_have_moved() {
     let mut site = Site::new();
     let map = Some(RowMap { version: 2, moves: Some((0, 8)), value: vec![2] });
-    let cut = Cut { began: time(1004), ended: time(1004), ..Cut::default() };
+    let cut = ConsistentCut { began: time(1004), ended: time(1004), ..ConsistentCut::default() };
     let record =
         |layout| site.archive.record_layout(ClusterId(0), 1, &layout, OPEN, Some(&cut)).unwrap();
     record(Layout::default());
@@ -363,7 +363,7 @@ fn expanded_site(is_key_value: bool) -> Site {
         let positions: BTreeMap<_, _> = (0..).zip(ends.iter().copied()).collect();
         let map = Some(RowMap { version: ends.len() as u64, moves: None, value });
         let layout = Layout { shards: positions.keys().copied().collect(), map, is_key_value };
-        let cut = Cut { began: time(seconds), ended: time(seconds), positions };
+        let cut = ConsistentCut { began: time(seconds), ended: time(seconds), positions };
         site.archive.record_layout(CLUSTER, 1, &layout, OPEN, Some(&cut)).unwrap();
     };
 

@@ -315,7 +315,7 @@ impl Site {
         RestorePoint {
             name: name.to_owned(),
             layout,
-            cut: Cut { began: now, ended: now, positions },
+            cut: ConsistentCut { began: now, ended: now, positions },
         }
     }
 }

@@ -4,8 +4,8 @@
 //! [`Operator`](outrigger_net::Role::Operator).
 
 mod archive;
-mod caveat;
 mod change_text;
+mod consistency_warning;
 mod diagnostics;
 mod journal;
 mod operation;
@@ -27,7 +27,7 @@ pub use crate::agent::certificate::{CertificateEnd, CertificateReport, FailedRel
 pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode, ReplicaResult};
 pub use crate::catalog::tables::ClusterSpec;
 pub use archive::{ArchiveChange, ArchiveRequest};
-pub use caveat::{Caveat, CaveatKind};
+pub use consistency_warning::{ConsistencyWarning, ConsistencyWarningKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::{Journal, Notice};
 pub use operation::{OperationState, Replacement, ReplicaPlan, Task, Wait};

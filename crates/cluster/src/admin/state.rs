@@ -6,7 +6,7 @@ use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
-use super::caveat::Caveat;
+use super::consistency_warning::ConsistencyWarning;
 use super::operation::OperationState;
 use super::votes::VoteState;
 use crate::agent::ProcessState;
@@ -35,7 +35,7 @@ pub struct ClusterState {
     /// Its voters. [`Self::vote_count`] counts them.
     pub votes: Vec<VoteState>,
     /// What the coordinator cannot prove about its replicas.
-    pub caveats: Vec<Caveat>,
+    pub consistency_warnings: Vec<ConsistencyWarning>,
     pub instances: Vec<InstanceState>,
     /// The settings that were changed, by name.
     pub settings: Vec<(String, u64)>,

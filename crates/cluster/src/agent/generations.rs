@@ -5,7 +5,7 @@
 //! readmitted.
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Fence, Meeting, Standing};
+use outrigger_replica::generation::{Fence, GenerationOutcome, GenerationState};
 use outrigger_replica::voters::Acceptor;
 use outrigger_replica::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
@@ -19,7 +19,7 @@ use crate::placement::CATALOG;
 pub(super) const NO_ORDER: u64 = 0;
 /// One of several voters asks no further hosts than this, because all of a large cluster start at
 /// once.
-const MAX_WITNESSES: usize = 16;
+const MAX_PEERS_TO_ASK: usize = 16;
 
 impl AgentState {
     /// Returns whether this vote is of the agent's generation. Any other one is never used again.
@@ -31,23 +31,23 @@ impl AgentState {
     /// Returns whether the agent may answer a candidate with this vote.
     #[must_use]
     pub fn may_vote(&self, vote: &Acceptor) -> bool {
-        self.owns_vote(vote) && self.standing.is_active()
+        self.owns_vote(vote) && self.generation_state.is_active()
     }
 
     /// Returns the addresses of the agents that this one asks before its first vote: the other
     /// voters, and further hosts, because all survivors may be among those. The only voter asks all.
     #[must_use]
-    pub fn witnesses(&self, vote: &Acceptor) -> Vec<Vec<String>> {
-        let mut witnesses: Vec<_> = vote.other_voters().map(Vec::from).collect();
-        let limit = if witnesses.is_empty() { usize::MAX } else { MAX_WITNESSES };
+    pub fn peers_to_ask(&self, vote: &Acceptor) -> Vec<Vec<String>> {
+        let mut peers_to_ask: Vec<_> = vote.other_voters().map(Vec::from).collect();
+        let limit = if peers_to_ask.is_empty() { usize::MAX } else { MAX_PEERS_TO_ASK };
 
         let backup = CatalogBackup::decode(&self.catalog_backup.body).unwrap_or_default();
         for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
-            if witnesses.len() < limit && !witnesses.contains(&host.agent_addresses) {
-                witnesses.push(host.agent_addresses);
+            if peers_to_ask.len() < limit && !peers_to_ask.contains(&host.agent_addresses) {
+                peers_to_ask.push(host.agent_addresses);
             }
         }
-        witnesses
+        peers_to_ask
     }
 }
 
@@ -58,44 +58,48 @@ impl Agent {
     /// Such a host needs nobody's consent to serve, although a generation may have been started
     /// while it was off. What it has last recorded about the others proves nothing, because they may
     /// have returned since. A process that still runs shows that only the agent has restarted.
-    pub fn require_witness(&mut self, vote: &Acceptor, is_running: impl Fn(Dbid) -> bool) {
+    pub fn require_generation_check(&mut self, vote: &Acceptor, is_running: impl Fn(Dbid) -> bool) {
         let has_only_vote = self.state.may_vote(vote) && vote.other_voters().next().is_none();
         let must_wait = has_only_vote && !self.state.specs.keys().copied().any(is_running);
-        self.awaited_witnesses = if must_wait { self.state.witnesses(vote).len() } else { 0 };
+        self.awaited_peers = if must_wait { self.state.peers_to_ask(vote).len() } else { 0 };
     }
 
-    /// Returns whether the agent starts nothing before its witnesses answer. The driver keeps
-    /// asking them meanwhile.
+    /// Returns whether the agent starts nothing before its peers have reported their generations.
+    /// The driver keeps asking them meanwhile.
     #[must_use]
-    pub const fn awaits_witness(&self) -> bool {
-        self.awaited_witnesses > 0 && self.state.standing.is_active()
+    pub const fn awaits_generation_check(&self) -> bool {
+        self.awaited_peers > 0 && self.state.generation_state.is_active()
     }
 
-    pub(super) fn hear_witnesses(&mut self, standings: &[Standing], out: &mut Vec<AgentAction>) {
-        for standing in standings {
-            self.hear_of(standing.latest_started(), out);
+    pub(super) fn on_peer_generations(
+        &mut self,
+        generation_states: &[GenerationState],
+        out: &mut Vec<AgentAction>,
+    ) {
+        for generation_state in generation_states {
+            self.hear_of(generation_state.latest_started(), out);
         }
 
         // Any silent host may have taken over, and those that answer may have been lost with this
         // one. A host that was reinstalled knows nothing, and a fenced one is about to take over.
         let own = self.state.cluster();
-        let vouching = standings.iter().filter(|other| {
+        let vouching = generation_states.iter().filter(|other| {
             other.generation().is_same_cluster(own)
                 && other.last_fence().is_none_or(|fence| !fence.generation.is_later_than(own))
         });
-        if vouching.count() >= self.awaited_witnesses {
-            self.awaited_witnesses = 0;
+        if vouching.count() >= self.awaited_peers {
+            self.awaited_peers = 0;
         }
     }
 
     /// Records a fence. The answer follows when all processes have exited and the logs are read.
     pub(super) fn fence(&mut self, op: u64, fence: Fence, out: &mut Vec<AgentAction>) {
-        if let Err(error) = self.state.standing.fence(fence, self.rules) {
+        if let Err(error) = self.state.generation_state.fence(fence, self.rules) {
             return deny(op, error.to_string(), out);
         }
 
         self.fence_requests.push_back(op);
-        self.on_standing_changed(out);
+        self.on_generation_state_changed(out);
     }
 
     pub(super) fn finish_fence(&mut self, op: u64) {
@@ -115,22 +119,25 @@ impl Agent {
         }
 
         // ORDER: a log is read only after its process has exited, so that it acknowledges no more.
-        let skips_wait = self.state.standing.allows_replicas(self.rules) && !self.is_fencing;
+        let skips_wait =
+            self.state.generation_state.allows_replicas(self.rules) && !self.is_fencing;
         if (self.is_at_rest() || skips_wait)
             && let Some(&op) = self.fence_requests.front()
         {
             self.is_fencing = true;
-            let fenced = Some(self.state.standing.clone());
+            let fenced = Some(self.state.generation_state.clone());
             out.push(AgentAction::InspectDataDirs { op, specs: self.specs(), fenced });
         }
     }
 
     /// Handles orders of a generation that may be another one than the agent's. If it enters that
     /// generation, the caller saves the state together with the orders.
-    pub(super) fn meet(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
-        let mut standing = self.state.standing.clone();
-        if standing.meet(started) == Meeting::Entered && self.is_at_rest() {
-            self.state.standing = standing;
+    pub(super) fn observe_generation(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
+        let mut generation_state = self.state.generation_state.clone();
+        if generation_state.observe_generation(started) == GenerationOutcome::Entered
+            && self.is_at_rest()
+        {
+            self.state.generation_state = generation_state;
             self.forget_old_generation(out);
         } else {
             self.hear_of(started, out);
@@ -139,15 +146,17 @@ impl Agent {
 
     /// Stands down for good if a generation was started without this host.
     fn hear_of(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
-        let mut standing = self.state.standing.clone();
-        if standing.meet(started) == Meeting::Superseded && standing != self.state.standing {
-            self.state.standing = standing;
-            self.on_standing_changed(out);
+        let mut generation_state = self.state.generation_state.clone();
+        if generation_state.observe_generation(started) == GenerationOutcome::Superseded
+            && generation_state != self.state.generation_state
+        {
+            self.state.generation_state = generation_state;
+            self.on_generation_state_changed(out);
         }
     }
 
     pub(super) fn readmit(&mut self, op: u64, cluster: ClusterId, out: &mut Vec<AgentAction>) {
-        if self.is_at_rest() && self.state.standing.readmit(cluster) {
+        if self.is_at_rest() && self.state.generation_state.readmit(cluster) {
             self.forget_old_generation(out);
         }
 
@@ -160,7 +169,7 @@ impl Agent {
     /// Checks that the agent works in the generation `cluster`.
     pub(super) fn check_generation(&self, cluster: ClusterId) -> Result<(), Denial> {
         let own = self.state.cluster();
-        let started = self.state.standing.latest_started();
+        let started = self.state.generation_state.latest_started();
         if started.is_later_than(cluster) {
             let text = format!("generation {cluster} was replaced by {started}");
             return Err(Denial { reason: DenialReason::StaleEpoch, text });
@@ -174,9 +183,10 @@ impl Agent {
     }
 
     pub(super) fn check_active(&self) -> Result<(), Denial> {
-        let standing = &self.state.standing;
-        let started = standing.latest_started();
-        let fence = standing.last_fence().filter(|fence| fence.generation.is_later_than(started));
+        let generation_state = &self.state.generation_state;
+        let started = generation_state.latest_started();
+        let fence =
+            generation_state.last_fence().filter(|fence| fence.generation.is_later_than(started));
 
         if let Some(fence) = fence {
             let text = format!(
@@ -185,7 +195,7 @@ impl Agent {
                 fence.generation
             );
             Err(Denial { reason: DenialReason::Fenced, text })
-        } else if standing.is_active() {
+        } else if generation_state.is_active() {
             Ok(())
         } else {
             let text = format!(
@@ -202,7 +212,7 @@ impl Agent {
             && self.processes.values().all(|local| !local.busy && !local.process.is_running())
     }
 
-    fn on_standing_changed(&mut self, out: &mut Vec<AgentAction>) {
+    fn on_generation_state_changed(&mut self, out: &mut Vec<AgentAction>) {
         self.revision = self.revision.saturating_add(1);
         self.save(out);
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
 use outrigger_net::rpc::{Call, Encoding, Service};
 use outrigger_net::{CodecError, ShardConfig, derive_encoding};
-use outrigger_replica::generation::{Fence, FencedLog, Standing};
+use outrigger_replica::generation::{Fence, FencedLog, GenerationState};
 use outrigger_replica::{Denial, Identity};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub enum AgentRequest {
         catalog_backup: Bytes,
     },
     /// Start or stop a coordinator or standby on this host, for an administrator. A start also ends
-    /// the agent's wait for a witness.
+    /// the agent's wait for the generation check.
     SetRunning {
         /// The instance, of shard -1.
         dbid: Dbid,
@@ -288,7 +288,7 @@ pub enum AgentResponse {
         /// The encoded `Acceptor`.
         body: Bytes,
         /// The agent's generation, and what it knows of later ones.
-        standing: Standing,
+        generation_state: GenerationState,
     },
     /// The result of a check of the data directories.
     DataDirsChecked {
@@ -298,7 +298,7 @@ pub enum AgentResponse {
     /// The agent's persistent state, and the control files of its instances.
     Inventory {
         /// The generation of the cluster that claimed it; nil if none did yet.
-        standing: Standing,
+        generation_state: GenerationState,
         /// The name of its host in the cluster.
         host: String,
         /// The highest epoch of a coordinator that it has seen.
@@ -306,7 +306,7 @@ pub enum AgentResponse {
         catalog_backup: StoredCatalogBackup,
         instances: Vec<InstanceInventory>,
         /// Whether it has the only vote, and starts nothing until it has heard all other hosts.
-        awaits_witness: bool,
+        awaits_generation_check: bool,
     },
     /// The agent belongs to no cluster any more.
     Wiped {

@@ -24,7 +24,7 @@ mod message;
 use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_net::derive_encoding;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::{Denial, DenialReason, Rules};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ pub(crate) const fn is_plausible_epoch(known: u64, claimed: u64) -> bool {
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct AgentState {
     /// The generation of the cluster that claimed the agent; nil if none did yet.
-    pub standing: Standing,
+    pub generation_state: GenerationState,
     /// The name of its host in the cluster.
     pub host: String,
     /// The highest epoch of a coordinator that it has seen (S0).
@@ -70,7 +70,7 @@ impl AgentState {
     /// Returns the id of its cluster, in the last generation that it has entered.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
-        self.standing.generation()
+        self.generation_state.generation()
     }
 }
 
@@ -87,8 +87,8 @@ pub enum AgentInput {
         /// The number of the save.
         number: u64,
     },
-    /// The standings of those [`AgentState::witnesses`] that have answered.
-    Witnesses(Vec<Standing>),
+    /// The generation states of those [`AgentState::peers_to_ask`] that have answered.
+    PeerGenerations(Vec<GenerationState>),
     /// A process was started.
     Started { dbid: Dbid, pid: u32 },
     /// A process exited, or could not be started.
@@ -165,7 +165,7 @@ pub enum AgentAction {
         op: u64,
         specs: Vec<(Dbid, InstanceSpec)>,
         /// If present, no process runs. Fence the replicas of data by it, and read their logs too.
-        fenced: Option<Standing>,
+        fenced: Option<GenerationState>,
     },
     /// Send a response.
     Respond {
@@ -237,8 +237,8 @@ pub struct Agent {
     fence_requests: VecDeque<u64>,
     /// Whether the driver is fencing the data directories for the oldest one.
     is_fencing: bool,
-    /// How many hosts must answer before anything starts. See [`Self::require_witness`].
-    awaited_witnesses: usize,
+    /// How many hosts must answer before anything starts. See [`Self::require_generation_check`].
+    awaited_peers: usize,
     rules: Rules,
 }
 
@@ -265,7 +265,7 @@ impl Agent {
     /// Assigns the agent of a copied machine to the cluster that the copies become. The caller
     /// saves the state.
     pub fn set_cluster(&mut self, cluster: ClusterId) {
-        self.state.standing = Standing::new(cluster);
+        self.state.generation_state = GenerationState::new(cluster);
     }
 
     /// Starts the agent. `found` lists the running processes of its instances. The others that
@@ -303,7 +303,9 @@ impl Agent {
             AgentInput::Saved { number } => {
                 self.last_durable_save = self.last_durable_save.max(number)
             }
-            AgentInput::Witnesses(standings) => self.hear_witnesses(&standings, out),
+            AgentInput::PeerGenerations(generation_states) => {
+                self.on_peer_generations(&generation_states, out)
+            }
             AgentInput::Started { dbid, pid } => {
                 self.set_process(dbid, ProcessState::Running { pid })
             }
@@ -342,7 +344,7 @@ impl Agent {
             AgentRequest::Claim { cluster, host } => {
                 let own = self.state.cluster();
                 if own == ClusterId::default() {
-                    self.state.standing = Standing::new(cluster);
+                    self.state.generation_state = GenerationState::new(cluster);
                     self.state.host = host;
                 } else if own != cluster || self.state.host != host {
                     let text = format!(
@@ -363,13 +365,13 @@ impl Agent {
                 catalog_backup: body,
             } => {
                 let before = self.state.clone();
-                self.meet(cluster, out);
+                self.observe_generation(cluster, out);
                 if let Err(denial) = self.check_coordinator(cluster, coordinator_epoch) {
                     return deny(op, denial, out);
                 }
 
                 self.state.coordinator_epoch = coordinator_epoch;
-                self.awaited_witnesses = 0;
+                self.awaited_peers = 0;
 
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
                 let stored = &mut self.state.catalog_backup;
@@ -458,7 +460,7 @@ impl Agent {
         }
 
         if up {
-            self.awaited_witnesses = 0;
+            self.awaited_peers = 0;
         }
 
         // A removed standby stays removed, because a later one may have its directory and port.
@@ -508,8 +510,8 @@ impl Agent {
         };
 
         AgentResponse::Inventory {
-            standing: self.state.standing.clone(),
-            awaits_witness: self.awaits_witness(),
+            generation_state: self.state.generation_state.clone(),
+            awaits_generation_check: self.awaits_generation_check(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             catalog_backup: self.state.catalog_backup.clone(),
@@ -619,9 +621,9 @@ impl Agent {
 
         // ORDER: a specification is durable before it is carried out.
         if self.last_durable_save == self.last_save {
-            if !self.state.standing.is_active() {
+            if !self.state.generation_state.is_active() {
                 self.stand_down(out);
-            } else if !self.awaits_witness() {
+            } else if !self.awaits_generation_check() {
                 self.reconcile(out);
             }
         }
@@ -735,7 +737,7 @@ impl Agent {
         AgentResponse::Status {
             revision: self.revision,
             cluster: self.state.cluster(),
-            is_active: self.state.standing.is_active(),
+            is_active: self.state.generation_state.is_active(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,
             instances: self.state.specs.iter().map(status_of).collect(),

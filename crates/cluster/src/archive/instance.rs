@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveError, Claimant, Failure, Follower, Position, StoredMarks, confirmed_position,
+    Archive, ArchiveError, ArchiveInitializer, Failure, Follower, Position, StoredMarks,
+    confirmed_position,
 };
 use outrigger_net::derive_encoding;
 use outrigger_net::rpc::{Call, Reply, Service};
@@ -135,14 +136,14 @@ impl InstanceArchive {
         self.host.replica().clone().spawn(async move {
             // ORDER: an upload that the order asks for includes this position.
             let position = confirmed_position(self.host.replica()).await;
-            match tokio::task::spawn_blocking(move || self.obey(order)).await {
+            match tokio::task::spawn_blocking(move || self.execute_order(order)).await {
                 Ok(Some(outcome)) => reply.send(&Outcome { position, ..outcome }),
                 _ => reply.caller().hang_up(),
             }
         });
     }
 
-    fn obey(&self, order: Order) -> Option<Outcome> {
+    fn execute_order(&self, order: Order) -> Option<Outcome> {
         let mut state = self.state.lock();
         let state = state.as_mut()?;
         if order.coordinator_epoch < state.coordinator_epoch {
@@ -221,7 +222,7 @@ impl InstanceArchive {
         let ArchiveSettings { location, options, follow, .. } = state.settings.clone();
         if let (Some(location), None) = (location, self.host.archiver()) {
             let archiver = Archive::open(&location).and_then(|archive| {
-                self.host.start_archiver(archive, options, Claimant::Coordinator)
+                self.host.start_archiver(archive, options, ArchiveInitializer::Coordinator)
             });
             started(archiver, &mut state.archive_failure);
         }

@@ -109,7 +109,7 @@ impl FollowSettings {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::{Archive, Cut, Location, RowMap};
+    use outrigger_archive::{Archive, ConsistentCut, Location, RowMap};
     use outrigger_wal::ClusterId;
 
     use super::*;
@@ -140,7 +140,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let location = Location::new(format!("file://{}", dir.path().display()));
         let archive = Archive::open(&location).unwrap();
-        archive.record_layout(ClusterId(1), 1, &new, true, Some(&Cut::default())).unwrap();
+        archive
+            .record_layout(ClusterId(1), 1, &new, true, Some(&ConsistentCut::default()))
+            .unwrap();
 
         let mut source = FollowSource::default();
         let inventory = Inventory::read(&archive).unwrap();

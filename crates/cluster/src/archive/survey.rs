@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_archive::{Cut, Failure, Layout, RowMap, Time};
+use outrigger_archive::{ConsistentCut, Failure, Layout, RowMap, Time};
 use outrigger_net::Role;
 use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget};
 use outrigger_wal::InstanceId;
@@ -23,7 +23,7 @@ const MAX_FAILURES: usize = 64;
 pub(super) struct Survey {
     pub(super) layout: Layout,
     /// `None` if a primary did not answer, or the partition map changed meanwhile.
-    pub(super) cut: Option<Cut>,
+    pub(super) cut: Option<ConsistentCut>,
     /// Whether no rows move, and no shard waits for any.
     pub(super) is_settled: bool,
     /// Whether an instance has written to this URL before; `None` if none answered.
@@ -152,7 +152,7 @@ impl Surveyor {
 
         Survey {
             has_archive: any_archive,
-            cut: is_cut.then(|| Cut { began, ended: Time::now(), positions }),
+            cut: is_cut.then(|| ConsistentCut { began, ended: Time::now(), positions }),
             is_settled: layout.map.as_ref().is_some_and(|map| map.moves.is_none())
                 && shards.keys().eq(&layout.shards),
             shards: shards.into_iter().map(|(shard, reports)| merge(shard, &reports)).collect(),

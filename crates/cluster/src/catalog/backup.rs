@@ -28,7 +28,7 @@ pub struct CatalogBackup {
     pub rows: CatalogState,
     /// The shards that have never had a primary. A forced recovery can do without a replica of
     /// these.
-    pub unborn_shards: BTreeSet<ShardId>,
+    pub uninitialized_shards: BTreeSet<ShardId>,
 }
 
 impl CatalogBackup {
@@ -63,9 +63,9 @@ impl CatalogBackup {
             let config = state.shards.get(shard).and_then(|entry| entry.register.config());
             *shard != CATALOG && config.is_none_or(|config| config.epoch.number == 0)
         };
-        let unborn_shards =
+        let uninitialized_shards =
             rows.instances.values().map(|row| row.shard).filter(is_unborn).collect();
-        Self { coordinator, rows, unborn_shards }
+        Self { coordinator, rows, uninitialized_shards }
     }
 }
 

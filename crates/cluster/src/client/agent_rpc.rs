@@ -5,7 +5,7 @@ use std::time::Duration;
 use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{Role, agent_id};
 use outrigger_node::Error;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::Acceptor;
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
@@ -61,7 +61,7 @@ pub struct VoterAnswer {
     /// `None` if it has no vote that works.
     pub vote: Option<Acceptor>,
     /// Its generation, and what it knows of later ones.
-    pub standing: Standing,
+    pub generation_state: GenerationState,
 }
 
 /// Asks these agents for their votes, and returns the answers that arrive within `max_wait`.
@@ -74,8 +74,8 @@ pub async fn read_voters(
         let agent = AgentTarget::at(cluster, &addresses);
         async move {
             match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
-                Ok(AgentResponse::Voted { body, standing }) => {
-                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), standing })
+                Ok(AgentResponse::Voted { body, generation_state }) => {
+                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), generation_state })
                 }
                 _ => None,
             }

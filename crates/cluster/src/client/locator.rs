@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use super::routes::{CONFIRM_INTERVAL, Primary, Routes, RoutesNews, RoutesVersion, WatchRoutes};
+use super::routes::{CONFIRM_INTERVAL, Primary, Routes, RoutesUpdate, RoutesVersion, WatchRoutes};
 use crate::placement::CATALOG;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,10 +82,16 @@ struct Confirmation {
 }
 
 impl Known {
-    fn on_news(&mut self, now: Instant, address: &str, request: WatchRoutes, news: RoutesNews) {
-        let version = match news {
-            RoutesNews::Unchanged => request.known,
-            RoutesNews::Changed(routes) => {
+    fn on_update(
+        &mut self,
+        now: Instant,
+        address: &str,
+        request: WatchRoutes,
+        update: RoutesUpdate,
+    ) {
+        let version = match update {
+            RoutesUpdate::Unchanged => request.known,
+            RoutesUpdate::Changed(routes) => {
                 let version = routes.version;
                 self.routes.update(routes);
                 version
@@ -374,8 +380,8 @@ async fn watch_routes(
 
     loop {
         let request = WatchRoutes { known: known.borrow().routes.version };
-        let news = connection.call(&request).await?;
-        known.send_modify(|known| known.on_news(Instant::now(), address, request, news));
+        let update = connection.call(&request).await?;
+        known.send_modify(|known| known.on_update(Instant::now(), address, request, update));
     }
 }
 
@@ -388,10 +394,10 @@ mod tests {
 
     fn following(now: Instant) -> Known {
         let version = RoutesVersion { coordinator_epoch: 2, ..RoutesVersion::default() };
-        let news = RoutesNews::Changed(Routes { version, ..Routes::default() });
+        let update = RoutesUpdate::Changed(Routes { version, ..Routes::default() });
 
         let mut known = Known::default();
-        known.on_news(now, "cdw", WatchRoutes { known: RoutesVersion::default() }, news);
+        known.on_update(now, "cdw", WatchRoutes { known: RoutesVersion::default() }, update);
         known
     }
 
@@ -412,10 +418,10 @@ mod tests {
 
         let current = known.routes.version;
         let deposed = RoutesVersion { coordinator_epoch: 1, ..current };
-        known.on_news(now, "scdw", WatchRoutes { known: deposed }, RoutesNews::Unchanged);
+        known.on_update(now, "scdw", WatchRoutes { known: deposed }, RoutesUpdate::Unchanged);
         assert_eq!(error_kind(&known), Some(ErrorKind::Refused));
 
-        known.on_news(now, "scdw", WatchRoutes { known: current }, RoutesNews::Unchanged);
+        known.on_update(now, "scdw", WatchRoutes { known: current }, RoutesUpdate::Unchanged);
         assert_eq!(error_kind(&known), None);
     }
 

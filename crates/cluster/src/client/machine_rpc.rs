@@ -60,8 +60,8 @@ impl Call for MachineRequest {
 pub struct MachineReport {
     /// Drawn at each start of the agent. It tells one agent with two addresses from two copies.
     pub incarnation: u128,
-    /// Why the machine stays out of its cluster, if it does.
-    pub stays_out: Option<String>,
+    /// Why the machine is quarantined as a possible copy, if it is.
+    pub quarantine_reason: Option<String>,
     /// Whether another machine has answered as its host.
     pub is_copy: bool,
     /// What the addresses of the requested host mean on this machine.

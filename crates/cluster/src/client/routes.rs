@@ -105,7 +105,7 @@ pub(crate) struct WatchRoutes {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum RoutesNews {
+pub(crate) enum RoutesUpdate {
     Changed(Routes),
     /// The version in the request is the one that this coordinator publishes. It takes itself for the
     /// acting one, but may not have heard of its successor.
@@ -113,10 +113,10 @@ pub(crate) enum RoutesNews {
 }
 
 derive_encoding!(WatchRoutes);
-derive_encoding!(compressed RoutesNews);
+derive_encoding!(compressed RoutesUpdate);
 
 impl Call for WatchRoutes {
-    type Response = RoutesNews;
+    type Response = RoutesUpdate;
 
     const SERVICES: &'static [Service] = &[Service::Routes];
 
@@ -169,9 +169,9 @@ impl RoutesPublisher {
             tokio::spawn(async move {
                 let caller = reply.caller().clone();
                 tokio::select! {
-                    Some(news) = wait_for_news(published, known) => {
+                    Some(update) = wait_for_update(published, known) => {
                         drop(waiting);
-                        reply.send(&news);
+                        reply.send(&update);
                     }
                     () = caller.closed() => {}
                 }
@@ -209,19 +209,19 @@ impl Places {
 }
 
 /// Returns `None` when the coordinator exits.
-async fn wait_for_news(
+async fn wait_for_update(
     mut published: watch::Receiver<Routes>,
     known: RoutesVersion,
-) -> Option<RoutesNews> {
+) -> Option<RoutesUpdate> {
     loop {
         let newer = published.wait_for(|routes| routes.version > known);
         if let Ok(routes) = tokio::time::timeout(CONFIRM_INTERVAL, newer).await {
-            return Some(RoutesNews::Changed(routes.ok()?.clone()));
+            return Some(RoutesUpdate::Changed(routes.ok()?.clone()));
         }
 
         // A standby has no routes, and those of a deposed coordinator are older than the client's.
         if known != RoutesVersion::default() && published.borrow().version == known {
-            return Some(RoutesNews::Unchanged);
+            return Some(RoutesUpdate::Unchanged);
         }
     }
 }
@@ -255,12 +255,12 @@ mod tests {
     async fn only_a_coordinator_that_publishes_the_same_routes_confirms_them() {
         let ask = async |published: Routes, known: &Routes| {
             let (_sender, published) = watch::channel(published);
-            let news = wait_for_news(published, known.version);
-            tokio::time::timeout(10 * CONFIRM_INTERVAL, news).await.ok().flatten()
+            let update = wait_for_update(published, known.version);
+            tokio::time::timeout(10 * CONFIRM_INTERVAL, update).await.ok().flatten()
         };
 
         let known = routes([1, 2, 1], 5, Some("new"));
-        assert_eq!(ask(known.clone(), &known).await, Some(RoutesNews::Unchanged));
+        assert_eq!(ask(known.clone(), &known).await, Some(RoutesUpdate::Unchanged));
         assert_eq!(ask(routes([1, 1, 9], 4, Some("deposed")), &known).await, None);
         assert_eq!(ask(Routes::default(), &known).await, None);
         assert_eq!(ask(Routes::default(), &Routes::default()).await, None);

@@ -304,7 +304,7 @@ impl ClusterConfig {
 
     /// Returns the key of a host that caused a planning error. Most errors concern the whole
     /// layout, and have no key.
-    fn blamed_key(&self, refusal: &PlacementError) -> Option<InvalidValue> {
+    fn offending_key(&self, refusal: &PlacementError) -> Option<InvalidValue> {
         let (name, key) = match refusal {
             PlacementError::InvalidHostName { name } | PlacementError::DuplicateHost { name } => {
                 (name, "name")
@@ -395,7 +395,7 @@ impl ConfigFile for ClusterConfig {
         self.check_hosts()?;
 
         if let Err(refusal) = plan(&self.layout_request())
-            && let Some(invalid) = self.blamed_key(&refusal)
+            && let Some(invalid) = self.offending_key(&refusal)
         {
             return Err(invalid);
         }

@@ -332,7 +332,7 @@ impl Agents {
     }
 
     /// Returns whether something other than the catalog has outdated the specifications.
-    pub(super) const fn has_news(&self) -> bool {
+    pub(super) const fn has_outdated_specs(&self) -> bool {
         self.specs_revision.is_none()
     }
 

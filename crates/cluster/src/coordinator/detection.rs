@@ -214,8 +214,8 @@ impl Detection {
         })
     }
 
-    /// Returns why a mirror could not serve if it became primary now. A holdup counts at once,
-    /// because a switchover would pause writes until its end.
+    /// Returns why a mirror could not serve if it became primary now. A serving blocker counts at
+    /// once, because a switchover would pause writes until its end.
     pub(super) fn why_unready(&self, mirror: InstanceId, epoch: Epoch) -> Option<WaitReason> {
         let latest = self.observation(mirror)?.last_heartbeat?.readiness;
         if latest.is_held_up() {

@@ -23,7 +23,7 @@
 //! - `agents`: specifications for agents, and the statuses they report; `instance_specs` derives
 //!   the specifications
 //! - `replica_reports`: the progress that replicas report
-//! - `caveats`: what cannot be proved about replicas
+//! - `consistency_warnings`: what cannot be proved about replicas
 //! - `votes`: the voters of the agents; `vote_placement` decides which of them vote
 //! - `detection`: the health of instances
 //! - `mirror_removals`: requests to remove healthy mirrors, until their primary has answered
@@ -51,11 +51,11 @@ mod address_changes;
 mod agent_events;
 mod agents;
 mod catalog_writes;
-mod caveats;
 mod change_batches;
 mod cluster_creation;
 mod commands;
 mod connections;
+mod consistency_warnings;
 mod detection;
 mod event;
 mod expansion;
@@ -89,9 +89,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agents::Agents;
-use caveats::Caveats;
 use change_batches::ChangeBatches;
 use connections::Connections;
+use consistency_warnings::ConsistencyWarnings;
 use detection::Detection;
 use operations::Operations;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Micros};
@@ -181,7 +181,7 @@ pub struct Coordinator {
     connections: Connections,
     agents: Agents,
     reports: ReplicaReports,
-    caveats: Caveats,
+    consistency_warnings: ConsistencyWarnings,
     votes: Votes,
     mirror_removals: mirror_removals::MirrorRemovals,
     detection: Detection,
@@ -224,7 +224,7 @@ impl Coordinator {
             connections: Connections::new(&options),
             agents: Agents::default(),
             reports: ReplicaReports::default(),
-            caveats: Caveats::default(),
+            consistency_warnings: ConsistencyWarnings::default(),
             votes: Votes::default(),
             mirror_removals: mirror_removals::MirrorRemovals::new(),
             detection: Detection::new(identity.cluster, DetectOptions::default(), now),
@@ -283,8 +283,8 @@ impl Coordinator {
         self.settle_operations(out);
 
         let revision = self.catalog.revision();
-        let has_news = self.agents.has_news() || self.recovery.has_late();
-        let is_review = has_news || self.review.is_due(revision, self.now);
+        let has_outdated_specs = self.agents.has_outdated_specs() || self.recovery.has_late();
+        let is_review = has_outdated_specs || self.review.is_due(revision, self.now);
         if is_review {
             self.review_instances(revision, out);
         }
@@ -419,7 +419,7 @@ impl Coordinator {
         self.agents.disconnect(self.now, out);
         self.reports = ReplicaReports::default();
         self.is_outdated = false;
-        self.caveats = self.catalog.read(Caveats::new);
+        self.consistency_warnings = self.catalog.read(ConsistencyWarnings::new);
         self.votes.restart();
         self.mirror_removals.clear();
         self.primary_changes = PrimaryChanges::default();

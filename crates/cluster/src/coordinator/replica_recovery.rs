@@ -20,7 +20,7 @@ use super::recovery_schedule::{MAX_FULL_REBUILDS, NextStep};
 use super::replica_changes::{reissue, set_replicas};
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator};
-use crate::admin::{CaveatKind, RecoverMode};
+use crate::admin::{ConsistencyWarningKind, RecoverMode};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance, Rebuild};
@@ -50,13 +50,13 @@ impl Coordinator {
         let mut replicas = config.replicas.clone();
 
         // Only an administrator readmits an instance that was stopped on purpose.
-        let stays_out = |row: &Instance| match instance {
+        let is_excluded = |row: &Instance| match instance {
             Some(named) => named != row.instance,
             None => !row.desired_state.should_run(),
         };
 
         for replica in &mut replicas {
-            if state.row_of(replica.instance).is_some_and(|(_, row)| stays_out(row)) {
+            if state.row_of(replica.instance).is_some_and(|(_, row)| is_excluded(row)) {
                 continue;
             }
             replica.excluded = false;
@@ -68,7 +68,7 @@ impl Coordinator {
 
         for replica in &config.replicas {
             let Some((dbid, row)) = state.row_of(replica.instance) else { continue };
-            if stays_out(row) {
+            if is_excluded(row) {
                 continue;
             }
 
@@ -217,7 +217,8 @@ impl Coordinator {
             }
 
             // The only replica of acknowledged rows is not overwritten unasked.
-            let has_lost_commits = self.caveats.has(row.instance, CaveatKind::HasLostCommits);
+            let has_lost_commits =
+                self.consistency_warnings.has(row.instance, ConsistencyWarningKind::HasLostCommits);
             if cause == ExitCause::HasOtherCommits
                 || (row.desired_state == DesiredState::Up && has_lost_commits)
             {

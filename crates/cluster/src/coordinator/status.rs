@@ -47,7 +47,7 @@ impl Coordinator {
                 shards: own.into_iter().chain(others).collect(),
                 hosts: hosts.collect(),
                 votes: self.vote_states(state),
-                caveats: self.caveats.list(state),
+                consistency_warnings: self.consistency_warnings.list(state),
                 instances: rows.map(|(dbid, row)| self.instance_state(state, *dbid, row)).collect(),
                 settings: state.settings.iter().map(|(key, value)| (key.clone(), *value)).collect(),
                 operations: state

@@ -10,7 +10,7 @@
 
 use bytes::{BufMut, BytesMut};
 use outrigger_net::{CodecError, ConfigVersion, FieldReader};
-use outrigger_replica::{Holdup, Status, StoreCall, StoreFault};
+use outrigger_replica::{ServingBlocker, Status, StoreCall, StoreFault};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -408,10 +408,10 @@ fn put_readiness(out: &mut BytesMut, readiness: Readiness) {
     out.put_u8(readiness.is_serving.into());
     out.put_u8(match readiness.waits_for {
         None => 0,
-        Some(WaitReason::Holdup(Holdup::StoreInUse)) => 1,
-        Some(WaitReason::Holdup(Holdup::StoreOpening)) => 2,
-        Some(WaitReason::Holdup(Holdup::Replay)) => 3,
-        Some(WaitReason::Holdup(Holdup::Log)) => 4,
+        Some(WaitReason::ServingBlocker(ServingBlocker::StoreInUse)) => 1,
+        Some(WaitReason::ServingBlocker(ServingBlocker::StoreOpening)) => 2,
+        Some(WaitReason::ServingBlocker(ServingBlocker::Replay)) => 3,
+        Some(WaitReason::ServingBlocker(ServingBlocker::Log)) => 4,
         Some(WaitReason::Shortage) => 5,
         Some(WaitReason::Mirror) => 6,
         Some(WaitReason::Apply) => 7,
@@ -429,10 +429,10 @@ fn take_readiness(reader: &mut FieldReader<'_>) -> Result<Readiness, HeartbeatEr
     };
     let waits_for = match reader.u8()? {
         0 => None,
-        1 => Some(WaitReason::Holdup(Holdup::StoreInUse)),
-        2 => Some(WaitReason::Holdup(Holdup::StoreOpening)),
-        3 => Some(WaitReason::Holdup(Holdup::Replay)),
-        4 => Some(WaitReason::Holdup(Holdup::Log)),
+        1 => Some(WaitReason::ServingBlocker(ServingBlocker::StoreInUse)),
+        2 => Some(WaitReason::ServingBlocker(ServingBlocker::StoreOpening)),
+        3 => Some(WaitReason::ServingBlocker(ServingBlocker::Replay)),
+        4 => Some(WaitReason::ServingBlocker(ServingBlocker::Log)),
         5 => Some(WaitReason::Shortage),
         6 => Some(WaitReason::Mirror),
         7 => Some(WaitReason::Apply),

@@ -158,12 +158,12 @@ fn replace_primary(
 
     // A mirror that heard the primary after the coordinator last did shows that the primary is
     // still alive, and can pass on a request to step down.
-    let witness = candidates.iter().find(|replica| {
+    let relay = candidates.iter().find(|replica| {
         replica.primary_last_heard.is_some_and(|heard_at| heard_at.since(since) > margin)
     });
     if reason == FailureReason::Silent
         && is_recent
-        && let Some(mirror) = witness
+        && let Some(mirror) = relay
     {
         return view.switchover_through(mirror.instance, options);
     }

@@ -6,7 +6,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use outrigger_replica::{Fitness, Holdup, Status};
+use outrigger_replica::{Fitness, ServingBlocker, Status};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ pub struct Readiness {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WaitReason {
     /// It cannot serve as primary yet.
-    Holdup(Holdup),
+    ServingBlocker(ServingBlocker),
     /// It refuses writes until a range of its log is repaired, which is corrupt on every replica.
     Repair,
     /// Its disk is full, or the operating system refuses to open its files.
@@ -48,15 +48,15 @@ impl Readiness {
         let has_uncommitted_writes = is_serving && status.commit < status.end;
 
         // ORDER: the store comes before the commit, because commits go on while the store hangs.
-        let waits_for = if let Some(holdup) = status.holdup {
-            Some(WaitReason::Holdup(holdup))
+        let waits_for = if let Some(serving_blocker) = status.serving_blocker {
+            Some(WaitReason::ServingBlocker(serving_blocker))
         } else if status.is_read_only {
             Some(WaitReason::Repair)
         } else if status.paused.is_some() {
             Some(WaitReason::Shortage)
         } else if store_position(status) < status.applied.min(status.commit) {
             // A reopened store has yet to return to where the old one was.
-            Some(WaitReason::Holdup(Holdup::Replay))
+            Some(WaitReason::ServingBlocker(ServingBlocker::Replay))
         } else if status.unapplied_bytes.is_some_and(|bytes| bytes > 0) {
             Some(WaitReason::Apply)
         } else if has_uncommitted_writes && status.commit == status.durable {
@@ -72,14 +72,14 @@ impl Readiness {
     /// Returns whether the instance cannot serve until its store or its log is ready.
     #[must_use]
     pub const fn is_held_up(&self) -> bool {
-        matches!(self.waits_for, Some(WaitReason::Holdup(_)))
+        matches!(self.waits_for, Some(WaitReason::ServingBlocker(_)))
     }
 
     /// Returns whether work of an epoch that has ended still uses the store. Only the embedder can
     /// end that work, so the remedy is a restart.
     #[must_use]
     pub const fn is_held_by_old_store(&self) -> bool {
-        matches!(self.waits_for, Some(WaitReason::Holdup(Holdup::StoreInUse)))
+        matches!(self.waits_for, Some(WaitReason::ServingBlocker(ServingBlocker::StoreInUse)))
     }
 
     /// Returns where a replica with these LSNs waits; `None` if it does not. A wait lasts as long
@@ -87,7 +87,7 @@ impl Readiness {
     pub(crate) fn waits_at(&self, commit: Lsn, applied: Lsn) -> Option<Lsn> {
         Some(match self.waits_for? {
             // Replication goes on meanwhile, which is no progress towards the end of these.
-            WaitReason::Holdup(_) | WaitReason::Repair => Lsn::ZERO,
+            WaitReason::ServingBlocker(_) | WaitReason::Repair => Lsn::ZERO,
             WaitReason::Shortage | WaitReason::Disk | WaitReason::Mirror => commit,
             WaitReason::Apply => applied,
         })
@@ -106,7 +106,7 @@ pub(crate) fn store_position(status: &Status) -> Lsn {
 impl Display for WaitReason {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Holdup(holdup) => holdup.fmt(f),
+            Self::ServingBlocker(serving_blocker) => serving_blocker.fmt(f),
             Self::Repair => f.write_str("a part of its log is corrupt on every replica"),
             Self::Shortage => f.write_str("its disk is full, or it cannot open its files"),
             Self::Disk => f.write_str("its disk is late with a write"),

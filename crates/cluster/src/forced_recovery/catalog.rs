@@ -23,19 +23,19 @@ const WHEN_RESTORED: u64 = 0;
 
 /// The instance that becomes the coordinator.
 #[derive(Clone, Debug)]
-pub(super) struct Seat {
+pub(super) struct ChosenCoordinator {
     pub(super) dbid: Dbid,
     pub(super) row: Instance,
 }
 
 /// Chooses the coordinator of the new generation. `new_instance` is its id if its host has no
 /// replica of the catalog.
-pub(super) fn choose_seat(
+pub(super) fn choose_coordinator(
     layout: &CatalogBackup,
     survivors: &BTreeSet<String>,
     options: &ForcedRecoveryOptions,
     new_instance: InstanceId,
-) -> Result<Seat, ClusterRecoveryError> {
+) -> Result<ChosenCoordinator, ClusterRecoveryError> {
     let rows = &layout.rows;
     let mut old: Vec<_> = rows.instances.iter().filter(|(_, row)| row.shard == CATALOG).collect();
     old.sort_by_key(|(_, row)| {
@@ -56,7 +56,7 @@ pub(super) fn choose_seat(
         row.host == host && options.data_dir.as_ref().is_none_or(|dir| *dir == row.data_dir)
     };
     if let Some(&(&dbid, row)) = old.iter().find(|(_, row)| is_wanted(row)) {
-        return Ok(Seat { dbid, row: reissued(row, DesiredState::New) });
+        return Ok(ChosenCoordinator { dbid, row: reissued(row, DesiredState::New) });
     }
 
     let (_, model) = old.first().ok_or_else(|| unusable("the old coordinator is unknown"))?;
@@ -79,7 +79,7 @@ pub(super) fn choose_seat(
         data_dir,
         ..reissued(model, DesiredState::New)
     };
-    Ok(Seat { dbid: Dbid(last_dbid.saturating_add(1)), row })
+    Ok(ChosenCoordinator { dbid: Dbid(last_dbid.saturating_add(1)), row })
 }
 
 pub(super) fn addresses_on(host: &Host, port: u16) -> Vec<String> {
@@ -109,9 +109,9 @@ pub(super) fn recovered_catalog(
     coordinator_epoch: u64,
     random: &mut fastrand::Rng,
 ) -> Result<CatalogState, ClusterRecoveryError> {
-    let Attempt { recovery, seat, emptied, .. } = attempt;
+    let Attempt { recovery, coordinator, emptied, .. } = attempt;
     for content in emptied.values() {
-        content.record(&mut state, seat.dbid);
+        content.record(&mut state, coordinator.dbid);
     }
 
     // Rows may have moved to a new shard, although this copy of the map does not know it yet.
@@ -187,7 +187,7 @@ pub(super) fn recovered_catalog(
     state.has_inherited_expansion = !state.is_undoing_expansion()
         && (state.move_progress().is_some() || !state.unused_shards().is_empty());
 
-    seat_coordinator(&mut state, seat, survivors);
+    place_coordinator(&mut state, coordinator, survivors);
     raise_map_version(&mut state, coordinator_epoch);
     add_history(&mut state, attempt);
     state.cluster = Some(recovery.fence().generation);
@@ -227,10 +227,14 @@ fn replica_of(row: &Instance, earlier: &[ReplicaInfo]) -> ReplicaInfo {
 }
 
 /// Leaves the catalog with its new coordinator and at most one standby, which starts empty.
-fn seat_coordinator(state: &mut CatalogState, seat: &Seat, survivors: &BTreeSet<String>) {
+fn place_coordinator(
+    state: &mut CatalogState,
+    coordinator: &ChosenCoordinator,
+    survivors: &BTreeSet<String>,
+) {
     let standbys = state.instances.iter().filter(|(_, row)| {
         row.shard == CATALOG
-            && row.host != seat.row.host
+            && row.host != coordinator.row.host
             && row.desired_state != DesiredState::Removed
     });
     let standby =
@@ -238,7 +242,7 @@ fn seat_coordinator(state: &mut CatalogState, seat: &Seat, survivors: &BTreeSet<
             let is_alive = survivors.contains(&row.host);
             let mut row =
                 reissued(row, if is_alive { DesiredState::New } else { DesiredState::Down });
-            if seat.row.preferred_role == Role::Primary {
+            if coordinator.row.preferred_role == Role::Primary {
                 row.preferred_role = Role::Mirror;
             }
             (*dbid, row)
@@ -246,7 +250,7 @@ fn seat_coordinator(state: &mut CatalogState, seat: &Seat, survivors: &BTreeSet<
 
     state.instances.retain(|_, row| row.shard != CATALOG);
     state.instances.extend(standby);
-    state.instances.insert(seat.dbid, seat.row.clone());
+    state.instances.insert(coordinator.dbid, coordinator.row.clone());
 }
 
 /// Lets the next version of the map exceed every one that a surviving shard may have seen.

@@ -71,8 +71,9 @@ impl EmptyContent {
         Ok(Self { shard, log, replicas: vec![row], replaced: Some(lost.instance) })
     }
 
-    /// Turns the content into one that is yet to be created. `seat` is the coordinator's dbid.
-    pub(super) fn record(&self, state: &mut CatalogState, seat: Dbid) {
+    /// Turns the content into one that is yet to be created. `coordinator` is the coordinator's
+    /// dbid.
+    pub(super) fn record(&self, state: &mut CatalogState, coordinator: Dbid) {
         state.emptied_shards.insert(self.shard, self.log);
 
         for row in state.instances.values_mut().filter(|row| row.shard == self.shard) {
@@ -86,7 +87,7 @@ impl EmptyContent {
         }
 
         for row in self.replicas.iter().filter(|_| self.replaced.is_some()) {
-            let last = state.instances.keys().copied().fold(seat, Dbid::max);
+            let last = state.instances.keys().copied().fold(coordinator, Dbid::max);
             state.instances.insert(Dbid(last.0.saturating_add(1)), row.clone());
         }
     }

@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_replica::generation::{HostReport, Placement, ReplicaReport, Standing, Survey};
+use outrigger_replica::generation::{
+    GenerationState, HostReport, Placement, ReplicaReport, Survey,
+};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use super::ClusterRecoveryError;
@@ -17,7 +19,7 @@ use crate::placement::{CATALOG, Role};
 struct HostInventory {
     /// The addresses at which it has answered.
     addresses: Vec<String>,
-    standing: Standing,
+    generation_state: GenerationState,
     coordinator_epoch: u64,
     backup: Option<CatalogBackup>,
     instances: Vec<InstanceInventory>,
@@ -55,7 +57,7 @@ impl Inventory {
                 }
             };
 
-            let other = inventory.standing.generation();
+            let other = inventory.generation_state.generation();
             let one = *self.cluster.get_or_insert(other);
             if is_first && !other.is_same_cluster(one) {
                 let agent = host.agent_addresses.join(", ");
@@ -110,11 +112,11 @@ impl Inventory {
     /// the catalog, with the newest history.
     pub(super) fn layout(&self) -> Result<CatalogBackup, ClusterRecoveryError> {
         // A host that was readmitted may still have the backup of a generation that went on apart.
-        let parent = self.survivors().map(|host| host.standing.generation()).max();
+        let parent = self.survivors().map(|host| host.generation_state.generation()).max();
         let order = |backup: &CatalogBackup| {
             // The first primary of a shard changes no row, and so no revision.
-            let CatalogBackup { rows, unborn_shards, .. } = backup;
-            (rows.cluster == parent, rows.revision, Reverse(unborn_shards.len()))
+            let CatalogBackup { rows, uninitialized_shards, .. } = backup;
+            (rows.cluster == parent, rows.revision, Reverse(uninitialized_shards.len()))
         };
 
         let backups = self.survivors().filter_map(|host| host.backup.as_ref());
@@ -145,13 +147,14 @@ impl Inventory {
         }
 
         // The shards of a cancelled expansion are gone, although their files may not be yet.
-        let CatalogBackup { rows, unborn_shards, .. } = &mut layout;
+        let CatalogBackup { rows, uninitialized_shards, .. } = &mut layout;
         let wanted =
             rows.instances.values().filter(|row| row.desired_state != DesiredState::Removed);
         let wanted: BTreeSet<_> = wanted.map(|row| row.shard).collect();
-        rows.instances
-            .retain(|_, row| wanted.contains(&row.shard) || !unborn_shards.contains(&row.shard));
-        unborn_shards.retain(|shard| wanted.contains(shard));
+        rows.instances.retain(|_, row| {
+            wanted.contains(&row.shard) || !uninitialized_shards.contains(&row.shard)
+        });
+        uninitialized_shards.retain(|shard| wanted.contains(shard));
         Ok(layout)
     }
 
@@ -169,10 +172,10 @@ impl Inventory {
         }
 
         // A replica that is being removed has nothing of its own, but may be the best one left.
-        let unborn = self.unborn_shards(layout);
+        let uninitialized = self.uninitialized_shards(layout);
         let counts = |row: &&Instance| {
             row.shard != CATALOG
-                && !unborn.contains(&row.shard)
+                && !uninitialized.contains(&row.shard)
                 && (row.desired_state != DesiredState::Removed || self.control(row).is_some())
         };
 
@@ -190,13 +193,13 @@ impl Inventory {
     }
 
     /// Returns the shards of which no survivor has a replica, because they were just being created.
-    pub(super) fn unborn_shards(&self, layout: &CatalogBackup) -> BTreeSet<ShardId> {
-        let mut unborn = layout.unborn_shards.clone();
+    pub(super) fn uninitialized_shards(&self, layout: &CatalogBackup) -> BTreeSet<ShardId> {
+        let mut uninitialized = layout.uninitialized_shards.clone();
         let CatalogState { instances, emptied_shards, .. } = &layout.rows;
         for row in instances.values().filter(|row| !self.is_blank(row, emptied_shards)) {
-            unborn.remove(&row.shard);
+            uninitialized.remove(&row.shard);
         }
-        unborn
+        uninitialized
     }
 
     /// Returns whether no survivor has any file of an instance, except for a log that was given up.
@@ -247,7 +250,7 @@ impl HostInventory {
             (instance.spec.instance, report)
         };
         let replicas = self.instances.iter().map(report_of).collect();
-        HostReport { standing: self.standing.clone(), replicas }
+        HostReport { generation_state: self.generation_state.clone(), replicas }
     }
 }
 
@@ -263,7 +266,7 @@ fn parse(
     addresses: Vec<String>,
 ) -> Result<(String, HostInventory), String> {
     let AgentResponse::Inventory {
-        standing,
+        generation_state,
         host,
         coordinator_epoch,
         catalog_backup,
@@ -273,14 +276,14 @@ fn parse(
     else {
         return Err("its agent sent an unexpected answer".to_owned());
     };
-    if standing.generation() == ClusterId::default() {
+    if generation_state.generation() == ClusterId::default() {
         return Err("its agent belongs to no cluster".to_owned());
     }
 
     let backup = catalog_backup
         .decode()
         .map_err(|error| format!("its backup of the catalog cannot be read: {error}"))?;
-    Ok((host, HostInventory { addresses, standing, coordinator_epoch, backup, instances }))
+    Ok((host, HostInventory { addresses, generation_state, coordinator_epoch, backup, instances }))
 }
 
 /// Returns the control data of an instance, or why its directory does not hold it.

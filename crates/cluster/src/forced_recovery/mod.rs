@@ -26,7 +26,7 @@ use outrigger_replica::{Rules, first_config};
 use outrigger_wal::format::MIN_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 
-use self::catalog::{Seat, choose_seat, recovered_catalog};
+use self::catalog::{ChosenCoordinator, choose_coordinator, recovered_catalog};
 use self::empty_content::EmptyContent;
 pub use self::error::ClusterRecoveryError;
 use self::inventory::Inventory;
@@ -130,7 +130,7 @@ pub struct ForcedRecoveryOutcome {
     /// Its first catalog.
     pub catalog: CatalogState,
     /// The replicas that stay out because they have commits which the chosen logs lack.
-    pub dissenters: Vec<Dbid>,
+    pub diverged_replicas: Vec<Dbid>,
 }
 
 /// What the driver of a forced recovery has to do next.
@@ -179,7 +179,7 @@ enum Phase {
 #[derive(Debug)]
 struct Attempt {
     recovery: ForcedRecovery,
-    seat: Seat,
+    coordinator: ChosenCoordinator,
     /// The hosts of the layout that the plan was made from.
     hosts: BTreeSet<String>,
     /// The contents whose risk the plan has shown.
@@ -334,13 +334,13 @@ impl ClusterRecovery {
 
     fn plan(&mut self, layout: &CatalogBackup, archive: ArchiveSettings) -> Step {
         let rows = &layout.rows;
-        let (recovery, without_replica) = self.call_roll(layout)?;
+        let (recovery, without_replica) = self.plan_surviving_contents(layout)?;
         let survivors = recovery.survivors();
         let new_instance = InstanceId(self.random.u128(..));
-        let seat = choose_seat(layout, survivors, &self.options, new_instance)?;
+        let coordinator = choose_coordinator(layout, survivors, &self.options, new_instance)?;
 
         let mut at_risk = self.at_risk(&recovery, layout);
-        let mut created = vec![seat.row.clone()];
+        let mut created = vec![coordinator.row.clone()];
         let mut emptied = BTreeMap::new();
         for (shard, absent) in without_replica {
             if archive.follow.is_some() {
@@ -360,7 +360,7 @@ impl ClusterRecovery {
             name: rows.name.clone(),
             generation: recovery.fence().generation,
             survivors: survivors.clone(),
-            coordinator: seat.row.clone(),
+            coordinator: coordinator.row.clone(),
             at_risk: at_risk.clone(),
             empty_replicas: created.iter().filter(|row| row.shard != CATALOG).cloned().collect(),
             archive,
@@ -371,13 +371,13 @@ impl ClusterRecovery {
 
         let hosts = rows.hosts.keys().cloned().collect();
         let began_at = self.unix_seconds.saturating_mul(1_000_000);
-        let attempt = Attempt { recovery, seat, hosts, at_risk, emptied, began_at };
+        let attempt = Attempt { recovery, coordinator, hosts, at_risk, emptied, began_at };
         self.check_plan(Box::new(attempt), Box::new(plan), created)
     }
 
     /// Plans the forced recovery for the contents that have a replica left, and returns the others
     /// too.
-    fn call_roll(
+    fn plan_surviving_contents(
         &mut self,
         layout: &CatalogBackup,
     ) -> Result<(ForcedRecovery, BTreeMap<ShardId, Absences>), ClusterRecoveryError> {
@@ -402,7 +402,7 @@ impl ClusterRecovery {
         // If a forced recovery has ended before a content began empty, its repetition shows the
         // same plan.
         let mut without_replica = BTreeMap::new();
-        for shard in self.inventory.unborn_shards(layout) {
+        for shard in self.inventory.uninitialized_shards(layout) {
             if layout.rows.emptied_shards.contains_key(&shard)
                 || replicas_of(shard).all(|row| request.lost.contains(&row.host))
             {
@@ -476,8 +476,8 @@ impl ClusterRecovery {
             recovery.absent().iter().map(|(place, absence)| (place.instance, absence)).collect();
 
         // The backup may be a moment older than the first commit of a content.
-        let unborn = self.inventory.unborn_shards(layout);
-        for row in rows.instances.values().filter(|row| unborn.contains(&row.shard)) {
+        let uninitialized = self.inventory.uninitialized_shards(layout);
+        for row in rows.instances.values().filter(|row| uninitialized.contains(&row.shard)) {
             if self.options.lost.contains(&row.host) {
                 absent.insert(row.instance, &Absence::HostLost);
             }
@@ -492,7 +492,7 @@ impl ClusterRecovery {
             }
 
             if matches!(absence, None | Some(Absence::Incomplete | Absence::OtherGeneration))
-                && !unborn.contains(&row.shard)
+                && !uninitialized.contains(&row.shard)
                 && let Some(control) = self.inventory.control(row)
             {
                 let candidate = Candidate { dbid, control, is_intact: absence.is_none() };
@@ -600,19 +600,20 @@ impl ClusterRecovery {
         layout: CatalogState,
         choices: &BTreeMap<ShardId, Choice>,
     ) -> Result<Vec<ForcedRecoveryAction>, ClusterRecoveryError> {
-        let Attempt { recovery, seat, .. } = attempt;
+        let Attempt { recovery, coordinator, .. } = attempt;
         let cluster = recovery.fence().generation;
         let known_epochs = choices.values().map(|choice| choice.log.coordinator_epoch);
         let epoch = known_epochs.fold(self.inventory.coordinator_epoch(), u64::max);
         let catalog =
             recovered_catalog(layout, &self.inventory, attempt, choices, epoch, &mut self.random)?;
 
-        let voter = catalog.hosts.get(&seat.row.host).map(|host| host.agent_addresses.clone());
+        let voter =
+            catalog.hosts.get(&coordinator.row.host).map(|host| host.agent_addresses.clone());
         let voters = vec![voter.unwrap_or_default()];
         let first = RegisterValue {
             config: ShardConfig {
                 epoch: Epoch { number: epoch, nonce: 0 },
-                ..first_config(seat.row.instance, seat.row.addresses.clone())
+                ..first_config(coordinator.row.instance, coordinator.row.addresses.clone())
             },
             voters: VoterList::new(voters.clone()),
         };
@@ -622,19 +623,24 @@ impl ClusterRecovery {
             number: 1,
             cluster,
             coordinator_epoch: 0,
-            specs: vec![(seat.dbid, self.coordinator_spec(&catalog, &seat.row, voters))],
-            catalog_backup: CatalogBackup::from_state(&catalog, seat.row.instance).encode()?,
+            specs: vec![(
+                coordinator.dbid,
+                self.coordinator_spec(&catalog, &coordinator.row, voters),
+            )],
+            catalog_backup: CatalogBackup::from_state(&catalog, coordinator.row.instance)
+                .encode()?,
         };
 
         let rows = catalog.instances.iter();
-        let dissenters = rows.filter(|(_, row)| recovery.dissenters().contains(&row.instance));
-        let dissenters = dissenters.map(|(dbid, _)| *dbid).collect();
+        let diverged_replicas =
+            rows.filter(|(_, row)| recovery.diverged_replicas().contains(&row.instance));
+        let diverged_replicas = diverged_replicas.map(|(dbid, _)| *dbid).collect();
 
-        let hosts: Vec<_> = self.inventory.reached_at(&seat.row.host).into_iter().collect();
+        let hosts: Vec<_> = self.inventory.reached_at(&coordinator.row.host).into_iter().collect();
         let ask = |request| ForcedRecoveryAction::AskAgents { hosts: hosts.clone(), request };
         let restore = ForcedRecoveryAction::Restore {
             request: Request::Restore { body: encode_within(catalog.clone())? },
-            outcome: Box::new(ForcedRecoveryOutcome { catalog, dissenters }),
+            outcome: Box::new(ForcedRecoveryOutcome { catalog, diverged_replicas }),
         };
         Ok(vec![restore, ask(AgentRequest::CreateVoter { body: vote }), ask(orders)])
     }

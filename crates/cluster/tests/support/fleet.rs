@@ -549,7 +549,7 @@ impl Fleet {
         }
 
         let config = self.config(fake.shard.0);
-        let is_held_up = matches!(fake.waits_for, Some(WaitReason::Holdup(_)));
+        let is_held_up = matches!(fake.waits_for, Some(WaitReason::ServingBlocker(_)));
         let is_serving = config.primary == fake.instance && !is_held_up;
         let probe_age = if fake.disk_is_late { 3_000_000 } else { 0 };
         Some(Heartbeat {

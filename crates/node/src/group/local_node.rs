@@ -25,7 +25,7 @@ use super::replica::member::Member;
 use super::storage::directory::NodeFiles;
 use crate::error::Error;
 use crate::identity::{Certificates, ProcessKind};
-use crate::node_core::{NodeStatus, Outlook};
+use crate::node_core::{NodeStatus, RoutingState};
 
 pub(crate) struct LocalNode {
     pub(crate) config: NodeConfig,
@@ -37,9 +37,9 @@ pub(crate) struct LocalNode {
     pub(crate) build: BuildId,
     pub(crate) inbox: Inbox,
     pub(crate) vote: LocalVote,
-    /// Only the control task writes `status` and `outlook`.
+    /// Only the control task writes `status` and `routing_state`.
     pub(crate) status: watch::Sender<NodeStatus>,
-    pub(crate) outlook: RwLock<Outlook>,
+    pub(crate) routing_state: RwLock<RoutingState>,
     /// Whether the core has cancelled the latest fetch of the primary's state.
     pub(crate) is_fetch_cancelled: watch::Sender<bool>,
     /// Enforces `max_pending_writes`: each pending write holds a permit.
@@ -76,7 +76,7 @@ impl LocalNode {
             vote: LocalVote::new(vote, inbox.clone()),
             inbox,
             status: watch::Sender::default(),
-            outlook: RwLock::new(Outlook { group, ..Outlook::default() }),
+            routing_state: RwLock::new(RoutingState { group, ..RoutingState::default() }),
             is_fetch_cancelled: watch::Sender::new(false),
             asked_at: Mutex::new(Instant::now()),
             member: Mutex::default(),
@@ -99,24 +99,24 @@ impl LocalNode {
     }
 
     pub(crate) fn group(&self) -> Option<ClusterId> {
-        self.outlook.read().group
+        self.routing_state.read().group
     }
 
     pub(crate) fn shard_config(&self) -> Option<Arc<ShardConfig>> {
-        self.outlook.read().config.clone()
+        self.routing_state.read().config.clone()
     }
 
     pub(crate) fn primary(&self) -> Option<RpcTarget> {
-        self.outlook.read().primary()
+        self.routing_state.read().primary()
     }
 
     pub(crate) fn newest_value(&self) -> Option<RegisterValue> {
-        self.outlook.read().newest_value.clone()
+        self.routing_state.read().newest_value.clone()
     }
 
     /// Returns the addresses of all nodes of the group, as far as this node knows them.
     pub(crate) fn members(&self) -> Vec<String> {
-        self.outlook.read().newest_value.iter().flat_map(RegisterValue::members).collect()
+        self.routing_state.read().newest_value.iter().flat_map(RegisterValue::members).collect()
     }
 
     /// Returns a share of the directory's lock, unless that has been released.

@@ -214,7 +214,7 @@ impl<S: ReplicatedState> Node<S> {
         let files = directory::open(&config, &lifecycle::store_opener::<S>(&options))?;
         storage::encoding::settle(&config.data_dir, &files, S::CODEC.encoding)?;
 
-        let standing = files.standing.clone();
+        let generation_state = files.generation_state.clone();
         let (inbox, messages) = Inbox::new();
         let control = TaskThread::start("node")?;
 
@@ -234,7 +234,7 @@ impl<S: ReplicatedState> Node<S> {
             control,
         });
 
-        shared.start(standing, messages)?;
+        shared.start(generation_state, messages)?;
         shared.control.spawn(Box::pin(owner::catch_up(Arc::downgrade(&shared))));
 
         let last_handle = Arc::new(LastHandle(shared.closing.clone()));

@@ -19,7 +19,7 @@ use crate::{Error, ErrorKind};
 
 impl<S: ReplicatedState> Owner<S> for Shared<S> {
     fn open_state(&self) -> Option<Arc<OpenState<S>>> {
-        let is_open = self.local.outlook.read().is_open;
+        let is_open = self.local.routing_state.read().is_open;
         let running = self.running.read();
         running.as_ref().filter(|_| is_open).map(|running| Arc::clone(&running.state))
     }
@@ -29,7 +29,7 @@ impl<S: ReplicatedState> Owner<S> for Shared<S> {
         if self.local.status.borrow().role == NodeRole::Witness {
             return Err(Error::new(ErrorKind::NotPrimary, "this node votes, but holds no data"));
         }
-        if self.local.outlook.read().is_removed {
+        if self.local.routing_state.read().is_removed {
             return Err(Error::new(ErrorKind::Closed, "this node was removed from its group"));
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::time::Duration;
 use outrigger_net::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role, Tls};
 use outrigger_replica::generation::{
-    AdmissionError, PrimaryHistory, ReplicaReport, Standing, admit_log, fence_log,
+    AdmissionError, GenerationState, PrimaryHistory, ReplicaReport, admit_log, fence_log,
 };
 use outrigger_replica::{DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse};
 use outrigger_wal::disk::move_to;
@@ -66,13 +66,14 @@ pub async fn primary_history(
 }
 
 impl ReplicaDir {
-    /// Gives the replica the id that the last fence of `standing` has for it, and reads its log.
+    /// Gives the replica the id that the last fence of `generation_state` has for it, and reads its
+    /// log.
     ///
     /// # Errors
     /// The directory holds no complete replica, or cannot be read or written.
-    pub fn fence(&mut self, standing: &Standing) -> Result<ReplicaReport, Error> {
+    pub fn fence(&mut self, generation_state: &GenerationState) -> Result<ReplicaReport, Error> {
         let dir = self.path();
-        Replica::with_files(&self.lock, |disk| fence_log(disk, standing, Rules::all()))
+        Replica::with_files(&self.lock, |disk| fence_log(disk, generation_state, Rules::all()))
             .map_err(|error| replica_error(dir, error))?
             .map_err(|error| Error::at(dir, error))
     }

@@ -44,7 +44,7 @@ use crate::release;
 use crate::settings::ReplicaSettings;
 
 #[cfg(feature = "archive")]
-use outrigger_archive::{Archive, ArchiveError, ArchiveOptions, Archiver, Claimant};
+use outrigger_archive::{Archive, ArchiveError, ArchiveInitializer, ArchiveOptions, Archiver};
 
 pub use self::disk_probe::ProbeAge;
 pub use self::mirrored_log::{CommitLoss, MirroredLog, MirroredLogOptions};
@@ -371,10 +371,11 @@ impl ReplicaHost {
         &self,
         archive: Archive,
         options: ArchiveOptions,
-        claimant: Claimant,
+        initializer: ArchiveInitializer,
     ) -> Result<(), ArchiveError> {
         if let (Some((readers, _)), Some(store)) = (&mut *self.threads.lock(), self.store()) {
-            let archiver = Archiver::start_with(&self.replica, store, archive, options, claimant)?;
+            let archiver =
+                Archiver::start_with(&self.replica, store, archive, options, initializer)?;
             readers.archiver = Some(Arc::new(archiver));
         }
         Ok(())

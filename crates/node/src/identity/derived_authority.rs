@@ -15,7 +15,8 @@ use rustls::pki_types::PrivateKeyDer;
 
 use super::ProcessKind;
 use super::issue::{
-    CertificateUse, IssuedCertificate, Life, Signer, SignerError, authority_with_key, private_key,
+    CertificateUse, IssuedCertificate, Lifetime, Signer, SignerError, authority_with_key,
+    private_key,
 };
 use super::secret::Secret;
 
@@ -38,11 +39,11 @@ pub(super) fn credentials(secret: &Secret, kind: ProcessKind) -> Result<Credenti
 
     let (leaf, host) = match kind {
         ProcessKind::Instance(id) => {
-            let host = own.sign(HOST, CertificateUse::Host, Life::Unlimited)?;
+            let host = own.sign(HOST, CertificateUse::Host, Lifetime::Unlimited)?;
             let name = format!("outrigger:instance:{id}");
-            (signer(&host)?.sign(&name, CertificateUse::Process, Life::Unlimited)?, Some(host))
+            (signer(&host)?.sign(&name, CertificateUse::Process, Lifetime::Unlimited)?, Some(host))
         }
-        _ => (own.sign(OPERATOR, CertificateUse::Client, Life::Unlimited)?, None),
+        _ => (own.sign(OPERATOR, CertificateUse::Client, Lifetime::Unlimited)?, None),
     };
 
     let der = |issued: &IssuedCertificate| issued.certificate.der().clone();
@@ -67,7 +68,7 @@ fn authority(secret: &str) -> Result<IssuedCertificate, rcgen::Error> {
 
     let id = derive(secret, NAME_LABEL)?;
     let digits: String = id.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    authority_with_key(&format!("outrigger:authority:{digits}"), key, Life::Unlimited)
+    authority_with_key(&format!("outrigger:authority:{digits}"), key, Lifetime::Unlimited)
 }
 
 fn derive(secret: &str, label: &[u8]) -> Result<[u8; 32], rcgen::Error> {

@@ -107,11 +107,11 @@ impl IdentityFiles {
     }
 
     /// Returns the credentials for this kind of process. The processes of a host sign their own
-    /// certificates, valid for `life`.
+    /// certificates, valid for `lifetime`.
     pub(super) fn credentials(
         self,
         kind: ProcessKind,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<Credentials, Error> {
         let own = Validity::read(&self.certificate);
         if own.is_some_and(|own| own.not_after < SystemTime::now())
@@ -156,7 +156,7 @@ impl IdentityFiles {
         let failed = |error: rcgen::Error| unusable(&path, error.to_string());
         let signer =
             Signer::read(&certificate, &key).map_err(|error| unusable(&path, error.to_string()))?;
-        let leaf = signer.sign(&name, CertificateUse::Process, life).map_err(failed)?;
+        let leaf = signer.sign(&name, CertificateUse::Process, lifetime).map_err(failed)?;
         let chain = vec![leaf.certificate.der().clone(), certificate];
         Ok(Credentials {
             chain,

@@ -32,12 +32,12 @@ pub(super) enum CertificateUse {
 
 /// How long a certificate is valid.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Life {
+pub(super) enum Lifetime {
     FromNow(Duration),
     Unlimited,
 }
 
-impl From<Duration> for Life {
+impl From<Duration> for Lifetime {
     fn from(duration: Duration) -> Self {
         Self::FromNow(duration)
     }
@@ -81,7 +81,7 @@ impl Signer {
         let name = certificate_uri(certificate)?;
         let key = KeyPair::try_from(key)?;
         // Issued certificates name the signer by its URI, as its own certificate does.
-        let (params, _) = params(&name, CertificateUse::Host, Life::Unlimited)?;
+        let (params, _) = params(&name, CertificateUse::Host, Lifetime::Unlimited)?;
         Ok(Self { issuer: Issuer::new(params, key) })
     }
 
@@ -90,10 +90,10 @@ impl Signer {
         &self,
         name: &str,
         usage: CertificateUse,
-        life: impl Into<Life>,
+        lifetime: impl Into<Lifetime>,
     ) -> Result<IssuedCertificate, rcgen::Error> {
         let key = new_key()?;
-        let (params, serial) = params(name, usage, life.into())?;
+        let (params, serial) = params(name, usage, lifetime.into())?;
         Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key, serial })
     }
 }
@@ -101,17 +101,17 @@ impl Signer {
 /// Creates a self-signed authority.
 pub(super) fn create_authority(
     name: &str,
-    life: Duration,
+    lifetime: Duration,
 ) -> Result<IssuedCertificate, rcgen::Error> {
-    authority_with_key(name, new_key()?, life.into())
+    authority_with_key(name, new_key()?, lifetime.into())
 }
 
 pub(super) fn authority_with_key(
     name: &str,
     key: KeyPair,
-    life: Life,
+    lifetime: Lifetime,
 ) -> Result<IssuedCertificate, rcgen::Error> {
-    let (params, serial) = params(name, CertificateUse::Authority, life)?;
+    let (params, serial) = params(name, CertificateUse::Authority, lifetime)?;
     Ok(IssuedCertificate { certificate: params.self_signed(&key)?, key, serial })
 }
 
@@ -129,7 +129,7 @@ pub(super) fn private_key(key: &KeyPair) -> PrivateKeyDer<'static> {
 fn params(
     name: &str,
     usage: CertificateUse,
-    life: Life,
+    lifetime: Lifetime,
 ) -> Result<(CertificateParams, String), rcgen::Error> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -147,11 +147,11 @@ fn params(
 
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let epoch = date_time_ymd(1970, 1, 1);
-    (params.not_before, params.not_after) = match life {
-        Life::FromNow(life) => {
-            (epoch + now.saturating_sub(CLOCK_SKEW), epoch + now.saturating_add(life))
+    (params.not_before, params.not_after) = match lifetime {
+        Lifetime::FromNow(lifetime) => {
+            (epoch + now.saturating_sub(CLOCK_SKEW), epoch + now.saturating_add(lifetime))
         }
-        Life::Unlimited => (epoch, date_time_ymd(9999, 12, 31)),
+        Lifetime::Unlimited => (epoch, date_time_ymd(9999, 12, 31)),
     };
 
     params.is_ca = match usage {

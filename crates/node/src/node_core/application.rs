@@ -83,7 +83,7 @@ impl NodeCore {
         let Some(answers) = answers else {
             if self.must_apply() {
                 let change = MemberChange::Join { address: self.options.address.clone() };
-                let primary = self.outlook().primary();
+                let primary = self.routing_state().primary();
                 let limit = self.options.write_timeout;
                 self.ask(Task::Application, primary, &Request::Change(change), limit);
             }

@@ -40,7 +40,7 @@ impl NodeCore {
             self.sleep(Task::Announcement, PollPause::LONGEST);
         } else if self.must_announce() {
             let change = MemberChange::Rejoin { address: self.options.address.clone() };
-            let primary = self.outlook().primary();
+            let primary = self.routing_state().primary();
             let limit = self.options.write_timeout;
             self.ask(Task::Announcement, primary, &Request::Change(change), limit);
         }

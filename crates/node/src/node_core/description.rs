@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
-use outrigger_replica::generation::{ReplicaReport, Standing};
+use outrigger_replica::generation::{GenerationState, ReplicaReport};
 use outrigger_replica::voters::{MemberKind, RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
@@ -72,7 +72,7 @@ pub struct Description {
     /// Whether its `sync_level` is applied.
     #[serde(default)]
     pub(super) waits_for_apply: bool,
-    pub(super) standing: Standing,
+    pub(super) generation_state: GenerationState,
     /// Its replica, or why that cannot be used; `None` if it is empty, or is still finding out.
     pub(super) replica: Option<Result<ReplicaReport, String>>,
     /// Whether its log has any record, as far as it can tell.
@@ -207,7 +207,7 @@ impl NodeCore {
             address: options.address.clone(),
             previous_address: options.previous_address.clone(),
             instance: options.instance.0,
-            process: options.draws.process,
+            process: options.random_values.process,
             group: self.group().map(|group| group.0),
             terms: options.terms.clone(),
             command_version: options.command_version,
@@ -233,7 +233,7 @@ impl NodeCore {
             is_replica_open: replica.is_some(),
             is_intact: replica.is_some_and(|replica| !replica.position.is_lost),
             waits_for_apply: options.waits_for_apply,
-            standing: self.standing.clone(),
+            generation_state: self.generation_state.clone(),
             replica: report,
             holds_log,
             join: options.join.map(|join| join.kind),
@@ -265,7 +265,7 @@ impl NodeCore {
 
         let Some(replica) = self.replica() else { return false };
         let has_fault = replica.store_fault.as_ref().is_some_and(|fault| !fault.call.is_optional());
-        has_fault || replica.holdup.is_some()
+        has_fault || replica.serving_blocker.is_some()
     }
 
     /// Returns the node of a survey that is the primary of this node's group.

@@ -66,7 +66,7 @@ impl NodeCore {
             _ => None,
         };
 
-        let draws = self.options.draws;
+        let random_values = self.options.random_values;
         let voter = first_voter(self.options.instance);
         let vote = match step {
             EntryStep::Wait(reason) | EntryStep::Blocked(reason) => {
@@ -81,15 +81,15 @@ impl NodeCore {
                 entry.first_state = FirstState::Staging;
                 return self.stage_first_state();
             }
-            EntryStep::Bootstrap { first } => Acceptor::create(draws.group, voter, first),
+            EntryStep::Bootstrap { first } => Acceptor::create(random_values.group, voter, first),
             EntryStep::Accept { group, first } => Acceptor::create(group, voter, first),
             EntryStep::Join { group, accepted } => {
                 self.show_joining(group);
-                Acceptor::join(group, draws.voter, accepted)
+                Acceptor::join(group, random_values.voter, accepted)
             }
             EntryStep::Apply { group, accepted, removals_seen } => {
                 self.show_joining(group);
-                let vote = Acceptor::join(group, draws.voter, accepted);
+                let vote = Acceptor::join(group, random_values.voter, accepted);
                 vote.map(|vote| vote.with_removals_seen(removals_seen))
             }
         };

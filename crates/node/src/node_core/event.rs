@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use outrigger_net::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
-use outrigger_replica::generation::{Fence, ReplicaReport, Standing};
+use outrigger_replica::generation::{Fence, GenerationState, ReplicaReport};
 use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
-use outrigger_replica::{BaseBackupNeed, FailureCause, Holdup, HostFault, Role, StoreFault};
+use outrigger_replica::{
+    BaseBackupNeed, FailureCause, HostFault, Role, ServingBlocker, StoreFault,
+};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
@@ -131,8 +133,8 @@ pub enum FileJob {
     /// Fails with [`ErrorKind::OtherGeneration`](crate::ErrorKind::OtherGeneration) if the replica
     /// is not of the vote's generation.
     OpenReplica,
-    /// Save this standing, close the vote and the replica, and then fence and read the log.
-    StandDown(Standing),
+    /// Save this generation state, close the vote and the replica, and then fence and read the log.
+    StandDown(GenerationState),
     /// Bring the closed replica into the vote's generation, whose primary is at these addresses.
     Admit { from: Vec<String> },
     /// Close the replica if it is open, and listen in its place. A state that was outvoted is
@@ -148,7 +150,7 @@ pub enum FileJob {
         keep_old: bool,
     },
     /// Forget that the state differed from the primary's at this LSN.
-    UpholdState { at: Lsn },
+    ConfirmState { at: Lsn },
     /// Close the vote, the replica and the port.
     Withdraw,
     /// Close the vote, the replica and the port, and remove the vote.
@@ -260,7 +262,7 @@ pub struct ReplicaView {
     pub rebuild_need: Option<RebuildNeed>,
     pub paused: Option<Error>,
     pub store_fault: Option<StoreFault>,
-    pub holdup: Option<Holdup>,
+    pub serving_blocker: Option<ServingBlocker>,
     /// For how long the disk probe is overdue.
     pub probe_delay: Duration,
     /// How long ago another process sent this node a request.

@@ -217,7 +217,7 @@ impl NodeCore {
 
     fn ask_survivors(&mut self, survivors: &Survey, request: &Request) {
         // A survivor may be in the old generation or already in the new one.
-        let group = self.standing.generation().any_generation();
+        let group = self.generation_state.generation().any_generation();
         let others: Vec<_> = survivors
             .values()
             .filter(|node| node.address != self.options.address)
@@ -314,7 +314,7 @@ impl NodeCore {
     /// Adds this node to a survey, and keeps the nodes of any generation of its group. They are
     /// keyed by their own addresses, so that a node which was reached at two counts once.
     fn with_own_description(&self, others: Survey) -> Survey {
-        let own = self.standing.generation();
+        let own = self.generation_state.generation();
         others
             .into_values()
             .chain([self.describe()])
@@ -354,7 +354,7 @@ impl NodeCore {
         // A node that an earlier generation has left behind is no member of this one.
         let members = value.as_ref().map(RegisterValue::members).unwrap_or_default();
         nodes.retain(|address, node| {
-            let is_of_parent = parent.is_some_and(|parent| node.standing.is_of(parent));
+            let is_of_parent = parent.is_some_and(|parent| node.generation_state.is_of(parent));
             is_of_parent || members.contains(address) || lost.contains(address)
         });
 
@@ -494,7 +494,7 @@ impl Plan {
     fn part_of(&self, node: &Description, primary: InstanceId) -> Part {
         // A replica with commits that the chosen log lacks stays out, so that it keeps its files.
         let instance = InstanceId(node.instance);
-        if self.recovery.dissenters().contains(&instance) {
+        if self.recovery.diverged_replicas().contains(&instance) {
             return Part::Excluded;
         }
         if instance == primary {
@@ -543,7 +543,7 @@ impl Plan {
 /// passed. The new fence reads it again.
 fn forget_failed_fence(node: &mut Description) {
     if let Some(generation) = node.group()
-        && node.standing.last_fence().is_some()
+        && node.generation_state.last_fence().is_some()
         && matches!(node.replica, Some(Err(_)))
     {
         node.replica = Some(Ok(ReplicaReport { generation, is_lost: false, log: None }));
@@ -552,7 +552,10 @@ fn forget_failed_fence(node: &mut Description) {
 
 fn host_report(node: &Description) -> HostReport {
     let replica = node.replica.clone().map(|report| (InstanceId(node.instance), report));
-    HostReport { standing: node.standing.clone(), replicas: replica.into_iter().collect() }
+    HostReport {
+        generation_state: node.generation_state.clone(),
+        replicas: replica.into_iter().collect(),
+    }
 }
 
 /// Returns the nodes and the replicas of a group, as the decisions of a forced recovery need them.

@@ -5,13 +5,15 @@
 //! an administrator adds it again. In between, the node's replica is closed and its vote answers
 //! nobody.
 //!
-//! The node's `Standing` is the durable record of its fences and of the generation that has
-//! superseded it. Entering a generation replaces the vote in one step. A saved standing is ignored
-//! once the vote is of another generation, so the two files need not change together.
+//! The node's `GenerationState` is the durable record of its fences and of the generation that has
+//! superseded it. Entering a generation replaces the vote in one step. A saved generation state is
+//! ignored once the vote is of another generation, so the two files need not change together.
 
 use std::time::Duration;
 
-use outrigger_replica::generation::{Fence, FenceError, Meeting, ReplicaReport, Standing};
+use outrigger_replica::generation::{
+    Fence, FenceError, GenerationOutcome, GenerationState, ReplicaReport,
+};
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_wal::ClusterId;
 
@@ -30,26 +32,26 @@ const ABSENTEE_PAUSE: Duration = Duration::from_secs(2);
 
 /// How far a node that has left its generation has come.
 #[derive(Debug)]
-pub(super) enum Interim {
-    /// Its standing is being saved, its replica closed, and its log read.
+pub(super) enum GenerationChange {
+    /// Its generation state is being saved, its replica closed, and its log read.
     StandingDown(Option<Result<ReplicaReport, Error>>),
     Waiting(Result<ReplicaReport, Error>),
     /// Its new vote is being created.
     Entering,
 }
 
-/// Returns the standing of a node that has found these files. `group` is that of its vote, or else
-/// that of its replica.
+/// Returns the generation state of a node that has found these files. `group` is that of its vote,
+/// or else that of its replica.
 #[must_use]
-pub fn standing_at_start(
+pub fn generation_state_at_start(
     group: Option<ClusterId>,
     has_vote: bool,
-    saved: Option<Standing>,
-) -> Standing {
+    saved: Option<GenerationState>,
+) -> GenerationState {
     let group = group.unwrap_or_default();
     match saved {
         Some(saved) if !has_vote || saved.generation() == group => saved,
-        _ => Standing::new(group),
+        _ => GenerationState::new(group),
     }
 }
 
@@ -77,15 +79,15 @@ impl NodeCore {
             return Err(FenceRefusal::Unavailable);
         }
 
-        let mut standing = self.standing.clone();
-        standing.fence(fence, self.options.rules)?;
+        let mut generation_state = self.generation_state.clone();
+        generation_state.fence(fence, self.options.rules)?;
 
         // Fences are repeated, and a repetition must not restart the reading of the log.
-        if standing != self.standing {
-            self.stand_down(standing);
+        if generation_state != self.generation_state {
+            self.stand_down(generation_state);
         }
 
-        if let Phase::BetweenGenerations(Interim::Waiting(Err(error))) = &self.phase
+        if let Phase::BetweenGenerations(GenerationChange::Waiting(Err(error))) = &self.phase
             && !error.is_corruption()
         {
             return Err(FenceRefusal::UnreadableLog(error.clone()));
@@ -99,15 +101,16 @@ impl NodeCore {
             return;
         }
 
-        let started = node.standing.latest_started();
-        let mut standing = self.standing.clone();
-        let meeting = standing.meet(started);
-        if meeting == Meeting::Superseded && standing != self.standing {
-            return self.stand_down(standing);
+        let started = node.generation_state.latest_started();
+        let mut generation_state = self.generation_state.clone();
+        let meeting = generation_state.observe_generation(started);
+        if meeting == GenerationOutcome::Superseded && generation_state != self.generation_state {
+            return self.stand_down(generation_state);
         }
 
-        // ORDER: the node enters only after its standing is saved and its replica is closed.
-        let Phase::BetweenGenerations(Interim::Waiting(_)) = self.phase else { return };
+        // ORDER: the node enters only after its generation state is saved and its replica is
+        // closed.
+        let Phase::BetweenGenerations(GenerationChange::Waiting(_)) = self.phase else { return };
 
         // The new vote starts from a value of that generation, which only its own nodes have.
         if node.group() != Some(started) {
@@ -117,65 +120,66 @@ impl NodeCore {
 
         // The first value lists the vote of a survivor. Any other node gets a new id, which counts
         // only once the group has recorded it.
-        if meeting == Meeting::Entered {
+        if meeting == GenerationOutcome::Entered {
             self.enter_generation(started, first_voter(self.options.instance), value);
-        } else if node.invited.contains(&self.options.address) && standing.readmit(started) {
-            self.enter_generation(started, self.options.draws.voter, value);
+        } else if node.invited.contains(&self.options.address) && generation_state.readmit(started)
+        {
+            self.enter_generation(started, self.options.random_values.voter, value);
         }
     }
 
     /// Looks at a voter that does not answer. It may have left for a new generation, which the
     /// nodes that were named as lost learn in no other way if they still run. Or it may have lost
     /// its disk, and have no seed that leads it back.
-    pub(super) fn look_for_absentee(&mut self, voter: VoterId) {
+    pub(super) fn probe_silent_voter(&mut self, voter: VoterId) {
         let Some(open) = &mut self.open_replica else { return };
-        let due = open.absentee_looks.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
-        if *due <= self.now && !self.tasks.is_waiting(Task::Absentee) {
+        let due = open.silent_voter_probes.entry(voter).or_insert(self.now.plus(ABSENTEE_PAUSE));
+        if *due <= self.now && !self.tasks.is_waiting(Task::SilentVoter) {
             *due = self.now.plus(ABSENTEE_PAUSE);
             let addresses = open.quorum.addresses(voter);
             let nodes: Vec<_> = addresses.iter().map(|address| anybody_at(address)).collect();
             let request = Request::Introduce { address: self.options.address.clone() };
-            self.ask(Task::Absentee, nodes, &request, self.timeouts.describe);
+            self.ask(Task::SilentVoter, nodes, &request, self.timeouts.describe);
         }
     }
 
-    /// Stops all work for the present generation, and saves `standing`.
-    pub(super) fn stand_down(&mut self, standing: Standing) {
+    /// Stops all work for the present generation, and saves `generation_state`.
+    pub(super) fn stand_down(&mut self, generation_state: GenerationState) {
         // Some corruption shows only when the log is replayed, which a fence does not do.
         let known = self.corruption().map(Err);
 
         self.detach_replica();
-        self.enter(Phase::BetweenGenerations(Interim::StandingDown(known)));
-        self.standing = standing.clone();
-        self.waiting = Some(self.interim_reason());
-        self.actions.push(Action::Files(FileJob::StandDown(standing)));
+        self.enter(Phase::BetweenGenerations(GenerationChange::StandingDown(known)));
+        self.generation_state = generation_state.clone();
+        self.waiting = Some(self.generation_change_reason());
+        self.actions.push(Action::Files(FileJob::StandDown(generation_state)));
     }
 
     pub(super) fn on_log_read(&mut self, report: Result<ReplicaReport, Error>) {
-        if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase {
+        if let Phase::BetweenGenerations(GenerationChange::StandingDown(last)) = &mut self.phase {
             last.get_or_insert(report);
         }
     }
 
-    /// Begins to look for the new generation. If the standing has changed since `saved`, the report
-    /// is out of date, and the job for the newer standing supplies another one.
-    pub(super) fn on_stood_down(&mut self, saved: &Standing) {
-        if let Phase::BetweenGenerations(Interim::StandingDown(last)) = &mut self.phase
+    /// Begins to look for the new generation. If the generation state has changed since `saved`,
+    /// the report is out of date, and the job for the newer state supplies another one.
+    pub(super) fn on_stood_down(&mut self, saved: &GenerationState) {
+        if let Phase::BetweenGenerations(GenerationChange::StandingDown(last)) = &mut self.phase
             && let Some(report) = last.take()
-            && *saved == self.standing
+            && *saved == self.generation_state
         {
-            self.enter(Phase::BetweenGenerations(Interim::Waiting(report)));
+            self.enter(Phase::BetweenGenerations(GenerationChange::Waiting(report)));
             self.survey(Task::Phase);
         }
     }
 
     /// Repeats the survey. The answers are not used here, because [`Self::hear_of`] has seen each.
-    pub(super) fn continue_interim(&mut self, answers: Option<Answers>) {
+    pub(super) fn continue_generation_change(&mut self, answers: Option<Answers>) {
         if answers.is_none() {
             return self.survey(Task::Phase);
         }
 
-        let Waiting { on, reason } = self.interim_reason();
+        let Waiting { on, reason } = self.generation_change_reason();
         self.wait(on, reason);
     }
 
@@ -188,7 +192,7 @@ impl NodeCore {
     ) {
         match Acceptor::join(generation, voter, value) {
             Ok(vote) => {
-                self.enter(Phase::BetweenGenerations(Interim::Entering));
+                self.enter(Phase::BetweenGenerations(GenerationChange::Entering));
                 self.actions.push(Action::Files(FileJob::CreateVote(Box::new(vote))));
             }
             Err(cause) => {
@@ -200,8 +204,8 @@ impl NodeCore {
 
     /// Forgets what the node knew of its old generation, if a new vote is of another one.
     pub(super) fn follow_generation_of(&mut self, vote: &Acceptor) {
-        if vote.cluster() != self.standing.generation() {
-            self.standing = Standing::new(vote.cluster());
+        if vote.cluster() != self.generation_state.generation() {
+            self.generation_state = GenerationState::new(vote.cluster());
             self.recorded = None;
             self.failed_fetch = None;
             self.moves = Moves::default();
@@ -220,7 +224,7 @@ impl NodeCore {
         let is_lost = self.replica().is_some_and(|replica| replica.position.is_lost);
 
         match &self.phase {
-            Phase::BetweenGenerations(Interim::Waiting(report)) => {
+            Phase::BetweenGenerations(GenerationChange::Waiting(report)) => {
                 Some(report.clone().map_err(|error| error.to_string()))
             }
             Phase::BetweenGenerations(_) => None,
@@ -239,12 +243,16 @@ impl NodeCore {
 
     const fn may_stand_down(&self) -> bool {
         !self.phase.is_stopped()
-            && !matches!(self.phase, Phase::BetweenGenerations(Interim::Entering))
+            && !matches!(self.phase, Phase::BetweenGenerations(GenerationChange::Entering))
     }
 
-    fn interim_reason(&self) -> Waiting {
-        let started = self.standing.latest_started();
-        match self.standing.last_fence().filter(|fence| fence.generation.is_later_than(started)) {
+    fn generation_change_reason(&self) -> Waiting {
+        let started = self.generation_state.latest_started();
+        match self
+            .generation_state
+            .last_fence()
+            .filter(|fence| fence.generation.is_later_than(started))
+        {
             Some(Fence { generation, .. }) => Waiting {
                 on: WaitingFor::Generation,
                 reason: format!(

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind};
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{MemberKind, MemberStep, NodeId, RegisterValue, VoterId};
 use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId};
@@ -13,7 +13,7 @@ use super::bootstrap::tests::{empty, first, member, survey};
 use super::bootstrap::{EntryStep, first_value};
 use super::description::{Description, Survey};
 use super::seeds::{foreign_directory, seed_step};
-use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
+use super::self_join::{Admission, JoinDenial, Joiner, MAX_JOINED_NODES};
 use super::tests::Member;
 use super::{
     Action, FileJob, Input, JoinOptions, JoinRefusal, MemberChange, QuestionId, Request, RequestId,
@@ -28,10 +28,16 @@ fn joiner(address: &str) -> Description {
 }
 
 fn primary(address: &str, group: u128) -> Description {
-    let standing = Standing::new(ClusterId(group));
+    let generation_state = GenerationState::new(ClusterId(group));
     let join = Some(MemberKind::Replica);
     let removals = Some(0);
-    Description { is_primary: true, join, standing, removals, ..member(address, group, true) }
+    Description {
+        is_primary: true,
+        join,
+        generation_state,
+        removals,
+        ..member(address, group, true)
+    }
 }
 
 /// Returns a node that has created its vote before any removal, and could use it.
@@ -41,8 +47,8 @@ fn applying(address: &str, kind: MemberKind) -> Description {
     node
 }
 
-fn applicant(node: &Description) -> Applicant {
-    Applicant::at(&node.address, node, GROUP, Rules::all()).unwrap()
+fn as_joiner(node: &Description) -> Joiner {
+    Joiner::at(&node.address, node, GROUP, Rules::all()).unwrap()
 }
 
 fn alone() -> RegisterValue {
@@ -54,15 +60,15 @@ fn decide(
     node: &Description,
     rules: Rules,
 ) -> Result<MemberStep, JoinDenial> {
-    Admission { value, setting: None, rules }.next_step(&applicant(node), &[])
+    Admission { value, setting: None, rules }.next_step(&as_joiner(node), &[])
 }
 
 /// Lets these nodes ask in turn until nothing changes any more.
 fn join_all(mut value: RegisterValue, nodes: &[Description]) -> RegisterValue {
-    let applicants: Vec<_> = nodes.iter().map(applicant).collect();
-    for applicant in applicants.iter().cycle().take(4 * nodes.len()) {
+    let joiners: Vec<_> = nodes.iter().map(as_joiner).collect();
+    for joiner in joiners.iter().cycle().take(4 * nodes.len()) {
         let admission = Admission { value: &value, setting: None, rules: Rules::all() };
-        match admission.next_step(applicant, &applicants) {
+        match admission.next_step(joiner, &joiners) {
             Ok(MemberStep::Replicas(config)) => value.config = config,
             Ok(MemberStep::Voters(change)) => {
                 let joint = value.voters.change(change).unwrap();
@@ -327,13 +333,13 @@ fn a_join_takes_no_address_but_a_free_one_at_which_the_node_answers() {
     impostor.address = "b".to_owned();
 
     for (rules, is_enforced) in [(Rules::all(), true), (Rules::without(Rule::S14Address), false)] {
-        assert_eq!(Applicant::at("d", &impostor, GROUP, rules).is_none(), is_enforced);
+        assert_eq!(Joiner::at("d", &impostor, GROUP, rules).is_none(), is_enforced);
         let step = decide(&alone_with("b"), &impostor, rules);
         assert_eq!(matches!(step, Ok(MemberStep::Refuse(_))), is_enforced, "{step:?}");
     }
 
     let passive = Description { join: None, ..applying("d", MemberKind::Replica) };
-    assert!(Applicant::at("d", &passive, GROUP, Rules::all()).is_none());
+    assert!(Joiner::at("d", &passive, GROUP, Rules::all()).is_none());
 }
 
 /// Returns a group of one with a read replica at this address.
@@ -387,12 +393,12 @@ fn joins_leave_an_odd_number_of_voters_who_have_all_caught_up() {
 fn a_second_replica_needs_no_partner_if_two_copies_are_configured() {
     let value = alone();
     let admission = Admission { value: &value, setting: Some(MinInSync::Two), rules: Rules::all() };
-    let witness = applicant(&applying("b", MemberKind::Witness));
+    let witness = as_joiner(&applying("b", MemberKind::Witness));
     assert_eq!(admission.next_step(&witness, &[]), Err(JoinDenial::NoPartner));
 
     let replica = applying("b", MemberKind::Replica);
     let value = join_all(alone(), std::slice::from_ref(&replica));
-    let step = Admission { value: &value, ..admission }.next_step(&applicant(&replica), &[]);
+    let step = Admission { value: &value, ..admission }.next_step(&as_joiner(&replica), &[]);
     assert!(matches!(step, Ok(MemberStep::Voters(_))), "{step:?}");
 }
 
@@ -419,7 +425,7 @@ fn a_removal_keeps_its_node_out_even_when_the_group_has_forgotten_it() {
         assert_eq!(decide(&value, &removed, Rules::all()), Err(JoinDenial::Removed));
         value.voters = value.voters.with_removal(&[NodeId::Vote(VoterId(later))]);
     }
-    assert!(!value.voters.removals().includes(&applicant(&removed).node));
+    assert!(!value.voters.removals().includes(&as_joiner(&removed).node));
 
     innocent.vote.as_mut().unwrap().removals_seen = Some(90);
     assert!(decide(&value, &innocent, Rules::all()).is_ok());

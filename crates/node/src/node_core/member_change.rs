@@ -19,7 +19,7 @@ use super::event::{MemberChange, Request, RequestId, Response};
 use super::failure::Failure;
 use super::formation::is_rolled_back_first_node;
 use super::requests::Pending;
-use super::self_join::{Admission, Applicant, JoinDenial, MAX_JOINED_NODES};
+use super::self_join::{Admission, JoinDenial, Joiner, MAX_JOINED_NODES};
 use super::switchover::Urgency;
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 
@@ -40,7 +40,7 @@ enum Stage {
     /// The node to admit has moved, and the primary asks who is at its old address.
     CheckingOldAddress(NodeIdentity),
     /// A node adds itself, and the primary asks it and its possible partners at these addresses.
-    AskingApplicants(BTreeSet<String>),
+    AskingJoiners(BTreeSet<String>),
     /// A node is being removed. These voters answered when the removal began.
     Removing { answering: Vec<VoterId> },
 }
@@ -195,7 +195,7 @@ impl NodeCore {
         // The node may still work in its old generation, and learns of this one by looking here.
         if self.group().zip(node.group()).is_some_and(|(own, other)| own.is_later_than(other)) {
             let request = Request::DescribeAt { address: self.options.address.clone() };
-            self.ask(Task::Absentee, node.target(address), &request, self.timeouts.describe * 2);
+            self.ask(Task::SilentVoter, node.target(address), &request, self.timeouts.describe * 2);
             return Some(MemberStep::Wait("the node is still of an earlier generation"));
         }
 
@@ -235,7 +235,7 @@ impl NodeCore {
 
         let group = self.group()?;
         let Some(answers) = answers else {
-            let known = &mut self.open_replica.as_mut()?.applicants;
+            let known = &mut self.open_replica.as_mut()?.joiners;
 
             // The node is noted first, so that of two which ask at once, one finds the other.
             // LIMIT: each of them is asked for every request.
@@ -244,7 +244,7 @@ impl NodeCore {
             }
             let mut asked = known.clone();
             asked.insert(address);
-            self.change_mut(id)?.stage = Stage::AskingApplicants(asked.clone());
+            self.change_mut(id)?.stage = Stage::AskingJoiners(asked.clone());
             self.describe_all(Task::Request(id), asked);
             return None;
         };
@@ -256,23 +256,23 @@ impl NodeCore {
             return Some(step);
         }
 
-        let find = |at: &String| Applicant::at(at, nodes.get(at)?, group, rules);
-        let applicants: Vec<_> = nodes.keys().filter_map(find).collect();
+        let find = |at: &String| Joiner::at(at, nodes.get(at)?, group, rules);
+        let joiners: Vec<_> = nodes.keys().filter_map(find).collect();
         let admission = Admission { value, setting: self.options.terms.pair_setting(), rules };
 
         // The answers say nothing about a node that has been noted since the questions were sent.
         let stage = std::mem::take(&mut self.change_mut(id)?.stage);
-        let known = &mut self.open_replica.as_mut()?.applicants;
-        if let Stage::AskingApplicants(asked) = stage {
+        let known = &mut self.open_replica.as_mut()?.joiners;
+        if let Stage::AskingJoiners(asked) = stage {
             known.retain(|address| !asked.contains(address));
         }
-        let waiting = applicants.iter().filter(|applicant| admission.awaits_vote(applicant));
-        known.extend(waiting.map(|applicant| applicant.node.address.clone()));
+        let waiting = joiners.iter().filter(|joiner| admission.awaits_vote(joiner));
+        known.extend(waiting.map(|joiner| joiner.node.address.clone()));
 
-        let Some(applicant) = find(&address) else {
+        let Some(joiner) = find(&address) else {
             return Some(MemberStep::Refuse("it finds no node at this address that wants to join"));
         };
-        match admission.next_step(&applicant, &applicants) {
+        match admission.next_step(&joiner, &joiners) {
             Ok(step) => Some(step),
             Err(denial) => {
                 self.respond(id, Response::JoinDenied(denial));
@@ -326,7 +326,7 @@ impl NodeCore {
             }
             MemberStep::Wait(reason) => reason,
             MemberStep::SwitchOver => {
-                self.begin_departure(Urgency::MustLeave);
+                self.begin_outgoing_switchover(Urgency::MustLeave);
                 "it is the primary, and no mirror takes over"
             }
             MemberStep::Voters(change) => {

@@ -5,7 +5,7 @@
 //! the simulator, so the simulator tests the production code.
 //!
 //! Writes and reads do not pass through the core. They go to the replica, or to the primary in the
-//! node's [`Outlook`].
+//! node's [`RoutingState`].
 //!
 //! A node is always in one of these phases:
 //!
@@ -71,20 +71,20 @@ mod timeouts;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_replica::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
 use self::forced_recovery::RecoveryAttempt;
-use self::generations::Interim;
+use self::generations::GenerationChange;
 use self::moves::Moves;
 use self::open_replica::OpenReplica;
 use self::rebuilding::{FailedFetch, Rebuild};
 use self::recent_errors::RecentErrors;
 use self::requests::Pending;
-use self::switchover::Departure;
+use self::switchover::OutgoingSwitchover;
 use self::tasks::{Answers, PollPause, Task, Tasks};
 use crate::error::Error;
 
@@ -101,12 +101,12 @@ pub use self::event::{
 };
 pub use self::failure::Failure;
 pub use self::forced_recovery::{ForceRequest, NewGeneration};
-pub use self::generations::standing_at_start;
+pub use self::generations::generation_state_at_start;
 pub use self::open_replica::set_group_times;
 pub use self::readiness::Readiness;
 pub use self::seeds::JoinOptions;
 pub use self::self_join::JoinDenial;
-pub use self::status::{NodeRole, NodeStatus, Outlook};
+pub use self::status::{NodeRole, NodeStatus, RoutingState};
 pub use self::tasks::QuestionId;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
@@ -130,13 +130,13 @@ pub struct NodeOptions {
     pub takeover: Duration,
     pub write_timeout: Duration,
     pub disk_probe_timeout: Duration,
-    pub draws: Draws,
+    pub random_values: RandomValues,
     pub rules: Rules,
 }
 
 /// The random numbers that a node needs. They are drawn again at each start.
 #[derive(Clone, Copy, Debug)]
-pub struct Draws {
+pub struct RandomValues {
     /// Tells apart processes that run with copies of one directory, and seeds their elections.
     pub process: u128,
     /// The id of the group that this node may bootstrap.
@@ -154,7 +154,7 @@ pub struct NodeCore {
     phase: Phase,
     /// The durable state of the vote; `None` until the node enters a group.
     vote: Option<Acceptor>,
-    standing: Standing,
+    generation_state: GenerationState,
     /// The latest value that the voters have recorded, as far as this node knows.
     recorded: Option<RegisterValue>,
     moves: Moves,
@@ -179,7 +179,7 @@ pub struct NodeCore {
     /// Whether the state was outvoted, and no majority has agreed with its replacement yet.
     was_outvoted: bool,
     requests: BTreeMap<RequestId, Pending>,
-    departure: Option<Departure>,
+    outgoing_switchover: Option<OutgoingSwitchover>,
     /// The last forced recovery that this node has driven.
     forced_recovery: Option<RecoveryAttempt>,
     status: NodeStatus,
@@ -200,7 +200,7 @@ enum Phase {
     /// The group no longer names this node. It can be added again.
     Removed,
     /// The node is fenced for a new generation, or was left out of one.
-    BetweenGenerations(Interim),
+    BetweenGenerations(GenerationChange),
     /// The node has failed, but does not report it before its vote is out of use. A program that
     /// exits on the news would otherwise vote again after its restart.
     Withdrawing(Failure),
@@ -225,16 +225,17 @@ enum Attempt {
 }
 
 impl NodeCore {
-    /// Creates the core of a node that has found this vote in its directory. `standing` is what
-    /// [`standing_at_start`] returns. Unless it is active, the vote must answer nobody.
+    /// Creates the core of a node that has found this vote in its directory. `generation_state` is
+    /// what [`generation_state_at_start`] returns. Unless it is active, the vote must answer
+    /// nobody.
     ///
-    /// With a vote and an active standing, the caller carries out [`FileJob::OpenReplica`] without
-    /// being asked, so that it can return an error to whoever starts the node.
+    /// With a vote and an active generation state, the caller carries out [`FileJob::OpenReplica`]
+    /// without being asked, so that it can return an error to whoever starts the node.
     #[must_use]
     pub fn new(
         options: NodeOptions,
         vote: Option<Acceptor>,
-        standing: Standing,
+        generation_state: GenerationState,
         now: Micros,
     ) -> Self {
         let mut tasks = Tasks::default();
@@ -251,7 +252,7 @@ impl NodeCore {
             now,
             phase,
             vote,
-            standing: standing.clone(),
+            generation_state: generation_state.clone(),
             recorded: None,
             moves: Moves::default(),
             address_conflicts: RecentErrors::default(),
@@ -266,14 +267,14 @@ impl NodeCore {
             failed_fetch: None,
             was_outvoted: false,
             requests: BTreeMap::new(),
-            departure: None,
+            outgoing_switchover: None,
             forced_recovery: None,
             status: NodeStatus::default(),
             actions: Vec::new(),
         };
 
-        if !standing.is_active() {
-            core.stand_down(standing);
+        if !generation_state.is_active() {
+            core.stand_down(generation_state);
         }
         core
     }
@@ -340,8 +341,11 @@ impl NodeCore {
         );
         assert!(self.vote.is_some() || !is_open, "a replica is open without a vote");
         assert!(is_open || self.status.role == NodeRole::Starting, "a role without a replica");
-        assert!(self.standing.is_active() || !is_open, "a replica is open between generations");
-        assert!(is_open || self.departure.is_none(), "a switchover without a replica");
+        assert!(
+            self.generation_state.is_active() || !is_open,
+            "a replica is open between generations"
+        );
+        assert!(is_open || self.outgoing_switchover.is_none(), "a switchover without a replica");
 
         if let Some(open) = &self.open_replica {
             open.quorum.check_invariants();
@@ -355,7 +359,7 @@ impl NodeCore {
             Input::ReplicaFailed { cause, text } => self.on_replica_failed(cause, text),
             Input::Voters(input) => {
                 if let outrigger_replica::voters::Input::Unreachable(voter) = input {
-                    self.look_for_absentee(voter);
+                    self.probe_silent_voter(voter);
                 }
                 self.step_quorum(input);
             }
@@ -401,16 +405,16 @@ impl NodeCore {
                 Phase::Opening(_) => self.actions.push(Action::Files(FileJob::OpenReplica)),
                 Phase::Joining | Phase::Removed => self.continue_formation(answers),
                 Phase::Rebuilding(_) => self.continue_rebuild(answers),
-                Phase::BetweenGenerations(_) => self.continue_interim(answers),
+                Phase::BetweenGenerations(_) => self.continue_generation_change(answers),
                 Phase::Member | Phase::Withdrawing(_) | Phase::Failed(_) | Phase::Closed => {}
             },
-            Task::Absentee | Task::Introducer => {}
+            Task::SilentVoter | Task::Introducer => {}
             Task::Announcement => self.announce_command_version(answers),
             Task::Application => self.continue_application(answers),
             Task::ForcedRecovery => self.continue_forced_recovery(answers),
             Task::ClientAddress => self.learn_client_address(answers),
             Task::Comparison => self.continue_comparison(answers),
-            Task::Departure => self.continue_departure(answers),
+            Task::OutgoingSwitchover => self.continue_outgoing_switchover(answers),
             Task::Request(id) => self.continue_request(id, answers),
         }
     }
@@ -428,11 +432,17 @@ impl NodeCore {
             }
             (FileJob::FetchState { .. }, Phase::Rebuilding(_), result) => self.on_fetched(result),
             (FileJob::Admit { .. }, Phase::Rebuilding(_), result) => self.on_admitted(result),
-            (FileJob::StandDown(standing), _, Ok(())) => self.on_stood_down(standing),
+            (FileJob::StandDown(generation_state), _, Ok(())) => {
+                self.on_stood_down(generation_state)
+            }
             (FileJob::CloseReplica { .. }, Phase::Rebuilding(_), Ok(())) => self.on_closed(),
             (FileJob::StageFirstState, Phase::Bootstrap(_), Ok(())) => self.on_staged(),
             (FileJob::CreateVote(_), Phase::Bootstrap(_), Ok(())) => self.open(Attempt::First),
-            (FileJob::CreateVote(_), Phase::BetweenGenerations(Interim::Entering), Ok(())) => {
+            (
+                FileJob::CreateVote(_),
+                Phase::BetweenGenerations(GenerationChange::Entering),
+                Ok(()),
+            ) => {
                 self.on_entered();
             }
             (FileJob::CloseReplica { .. } | FileJob::StandDown(_), _, Err(error))

@@ -18,7 +18,7 @@ use super::event::{Action, ReplicaOrder, ReplicaView};
 use super::formation::Membership;
 use super::health::Health;
 use super::joining::Round;
-use super::state_mismatch::Judgement;
+use super::state_mismatch::HashComparison;
 use super::store_watch::StoreWatch;
 use super::tasks::Task;
 use super::timeouts::Timeouts;
@@ -56,12 +56,12 @@ pub(super) struct OpenReplica {
     pub(super) rollback: Option<String>,
     pub(super) health: Health,
     pub(super) store: StoreWatch,
-    pub(super) judgement: Option<Judgement>,
+    pub(super) hash_comparison: Option<HashComparison>,
     /// When to look next at each voter that does not answer.
-    pub(super) absentee_looks: BTreeMap<VoterId, Micros>,
+    pub(super) silent_voter_probes: BTreeMap<VoterId, Micros>,
     pub(super) join_denial: Option<LastDenial>,
     /// The addresses of the nodes that have asked this primary for a vote, and may need a partner.
-    pub(super) applicants: BTreeSet<String>,
+    pub(super) joiners: BTreeSet<String>,
     opened_at: Micros,
     changed_at: Micros,
     next_read: Micros,
@@ -117,7 +117,7 @@ impl NodeCore {
             .with_group(true);
 
         // After the replica is reopened, the client must not repeat its epochs or request ids.
-        let seed = [self.options.draws.process, self.now.0.into()].map(u128::to_le_bytes);
+        let seed = [self.options.random_values.process, self.now.0.into()].map(u128::to_le_bytes);
         let quorum = QuorumClient::new(
             self.group().unwrap_or_default(),
             self.options.instance,
@@ -137,10 +137,10 @@ impl NodeCore {
             rollback: None,
             health: Health::new(self.now),
             store: StoreWatch::default(),
-            judgement: None,
-            absentee_looks: BTreeMap::new(),
+            hash_comparison: None,
+            silent_voter_probes: BTreeMap::new(),
             join_denial: None,
-            applicants: BTreeSet::new(),
+            joiners: BTreeSet::new(),
             opened_at: self.now,
             changed_at: self.now,
             next_read: self.now,
@@ -162,7 +162,7 @@ impl NodeCore {
         // the state is saved.
         self.actions.push(Action::DisconnectVoters);
         self.tasks.cancel(Task::Comparison);
-        self.finish_departure();
+        self.finish_outgoing_switchover();
         self.end_replica_requests();
     }
 
@@ -186,7 +186,7 @@ impl NodeCore {
 
         match &input {
             voters::Input::Reply(reply) => {
-                open.absentee_looks.remove(&reply.voter);
+                open.silent_voter_probes.remove(&reply.voter);
                 open.health.on_commit_reported(reply.commit);
                 open.on_voter_asked(self.now, replica, reply.voter, true);
             }

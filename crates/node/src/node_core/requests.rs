@@ -6,7 +6,7 @@ use outrigger_wal::Micros;
 
 use super::event::{Action, FileJob, Request, RequestId, Response};
 use super::member_change::Change;
-use super::switchover::{Succession, Urgency};
+use super::switchover::{IncomingSwitchover, Urgency};
 use super::tasks::{Answers, RETRY_INTERVAL, Task};
 use super::{NodeCore, Phase};
 
@@ -16,7 +16,7 @@ pub(super) enum Pending {
     DescribeAt { address: String },
     Init { deadline: Micros },
     Change(Change),
-    TakeOver(Succession),
+    TakeOver(IncomingSwitchover),
     ForcePrimary,
     Leave,
     Close,
@@ -53,11 +53,11 @@ impl NodeCore {
             }
             Request::Init => self.begin_init(id),
             Request::Change(change) => self.begin_change(id, change),
-            Request::TakeOver => self.begin_succession(id),
+            Request::TakeOver => self.begin_incoming_switchover(id),
             Request::ForcePrimary(request) => self.begin_forced_recovery(id, request),
             Request::Leave => {
                 self.requests.insert(id, Pending::Leave);
-                self.begin_departure(Urgency::MustLeave);
+                self.begin_outgoing_switchover(Urgency::MustLeave);
             }
             Request::Close => {
                 self.requests.insert(id, Pending::Close);
@@ -88,7 +88,7 @@ impl NodeCore {
             }
             Some(Pending::Init { .. }) => self.poll_init(id),
             Some(Pending::Change(_)) => self.continue_change(id, answers),
-            Some(Pending::TakeOver(_)) => self.continue_succession(id),
+            Some(Pending::TakeOver(_)) => self.continue_incoming_switchover(id),
             Some(Pending::ForcePrimary | Pending::Leave | Pending::Close) | None => {}
         }
     }
@@ -99,7 +99,7 @@ impl NodeCore {
             self.poll_init(id);
         }
         for id in self.request_ids(|request| matches!(request, Pending::TakeOver(_))) {
-            self.poll_succession(id);
+            self.poll_incoming_switchover(id);
         }
     }
 
@@ -128,7 +128,9 @@ impl NodeCore {
             let reason = "it has no open replica".to_owned();
             let response = match self.requests.get(&id) {
                 Some(Pending::Change(change)) => change.interrupted(reason),
-                Some(Pending::TakeOver(succession)) if succession.is_requested() => {
+                Some(Pending::TakeOver(incoming_switchover))
+                    if incoming_switchover.is_requested() =>
+                {
                     Response::InDoubt(reason)
                 }
                 _ => Response::Unavailable(reason),

@@ -128,7 +128,8 @@ fn knows_a_seed(me: &Description, others: &Survey, group: ClusterId) -> bool {
 /// Decides how to enter the latest generation of `group`.
 fn group_step(me: &Description, others: &Survey, group: ClusterId) -> EntryStep {
     let nodes = others.values().filter(|node| node.is_of_cluster(group));
-    let group = nodes.map(|node| node.standing.latest_started()).fold(group, ClusterId::max);
+    let group =
+        nodes.map(|node| node.generation_state.latest_started()).fold(group, ClusterId::max);
     let mut members = others.clone();
     members.retain(|_, node| node.group() == Some(group));
 

@@ -44,7 +44,7 @@ pub enum JoinDenial {
 
 /// A node that asks to join, as the primary has found it at its address.
 #[derive(Clone, Debug)]
-pub(super) struct Applicant {
+pub(super) struct Joiner {
     pub(super) node: NodeIdentity,
     kind: MemberKind,
     /// See [`Acceptor::removals_seen`](outrigger_replica::voters::Acceptor::removals_seen).
@@ -53,8 +53,8 @@ pub(super) struct Applicant {
     may_vote: bool,
 }
 
-impl Applicant {
-    /// Returns the applicant that has answered at `address`, if that node wants to join `group`.
+impl Joiner {
+    /// Returns the joiner that has answered at `address`, if that node wants to join `group`.
     pub(super) fn at(
         address: &str,
         node: &Description,
@@ -62,7 +62,7 @@ impl Applicant {
         rules: Rules,
     ) -> Option<Self> {
         let is_there = node.address == address || !rules.enforces(Rule::S14Address);
-        if !is_there || node.group() != Some(group) || !node.standing.is_active() {
+        if !is_there || node.group() != Some(group) || !node.generation_state.is_active() {
             return None;
         }
 
@@ -92,7 +92,7 @@ pub(super) struct Admission<'a> {
 
 /// What a node lacks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Need {
+enum MissingStep {
     /// An entry as a read replica.
     Log,
     Vote,
@@ -102,59 +102,61 @@ enum Need {
 }
 
 impl Admission<'_> {
-    /// Decides the next step for `applicant`. `others` have asked too, and may be its partner.
+    /// Decides the next step for `joiner`. `others` have asked too, and may be its partner.
     pub(super) fn next_step(
         &self,
-        applicant: &Applicant,
-        others: &[Applicant],
+        joiner: &Joiner,
+        others: &[Joiner],
     ) -> Result<MemberStep, JoinDenial> {
         if self.value.voters.is_changing() {
             return Ok(MemberStep::Wait("another change of the voters is pending"));
         }
-        if let Some(refusal) = self.refusal(applicant)? {
+        if let Some(refusal) = self.refusal(joiner)? {
             return Ok(MemberStep::Refuse(refusal));
         }
 
-        match self.need(applicant) {
-            Need::Log => {
-                Ok(admit_member(self.value, &applicant.node, Some(MemberKind::ReadReplica), None))
+        match self.missing_step(joiner) {
+            MissingStep::Log => {
+                Ok(admit_member(self.value, &joiner.node, Some(MemberKind::ReadReplica), None))
             }
-            Need::Vote if applicant.may_vote => self.vote_step(applicant, others),
-            Need::Membership => Ok(self.membership_step(applicant)),
+            MissingStep::Vote if joiner.may_vote => self.vote_step(joiner, others),
+            MissingStep::Membership => Ok(self.membership_step(joiner)),
             // The node asks again when it has caught up.
-            Need::Vote | Need::Nothing => Ok(MemberStep::Done),
+            MissingStep::Vote | MissingStep::Nothing => Ok(MemberStep::Done),
         }
     }
 
     /// Returns whether a node is to get a vote, now or when it has caught up.
-    pub(super) fn awaits_vote(&self, applicant: &Applicant) -> bool {
-        self.need(applicant) == Need::Vote && self.refusal(applicant) == Ok(None)
+    pub(super) fn awaits_vote(&self, joiner: &Joiner) -> bool {
+        self.missing_step(joiner) == MissingStep::Vote && self.refusal(joiner) == Ok(None)
     }
 
-    fn need(&self, applicant: &Applicant) -> Need {
-        let replica = self.value.config.kind(applicant.node.instance);
-        let has_vote = self.value.voters.addresses(applicant.node.voter).is_some();
+    fn missing_step(&self, joiner: &Joiner) -> MissingStep {
+        let replica = self.value.config.kind(joiner.node.instance);
+        let has_vote = self.value.voters.addresses(joiner.node.voter).is_some();
 
-        match (applicant.kind, replica) {
-            (MemberKind::Witness, None) if !has_vote => Need::Vote,
-            (_, None) if !has_vote => Need::Log,
-            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) if has_vote => Need::Membership,
-            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) => Need::Vote,
-            _ => Need::Nothing,
+        match (joiner.kind, replica) {
+            (MemberKind::Witness, None) if !has_vote => MissingStep::Vote,
+            (_, None) if !has_vote => MissingStep::Log,
+            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) if has_vote => {
+                MissingStep::Membership
+            }
+            (MemberKind::Replica, Some(ReplicaKind::ReadReplica)) => MissingStep::Vote,
+            _ => MissingStep::Nothing,
         }
     }
 
     /// Returns the denial of a node that may not join, or the reason why it cannot at its address.
-    fn refusal(&self, applicant: &Applicant) -> Result<Option<&'static str>, JoinDenial> {
+    fn refusal(&self, joiner: &Joiner) -> Result<Option<&'static str>, JoinDenial> {
         let RegisterValue { config, voters } = self.value;
-        let node = &applicant.node;
+        let node = &joiner.node;
         let is_listed =
             config.replica(node.instance).is_some() || voters.addresses(node.voter).is_some();
 
         // Only a recorded node gets log, so one that has any and is not listed has been dropped.
         let removals = voters.removals();
-        let is_new = !applicant.holds_log
-            && applicant.removals_seen.is_some_and(|count| removals.is_complete_since(count));
+        let is_new = !joiner.holds_log
+            && joiner.removals_seen.is_some_and(|count| removals.is_complete_since(count));
         let is_removed = removals.includes(node) || !(is_listed || is_new);
         if is_removed && self.rules.enforces(Rule::S14Removed) {
             return Err(JoinDenial::Removed);
@@ -175,30 +177,24 @@ impl Admission<'_> {
         Ok(None)
     }
 
-    fn vote_step(
-        &self,
-        applicant: &Applicant,
-        others: &[Applicant],
-    ) -> Result<MemberStep, JoinDenial> {
-        let mut entrants = vec![&applicant.node];
-        if self.needs_partner(applicant) && self.rules.enforces(Rule::S14OddVoters) {
+    fn vote_step(&self, joiner: &Joiner, others: &[Joiner]) -> Result<MemberStep, JoinDenial> {
+        let mut new_voters = vec![&joiner.node];
+        if self.needs_partner(joiner) && self.rules.enforces(Rule::S14OddVoters) {
             let mut partners = others.iter().filter(|other| {
-                other.node.voter != applicant.node.voter
-                    && other.may_vote
-                    && self.awaits_vote(other)
+                other.node.voter != joiner.node.voter && other.may_vote && self.awaits_vote(other)
             });
-            entrants.push(&partners.next().ok_or(JoinDenial::NoPartner)?.node);
+            new_voters.push(&partners.next().ok_or(JoinDenial::NoPartner)?.node);
         }
 
-        let add = entrants.iter().map(|node| (node.voter, vec![node.address.clone()])).collect();
+        let add = new_voters.iter().map(|node| (node.voter, vec![node.address.clone()])).collect();
         Ok(MemberStep::Voters(VoterChange { remove: None, add }))
     }
 
     /// Returns whether a vote for this node alone would make the number of voters even against the
     /// administrator's wish. Whoever sets `min_in_sync = 2` prefers a second copy to availability.
-    fn needs_partner(&self, applicant: &Applicant) -> bool {
+    fn needs_partner(&self, joiner: &Joiner) -> bool {
         let voters = self.value.voters.len();
-        let is_second_copy = voters == 1 && applicant.kind == MemberKind::Replica;
+        let is_second_copy = voters == 1 && joiner.kind == MemberKind::Replica;
         let is_wanted_alone = is_second_copy && self.setting == Some(MinInSync::Two);
         voters % 2 == 1 && !is_wanted_alone
     }
@@ -208,9 +204,9 @@ impl Admission<'_> {
     /// A join never lowers the number of disks that a write needs. If the replica forms the group's
     /// first pair beside a witness, writes have needed only one so far. The pair then gets the
     /// default of a group with a witness, so that the newcomer's death does not stop them.
-    fn membership_step(&self, applicant: &Applicant) -> MemberStep {
+    fn membership_step(&self, joiner: &Joiner) -> MemberStep {
         let RegisterValue { config, voters } = self.value;
-        let mut new = config.with_kind(applicant.node.instance, ReplicaKind::Full);
+        let mut new = config.with_kind(joiner.node.instance, ReplicaKind::Full);
         new.version = config.version.next();
 
         let full = config.replicas.iter().filter(|it| it.kind != ReplicaKind::ReadReplica);

@@ -29,7 +29,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// What a node has found out about its latest hash.
 #[derive(Debug)]
-pub(super) struct Judgement {
+pub(super) struct HashComparison {
     own: StateHash,
     verdict: Verdict,
     /// The addresses of the replicas whose hashes are of another build.
@@ -45,12 +45,12 @@ enum Verdict {
     Open,
     NoMajority,
     /// A majority has the state of this node.
-    Upheld,
+    Confirmed,
     /// A majority agrees on another state.
     Outvoted,
 }
 
-impl Judgement {
+impl HashComparison {
     const fn new(own: StateHash) -> Self {
         Self {
             own,
@@ -70,18 +70,18 @@ impl NodeCore {
 
         let Some(own) = replica.state_hash else { return };
 
-        match &mut open.judgement {
-            Some(judgement) if judgement.own == own => {
+        match &mut open.hash_comparison {
+            Some(hash_comparison) if hash_comparison.own == own => {
                 // The state was marked for differing from the primary's, but a majority shares it.
-                let is_wrongly_marked = judgement.verdict == Verdict::Upheld
+                let is_wrongly_marked = hash_comparison.verdict == Verdict::Confirmed
                     && replica.differs_at.is_some_and(|at| at <= own.at);
-                if is_wrongly_marked && !judgement.is_store_told {
-                    judgement.is_store_told = true;
-                    self.actions.push(Action::Files(FileJob::UpholdState { at: own.at }));
+                if is_wrongly_marked && !hash_comparison.is_store_told {
+                    hash_comparison.is_store_told = true;
+                    self.actions.push(Action::Files(FileJob::ConfirmState { at: own.at }));
                 }
             }
-            judgement => {
-                *judgement = Some(Judgement::new(own));
+            hash_comparison => {
+                *hash_comparison = Some(HashComparison::new(own));
                 self.survey(Task::Comparison);
             }
         }
@@ -95,18 +95,19 @@ impl NodeCore {
         nodes.retain(|_, node| node.group() == self.group());
 
         let config = self.known_config();
-        let Some(judgement) = self.open_replica.as_mut().and_then(|open| open.judgement.as_mut())
+        let Some(hash_comparison) =
+            self.open_replica.as_mut().and_then(|open| open.hash_comparison.as_mut())
         else {
             return;
         };
-        let own = judgement.own;
-        judgement.verdict =
+        let own = hash_comparison.own;
+        hash_comparison.verdict =
             config.as_ref().map_or(Verdict::Open, |config| judge(config, own, &nodes));
-        judgement.other_builds = other_builds(own, &nodes);
+        hash_comparison.other_builds = other_builds(own, &nodes);
 
         let me = self.options.instance;
         let has_successor = config.is_some_and(|config| can_elect_without(&config, me, &nodes));
-        match judgement.verdict {
+        match hash_comparison.verdict {
             // The last rebuild has not helped, so another one would not either.
             Verdict::Outvoted if self.was_outvoted => {}
             Verdict::Outvoted if has_successor => {
@@ -115,11 +116,11 @@ impl NodeCore {
             }
             // More hashes may arrive, or the other members may become able to elect a primary.
             Verdict::Open | Verdict::Outvoted => {
-                let pause = judgement.pause;
-                judgement.pause = (pause * 2).min(LONGEST_PAUSE);
+                let pause = hash_comparison.pause;
+                hash_comparison.pause = (pause * 2).min(LONGEST_PAUSE);
                 self.sleep(Task::Comparison, pause);
             }
-            Verdict::Upheld => {
+            Verdict::Confirmed => {
                 self.was_outvoted = false;
                 self.watch_comparison();
             }
@@ -128,9 +129,9 @@ impl NodeCore {
     }
 
     pub(super) fn not_compared(&self) -> Option<NotCompared> {
-        let Judgement { own, verdict, other_builds, .. } =
-            self.open_replica.as_ref()?.judgement.as_ref()?;
-        if other_builds.is_empty() || matches!(verdict, Verdict::Upheld | Verdict::Outvoted) {
+        let HashComparison { own, verdict, other_builds, .. } =
+            self.open_replica.as_ref()?.hash_comparison.as_ref()?;
+        if other_builds.is_empty() || matches!(verdict, Verdict::Confirmed | Verdict::Outvoted) {
             return None;
         }
         Some(NotCompared { at: own.at, other_builds: other_builds.clone() })
@@ -139,11 +140,13 @@ impl NodeCore {
     /// Returns how the state of the open replica differs from that of others.
     pub(super) fn state_mismatch(&self) -> Option<StateMismatch> {
         let differs_at = self.replica()?.differs_at;
-        match &self.open_replica.as_ref()?.judgement {
-            Some(Judgement { own, verdict: Verdict::Outvoted, .. }) => {
+        match &self.open_replica.as_ref()?.hash_comparison {
+            Some(HashComparison { own, verdict: Verdict::Outvoted, .. }) => {
                 Some(StateMismatch::FromMajority { at: own.at })
             }
-            Some(Judgement { own, verdict: Verdict::Upheld, .. }) if differs_at <= Some(own.at) => {
+            Some(HashComparison { own, verdict: Verdict::Confirmed, .. })
+                if differs_at <= Some(own.at) =>
+            {
                 None
             }
             _ => differs_at.map(|at| StateMismatch::FromPrimary { at }),
@@ -184,7 +187,7 @@ fn judge(config: &ShardConfig, own: StateHash, nodes: &Survey) -> Verdict {
     let undecided = hashes.iter().filter(|hash| hash.is_none_or(|hash| hash.at < own.at)).count();
 
     if best_votes >= majority {
-        if best == Some(&own) { Verdict::Upheld } else { Verdict::Outvoted }
+        if best == Some(&own) { Verdict::Confirmed } else { Verdict::Outvoted }
     } else if best_votes + undecided >= majority {
         Verdict::Open
     } else {
@@ -237,7 +240,7 @@ mod tests {
     #[test]
     fn only_a_majority_at_the_same_lsn_decides_about_a_state() {
         assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 2))]), Verdict::Outvoted);
-        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 1))]), Verdict::Upheld);
+        assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 1))]), Verdict::Confirmed);
         assert_eq!(verdict([Some((5, 1)), Some((5, 2)), Some((5, 3))]), Verdict::NoMajority);
 
         assert_eq!(verdict([Some((5, 1)), Some((5, 2)), None]), Verdict::Open);

@@ -1,7 +1,7 @@
 //! The state that a node publishes after each step.
 //!
-//! [`NodeStatus`] is for the embedder. [`Outlook`] is the routing state that reads and writes use,
-//! so that they need not pass through the core.
+//! [`NodeStatus`] is for the embedder. [`RoutingState`] is the routing state that reads and writes
+//! use, so that they need not pass through the core.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -115,7 +115,7 @@ pub enum NodeRole {
 
 /// What the writes, reads and reports of a node need to know, so that they need not ask its core.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Outlook {
+pub struct RoutingState {
     /// The group of the vote, or else that of the replica.
     pub group: Option<ClusterId>,
     /// The newest configuration that the node knows. It may not be recorded, so it only tells whom
@@ -129,7 +129,7 @@ pub struct Outlook {
     pub is_removed: bool,
 }
 
-impl Outlook {
+impl RoutingState {
     #[must_use]
     pub fn primary(&self) -> Option<RpcTarget> {
         let config = self.config.as_ref()?;
@@ -139,10 +139,10 @@ impl Outlook {
 }
 
 impl NodeCore {
-    /// Returns the outlook as of the last step.
+    /// Returns the routing state as of the last step.
     #[must_use]
-    pub fn outlook(&self) -> Outlook {
-        Outlook {
+    pub fn routing_state(&self) -> RoutingState {
+        RoutingState {
             group: self.group(),
             config: self.known_config(),
             newest_value: self.newest_value().cloned(),
@@ -269,7 +269,7 @@ impl NodeCore {
     /// still have to find the primary.
     pub(super) fn known_config(&self) -> Option<Arc<ShardConfig>> {
         // Between generations, the old primary must no longer get this node's writes and reads.
-        if !self.standing.is_active() {
+        if !self.generation_state.is_active() {
             return None;
         }
 
@@ -343,7 +343,7 @@ impl NodeCore {
             return Some(Waiting { on: WaitingFor::Commits, reason: reason.to_owned() });
         }
 
-        self.lasting_holdup()
+        self.lasting_serving_blocker()
             .or_else(|| self.lasting_corruption())
             .or_else(|| self.refused_promotion())
     }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{CORRUPTION_MARKER, Holdup, StoreFault};
+use outrigger_replica::{CORRUPTION_MARKER, ServingBlocker, StoreFault};
 use outrigger_wal::Micros;
 
 use super::NodeCore;
@@ -32,7 +32,7 @@ impl NodeCore {
         let Some(replica) = &self.seen else { return };
 
         let watch = &mut open.store;
-        if replica.holdup.is_some() {
+        if replica.serving_blocker.is_some() {
             watch.held_up_since.get_or_insert(self.now);
         } else {
             watch.held_up_since = None;
@@ -49,7 +49,7 @@ impl NodeCore {
         let is_unfit = replica.store_fault.as_ref().is_some_and(StoreFault::calls_for_switchover);
         if is_unfit && replica.is_serving && watch.next_switchover <= self.now {
             watch.next_switchover = self.now.plus(SWITCHOVER_PAUSE);
-            self.begin_departure(Urgency::MayStay);
+            self.begin_outgoing_switchover(Urgency::MayStay);
         }
     }
 
@@ -69,14 +69,21 @@ impl NodeCore {
     }
 
     /// Returns what the replica waits for, unless it is as brief as in every change of primary.
-    pub(super) fn lasting_holdup(&self) -> Option<Waiting> {
+    pub(super) fn lasting_serving_blocker(&self) -> Option<Waiting> {
         let since = self.open_replica.as_ref()?.store.held_up_since?;
         if self.now.since(since) < self.options.takeover {
             return None;
         }
 
-        let holdup = self.replica()?.holdup?;
-        let on = if holdup == Holdup::Log { WaitingFor::Log } else { WaitingFor::Store };
-        Some(Waiting { on, reason: format!("this node cannot serve as the primary yet: {holdup}") })
+        let serving_blocker = self.replica()?.serving_blocker?;
+        let on = if serving_blocker == ServingBlocker::Log {
+            WaitingFor::Log
+        } else {
+            WaitingFor::Store
+        };
+        Some(Waiting {
+            on,
+            reason: format!("this node cannot serve as the primary yet: {serving_blocker}"),
+        })
     }
 }

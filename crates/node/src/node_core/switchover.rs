@@ -1,9 +1,9 @@
 //! Switchover in a group: a planned change of the primary, in which no write fails.
 //!
 //! The mirror that takes over requests the switchover (S9). It therefore hears when the primary has
-//! stepped down, and can ask the voters for the next epoch at once. That side is a [`Succession`].
-//! A primary that wants to leave chooses a mirror and asks it to take over, which is a
-//! [`Departure`].
+//! stepped down, and can ask the voters for the next epoch at once. That side is a
+//! [`IncomingSwitchover`]. A primary that wants to leave chooses a mirror and asks it to take over,
+//! which is a [`OutgoingSwitchover`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -27,13 +27,13 @@ const LAG_STEP_BYTES: u64 = 256 << 10;
 
 /// A switchover to this node.
 #[derive(Debug)]
-pub(super) struct Succession {
+pub(super) struct IncomingSwitchover {
     began: Micros,
-    stage: SuccessionStage,
+    stage: IncomingStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum SuccessionStage {
+enum IncomingStage {
     /// This node is not eligible yet, and nothing has changed.
     Waiting,
     /// The primary was asked to step down, or this node is the primary already.
@@ -42,16 +42,16 @@ enum SuccessionStage {
     Confirming,
 }
 
-impl Succession {
+impl IncomingSwitchover {
     /// Returns whether the switchover may take effect even if the request fails now.
     pub(super) fn is_requested(&self) -> bool {
-        self.stage != SuccessionStage::Waiting
+        self.stage != IncomingStage::Waiting
     }
 }
 
 /// A switchover away from this node.
 #[derive(Debug)]
-pub(super) enum Departure {
+pub(super) enum OutgoingSwitchover {
     /// The mirrors are asked how far they have come.
     Choosing(Urgency),
     /// One of them is asked to take over. These are next.
@@ -98,30 +98,32 @@ impl Rank {
 }
 
 impl NodeCore {
-    pub(super) fn begin_succession(&mut self, id: RequestId) {
+    pub(super) fn begin_incoming_switchover(&mut self, id: RequestId) {
         let stage =
-            if self.is_primary() { SuccessionStage::Requested } else { SuccessionStage::Waiting };
-        let succession = Succession { began: self.now, stage };
-        self.requests.insert(id, Pending::TakeOver(succession));
+            if self.is_primary() { IncomingStage::Requested } else { IncomingStage::Waiting };
+        let incoming_switchover = IncomingSwitchover { began: self.now, stage };
+        self.requests.insert(id, Pending::TakeOver(incoming_switchover));
         self.tasks.sleep_until(Task::Request(id), self.now);
     }
 
     /// Repeats the request for a switchover, because messages may be lost.
-    pub(super) fn continue_succession(&mut self, id: RequestId) {
+    pub(super) fn continue_incoming_switchover(&mut self, id: RequestId) {
         let limit = self.switchover_limit();
         let holds_data = self.holds_data();
         let is_mirror = self.replica().is_some_and(|replica| replica.role == Role::Mirror);
         let is_eligible = is_mirror && self.is_in_recorded_set();
 
-        let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
-        let elapsed = self.now.since(succession.began);
+        let Some(Pending::TakeOver(incoming_switchover)) = self.requests.get_mut(&id) else {
+            return;
+        };
+        let elapsed = self.now.since(incoming_switchover.began);
 
         // The primary may abandon the switchover after `MAX_PAUSE`. No request may arrive then,
         // because it would begin another pause.
         if holds_data && elapsed < MAX_PAUSE * 3 / 4 {
             if is_eligible {
-                if succession.stage == SuccessionStage::Waiting {
-                    succession.stage = SuccessionStage::Requested;
+                if incoming_switchover.stage == IncomingStage::Waiting {
+                    incoming_switchover.stage = IncomingStage::Requested;
                 }
                 let order = ReplicaOrder::RequestSwitchover { max_pause: MAX_PAUSE };
                 self.actions.push(Action::Replica(order));
@@ -130,7 +132,7 @@ impl NodeCore {
             // A mirror learns a configuration a moment after its primary, which refuses an old one.
             self.step_quorum(voters::Input::Read);
             self.sleep(Task::Request(id), RETRY_INTERVAL);
-        } else if !succession.is_requested() {
+        } else if !incoming_switchover.is_requested() {
             self.respond(id, Response::Refused("it is no mirror that is in sync".to_owned()));
         } else if elapsed < limit {
             self.sleep(Task::Request(id), limit - elapsed);
@@ -140,65 +142,71 @@ impl NodeCore {
         }
     }
 
-    pub(super) fn poll_succession(&mut self, id: RequestId) {
+    pub(super) fn poll_incoming_switchover(&mut self, id: RequestId) {
         let is_serving = self.replica().is_some_and(|replica| replica.is_serving);
-        let Some(Pending::TakeOver(succession)) = self.requests.get_mut(&id) else { return };
+        let Some(Pending::TakeOver(incoming_switchover)) = self.requests.get_mut(&id) else {
+            return;
+        };
 
         // A primary that is cut off may have been replaced without knowing it.
-        if is_serving && succession.stage != SuccessionStage::Confirming {
-            succession.stage = SuccessionStage::Confirming;
+        if is_serving && incoming_switchover.stage != IncomingStage::Confirming {
+            incoming_switchover.stage = IncomingStage::Confirming;
             let limit = self.switchover_limit();
             self.actions.push(Action::Replica(ReplicaOrder::ConfirmPrimary { id, limit }));
         }
     }
 
     /// Makes a mirror the primary, if this node is the primary.
-    pub(super) fn begin_departure(&mut self, urgency: Urgency) {
+    pub(super) fn begin_outgoing_switchover(&mut self, urgency: Urgency) {
         // A shutdown during a voluntary switchover makes any successor acceptable.
-        if let Some(Departure::Choosing(earlier @ Urgency::MayStay)) = &mut self.departure {
+        if let Some(OutgoingSwitchover::Choosing(earlier @ Urgency::MayStay)) =
+            &mut self.outgoing_switchover
+        {
             *earlier = urgency;
         }
-        if self.departure.is_some() {
+        if self.outgoing_switchover.is_some() {
             return;
         }
 
         if !self.replica().is_some_and(|replica| replica.is_serving) {
-            return self.finish_departure();
+            return self.finish_outgoing_switchover();
         }
 
         let addresses =
             self.mirrors().into_iter().filter_map(|mirror| mirror.addresses.into_iter().next());
-        self.describe_all(Task::Departure, addresses);
-        self.departure = Some(Departure::Choosing(urgency));
+        self.describe_all(Task::OutgoingSwitchover, addresses);
+        self.outgoing_switchover = Some(OutgoingSwitchover::Choosing(urgency));
     }
 
-    pub(super) fn continue_departure(&mut self, answers: Option<Answers>) {
-        match (self.departure.take(), answers) {
-            (Some(Departure::Choosing(urgency)), Some(answers)) => {
+    pub(super) fn continue_outgoing_switchover(&mut self, answers: Option<Answers>) {
+        match (self.outgoing_switchover.take(), answers) {
+            (Some(OutgoingSwitchover::Choosing(urgency)), Some(answers)) => {
                 let successors = self.successors(&answers.into_survey(), urgency);
                 self.ask_successor(successors);
             }
-            (Some(Departure::Asking(others)), Some(answers)) => match answers.into_response() {
-                Some(Response::Done) => self.announce_successor(self.now.plus(MAX_PAUSE)),
-                _ => self.ask_successor(others),
-            },
-            (Some(Departure::Announcing(until)), Some(answers)) => {
-                if self.now < until && self.is_primary_for_any(&answers.into_survey()) {
-                    self.departure = Some(Departure::Announcing(until));
-                    self.sleep(Task::Departure, RETRY_INTERVAL);
-                } else {
-                    self.finish_departure();
+            (Some(OutgoingSwitchover::Asking(others)), Some(answers)) => {
+                match answers.into_response() {
+                    Some(Response::Done) => self.announce_successor(self.now.plus(MAX_PAUSE)),
+                    _ => self.ask_successor(others),
                 }
             }
-            (Some(Departure::Announcing(until)), None) => self.announce_successor(until),
-            _ => self.finish_departure(),
+            (Some(OutgoingSwitchover::Announcing(until)), Some(answers)) => {
+                if self.now < until && self.is_primary_for_any(&answers.into_survey()) {
+                    self.outgoing_switchover = Some(OutgoingSwitchover::Announcing(until));
+                    self.sleep(Task::OutgoingSwitchover, RETRY_INTERVAL);
+                } else {
+                    self.finish_outgoing_switchover();
+                }
+            }
+            (Some(OutgoingSwitchover::Announcing(until)), None) => self.announce_successor(until),
+            _ => self.finish_outgoing_switchover(),
         }
     }
 
     /// Ends the switchover, and lets those who wait for it go on whether or not it has succeeded.
-    pub(super) fn finish_departure(&mut self) {
-        self.departure = None;
-        self.tasks.cancel(Task::Departure);
+    pub(super) fn finish_outgoing_switchover(&mut self) {
+        self.outgoing_switchover = None;
+        self.tasks.cancel(Task::OutgoingSwitchover);
         for id in self.request_ids(|request| matches!(request, Pending::Leave)) {
             self.respond(id, Response::Done);
         }
@@ -207,15 +215,22 @@ impl NodeCore {
     /// Asks the first of these mirrors to take over. If none does, one that is in sync takes over
     /// when this node has closed.
     fn ask_successor(&mut self, mut successors: VecDeque<RpcTarget>) {
-        let Some(successor) = successors.pop_front() else { return self.finish_departure() };
-        self.ask(Task::Departure, [successor], &Request::TakeOver, self.switchover_limit());
-        self.departure = Some(Departure::Asking(successors));
+        let Some(successor) = successors.pop_front() else {
+            return self.finish_outgoing_switchover();
+        };
+        self.ask(
+            Task::OutgoingSwitchover,
+            [successor],
+            &Request::TakeOver,
+            self.switchover_limit(),
+        );
+        self.outgoing_switchover = Some(OutgoingSwitchover::Asking(successors));
     }
 
     fn announce_successor(&mut self, until: Micros) {
         let members = self.newest_value().map(RegisterValue::members).unwrap_or_default();
-        self.describe_all(Task::Departure, members);
-        self.departure = Some(Departure::Announcing(until));
+        self.describe_all(Task::OutgoingSwitchover, members);
+        self.outgoing_switchover = Some(OutgoingSwitchover::Announcing(until));
     }
 
     /// Returns whether any node of the group still forwards its writes to this one.
@@ -240,7 +255,7 @@ impl NodeCore {
     }
 
     fn switchover_limit(&self) -> Duration {
-        MAX_PAUSE + self.timeouts.succession
+        MAX_PAUSE + self.timeouts.incoming_switchover
     }
 
     /// Returns the other members.

@@ -23,7 +23,7 @@ pub(super) enum Task {
     /// Whatever leads out of the current phase.
     Phase,
     /// A question to a node that may be of another generation. Nothing waits for the answer.
-    Absentee,
+    SilentVoter,
     /// A question to a node that may be of another group. Nothing waits for this answer either.
     Introducer,
     /// The request to record this node's version of the commands.
@@ -36,7 +36,7 @@ pub(super) enum Task {
     /// The collection of the other replicas' state hashes.
     Comparison,
     /// A switchover away from this node.
-    Departure,
+    OutgoingSwitchover,
     Request(RequestId),
 }
 

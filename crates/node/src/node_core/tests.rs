@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, ReplicaKind};
-use outrigger_replica::generation::{FencedLog, ReplicaReport, Standing};
+use outrigger_replica::generation::{FencedLog, GenerationState, ReplicaReport};
 use outrigger_replica::voters::{
     Acceptor, MemberKind, NodeId, RegisterValue, ReplicaPosition, VoterChange, VoterId,
 };
@@ -17,9 +17,9 @@ use super::bootstrap::tests::empty;
 use super::bootstrap::{first_value, first_voter};
 use super::formation::Membership;
 use super::{
-    Action, Attempt, Draws, FileJob, ForceRequest, Input, JoinDenial, JoinOptions, MemberChange,
-    NodeCore, NodeOptions, NodeRole, Phase, Question, Readiness, RebuildNeed, ReplicaView, Request,
-    RequestId, Response,
+    Action, Attempt, FileJob, ForceRequest, Input, JoinDenial, JoinOptions, MemberChange, NodeCore,
+    NodeOptions, NodeRole, Phase, Question, RandomValues, Readiness, RebuildNeed, ReplicaView,
+    Request, RequestId, Response,
 };
 use crate::error::{Error, ErrorKind};
 
@@ -57,14 +57,15 @@ impl Member {
     fn open(address: &str, accepted: RegisterValue) -> Self {
         let me = empty(address, GROUP);
         let instance = InstanceId(me.instance);
-        let draws = Draws { process: 1, group: ClusterId(GROUP), voter: first_voter(instance) };
-        let vote = Acceptor::join(draws.group, draws.voter, accepted).unwrap();
+        let random_values =
+            RandomValues { process: 1, group: ClusterId(GROUP), voter: first_voter(instance) };
+        let vote = Acceptor::join(random_values.group, random_values.voter, accepted).unwrap();
         let options = NodeOptions {
             address: me.address,
             previous_address: None,
             client_address: None,
             instance,
-            replica_group: Some(draws.group),
+            replica_group: Some(random_values.group),
             terms: me.terms,
             command_version: 0,
             waits_for_apply: false,
@@ -73,7 +74,7 @@ impl Member {
             takeover: Duration::from_secs(1),
             write_timeout: Duration::from_secs(1),
             disk_probe_timeout: Duration::from_secs(1),
-            draws,
+            random_values,
             rules: Rules::default(),
         };
 
@@ -92,7 +93,7 @@ impl Member {
             rebuild_need: None,
             paused: None,
             store_fault: None,
-            holdup: None,
+            serving_blocker: None,
             probe_delay: Duration::ZERO,
             asked_ago: Duration::ZERO,
             is_store_busy: false,
@@ -101,7 +102,12 @@ impl Member {
             differs_at: None,
         };
 
-        let core = NodeCore::new(options, Some(vote), Standing::new(draws.group), Micros(0));
+        let core = NodeCore::new(
+            options,
+            Some(vote),
+            GenerationState::new(random_values.group),
+            Micros(0),
+        );
         let mut member = Self {
             core,
             replica,
@@ -136,7 +142,7 @@ impl Member {
         options.terms.peers.truncate(1);
         options.join = Some(JoinOptions { kind: MemberKind::Replica, group: None });
 
-        seed.core = NodeCore::new(options, None, Standing::default(), seed.now);
+        seed.core = NodeCore::new(options, None, GenerationState::default(), seed.now);
         seed
     }
 
@@ -165,7 +171,8 @@ impl Member {
 
     /// Lets the node's vote accept a value.
     fn accept(&mut self, value: RegisterValue) -> Vec<Action> {
-        let vote = Acceptor::join(ClusterId(GROUP), self.core.options.draws.voter, value).unwrap();
+        let vote =
+            Acceptor::join(ClusterId(GROUP), self.core.options.random_values.voter, value).unwrap();
         self.step(Input::VoteChanged(Box::new(vote)))
     }
 
@@ -218,19 +225,21 @@ impl Member {
         next_job(self.step(Input::FilesDone { job, result }))
     }
 
-    fn stand_down(&mut self, standing: Standing) {
+    fn stand_down(&mut self, generation_state: GenerationState) {
         self.log_reads += 1;
-        let generation = standing.fenced_label(self.core.options.instance, self.replica_generation);
+        let generation =
+            generation_state.fenced_label(self.core.options.instance, self.replica_generation);
         let report = match self.log.clone() {
             Ok(log) => {
-                let is_fenced =
-                    standing.last_fence().is_some_and(|fence| fence.generation == generation);
+                let is_fenced = generation_state
+                    .last_fence()
+                    .is_some_and(|fence| fence.generation == generation);
                 Ok(ReplicaReport { generation, is_lost: false, log: is_fenced.then_some(log) })
             }
             Err(kind) => Err(Error::new(kind, "it cannot be read")),
         };
 
-        let job = FileJob::StandDown(standing);
+        let job = FileJob::StandDown(generation_state);
         self.inputs.extend([Input::LogRead(report), Input::FilesDone { job, result: Ok(()) }]);
     }
 }
@@ -271,7 +280,9 @@ fn force(survivors: &mut [Member], nonce: u8) -> Result<RegisterValue, Response>
             match action {
                 Action::Respond { response, .. } => return Err(response),
                 Action::Files(FileJob::CreateVote(vote)) => return Ok(vote.accepted().clone()),
-                Action::Files(FileJob::StandDown(standing)) => survivors[turn].stand_down(standing),
+                Action::Files(FileJob::StandDown(generation_state)) => {
+                    survivors[turn].stand_down(generation_state)
+                }
                 Action::Ask(question) => {
                     let asked = addresses
                         .iter()
@@ -293,7 +304,9 @@ fn answer(member: &mut Member, question: &Question) -> Option<Response> {
     for action in member.step(Input::Request { id: RequestId(0), request }) {
         match action {
             Action::Respond { response, .. } => answer = Some(response),
-            Action::Files(FileJob::StandDown(standing)) => member.stand_down(standing),
+            Action::Files(FileJob::StandDown(generation_state)) => {
+                member.stand_down(generation_state)
+            }
             Action::Ask(question) => {
                 member.inputs.push_back(Input::Answered { question: question.id, response: None });
             }
@@ -533,7 +546,8 @@ fn a_survivor_whose_replica_is_not_admitted_yet_gets_no_vote() {
         let voter = first_voter(survivor.core.options.instance);
         let vote = Acceptor::join(present, voter, value_with(3)).unwrap();
         let options = survivor.core.options.clone();
-        survivor.core = NodeCore::new(options, Some(vote), Standing::new(present), Micros(0));
+        survivor.core =
+            NodeCore::new(options, Some(vote), GenerationState::new(present), Micros(0));
         survivor.step(Input::FilesDone { job: FileJob::OpenReplica, result: Ok(()) });
         survivor.core.enter(Phase::Member);
     }

@@ -24,7 +24,7 @@ pub(crate) struct Timeouts {
     /// sync.
     pub(super) stream_silence: Duration,
     /// For the successor in a switchover to record its epoch and to begin it.
-    pub(super) succession: Duration,
+    pub(super) incoming_switchover: Duration,
     /// After this a node is stale. An ordinary failover takes less, so it alarms nobody.
     pub(crate) stale: Duration,
 }
@@ -36,7 +36,7 @@ impl Timeouts {
             describe: Duration::from_secs(1).mul_f64(factor),
             voter_connection: VOTE_TIMEOUT.mul_f64(factor),
             stream_silence: Duration::from_millis(500).mul_f64(factor),
-            succession: Duration::from_secs(2).mul_f64(factor),
+            incoming_switchover: Duration::from_secs(2).mul_f64(factor),
             stale: Duration::from_secs(5).max(takeover.saturating_mul(4)),
         }
     }

@@ -33,13 +33,13 @@ const MAX_UNCOMMITTED_BYTES: u64 = 16 << 20;
 pub(crate) struct CommandAppender {
     pub(super) replica: Replica,
     max_whole_command_bytes: usize,
-    turn: Arc<Mutex<()>>,
+    permit: Arc<Mutex<()>>,
     /// The queue for small commands, which exists while the parts of a command are appended.
     queue: RwLock<Option<mpsc::Sender<Queued>>>,
 }
 
 /// The right to append a command in parts.
-pub(super) struct Turn {
+pub(super) struct LargeCommandPermit {
     _guard: OwnedMutexGuard<()>,
 }
 
@@ -63,7 +63,7 @@ pub(super) enum AppendError {
     #[error(transparent)]
     Refused(ReplicaError),
     #[error("its turn did not come in time, because other large commands were being written")]
-    NoTurn,
+    NoPermit,
     #[error(
         "the log before its last part was not committed in time, or the primary has stepped down"
     )]
@@ -76,7 +76,7 @@ impl CommandAppender {
         Self {
             replica,
             max_whole_command_bytes: max_record_bytes.min(MAX_WHOLE_BYTES) - MAX_HEAD_BYTES,
-            turn: Arc::default(),
+            permit: Arc::default(),
             queue: RwLock::default(),
         }
     }
@@ -108,16 +108,16 @@ impl CommandAppender {
     /// work. If the future is dropped before that, `work` does not run.
     ///
     /// Commands wait without a thread, because the node needs the same threads in order to vote.
-    pub(super) async fn in_turn<T: Send + 'static>(
+    pub(super) async fn with_permit<T: Send + 'static>(
         &self,
         deadline: tokio::time::Instant,
-        work: impl FnOnce(Turn) -> T + Send + 'static,
+        work: impl FnOnce(LargeCommandPermit) -> T + Send + 'static,
     ) -> Result<T, AppendError> {
-        let turn = Arc::clone(&self.turn);
+        let permit = Arc::clone(&self.permit);
         let wait_and_work = async move {
             let guard =
-                timeout_at(deadline, turn.lock_owned()).await.or(Err(AppendError::NoTurn))?;
-            Ok(blocking_task(move || work(Turn { _guard: guard })).await)
+                timeout_at(deadline, permit.lock_owned()).await.or(Err(AppendError::NoPermit))?;
+            Ok(blocking_task(move || work(LargeCommandPermit { _guard: guard })).await)
         };
         in_task(&Handle::current(), wait_and_work).await
     }
@@ -126,7 +126,7 @@ impl CommandAppender {
     /// the deadline.
     pub(super) fn append_in_parts(
         &self,
-        turn: Turn,
+        permit: LargeCommandPermit,
         epoch: Epoch,
         record: &[u8],
         deadline: Instant,
@@ -146,7 +146,7 @@ impl CommandAppender {
         drop(queue);
 
         if last_part.is_err() {
-            self.abort(turn, epoch);
+            self.abort(permit, epoch);
         }
         last_part
     }
@@ -169,7 +169,7 @@ impl CommandAppender {
 
     /// Makes the replicas discard the parts of a command. Until then they hold the parts in memory,
     /// and no checkpoint passes them.
-    fn abort(&self, turn: Turn, epoch: Epoch) {
+    fn abort(&self, permit: LargeCommandPermit, epoch: Epoch) {
         // A full buffer or a switchover may pass while the epoch goes on. Waiting for a log that is
         // corrupt would fail a replica that can still serve reads.
         if let Err(AppendError::Full | AppendError::Refused(ReplicaError::NotPrimary)) =
@@ -180,7 +180,7 @@ impl CommandAppender {
             tokio::task::spawn_blocking(move || {
                 // ORDER: the turn is kept, or the batch could abort the next large command.
                 replica.append_or_wait(epoch, &ABORT_BATCH);
-                drop(turn);
+                drop(permit);
             });
         }
     }

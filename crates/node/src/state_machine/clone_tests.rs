@@ -85,7 +85,7 @@ fn readers_snapshots_and_fingerprints_all_finish_with_one_clone_between_them() {
         assert!(store.is_busy());
 
         let snapshot = scope.spawn(|| store.checkpoint());
-        eventually("the snapshot waits for its turn", || store.upkeep.is_running());
+        eventually("the snapshot waits for its turn", || store.maintenance.is_running());
         let without_clone = fingerprint(store);
         drop(reader);
         assert_eq!(snapshot.join().unwrap(), Ok(Lsn(20)));
@@ -96,7 +96,7 @@ fn readers_snapshots_and_fingerprints_all_finish_with_one_clone_between_them() {
         apply(store);
         let _second = begin_read();
         let command = scope.spawn(|| apply(store));
-        eventually("the command waits for a reader", || store.upkeep.is_running());
+        eventually("the command waits for a reader", || store.maintenance.is_running());
         assert_eq!(store.applied(), Lsn(30));
         drop(first);
         command.join().unwrap();

@@ -11,7 +11,7 @@ use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, StoreH
 use outrigger_wal::Lsn;
 use outrigger_wal::format::Record;
 
-use super::upkeep::Upkeep;
+use super::maintenance::MaintenanceTracker;
 use crate::parts::{Logged, Reassembly};
 
 /// A store that takes the log as it is, with its large records in parts. A replica, a rebuild and a
@@ -23,12 +23,16 @@ impl<S: StateStore + StoreHooks> DrivenStore for S {}
 pub(super) struct CommandStore {
     store: Arc<dyn StateStore>,
     parts: Reassembly,
-    large_command: Upkeep,
+    large_command: MaintenanceTracker,
 }
 
 impl CommandStore {
     pub(super) fn new(store: Arc<dyn StateStore>) -> Self {
-        Self { parts: Reassembly::new(&*store), store, large_command: Upkeep::default() }
+        Self {
+            parts: Reassembly::new(&*store),
+            store,
+            large_command: MaintenanceTracker::default(),
+        }
     }
 
     fn apply_joined(&self, complete: Vec<Logged>) -> Result<(), StoreError> {

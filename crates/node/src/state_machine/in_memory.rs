@@ -148,7 +148,7 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
         live: &mut RwLockWriteGuard<'_, Live<Current<S>>>,
         batches: impl Iterator<Item = &'a [Record]>,
     ) -> Result<(), StoreError> {
-        store.upkeep.run(|| store.kind.leave_readers(live))?;
+        store.maintenance.run(|| store.kind.leave_readers(live))?;
 
         let Live { value, progress } = &mut **live;
         let mut machine = value.machine.write();
@@ -192,13 +192,13 @@ impl<S: StateMachine> MachineKind for InMemory<S> {
         let Some(hashing) = hashing else {
             // Commands wait for this pass, which is shorter than a snapshot. If the round were left
             // out instead, a replica with slow readers or long snapshots might never be compared.
-            let hash = store.upkeep.run(|| fingerprint(&*live.value.machine.read()));
+            let hash = store.maintenance.run(|| fingerprint(&*live.value.machine.read()));
             let hash = hash.map_err(StoreError::other)?;
             return Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hash.to_le_bytes()))));
         };
 
         // If the clone has panicked, the job reports that.
-        store.upkeep.run(|| has_cloned.recv().ok());
+        store.maintenance.run(|| has_cloned.recv().ok());
         Ok(Some(FingerprintJob::new(move |hasher| hasher.add(hashing.wait()?.to_le_bytes()))))
     }
 

@@ -26,6 +26,7 @@ mod history;
 mod history_tests;
 mod in_memory;
 pub mod large_map;
+mod maintenance;
 mod on_disk;
 #[cfg(test)]
 pub(crate) mod on_disk_tests;
@@ -37,7 +38,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod unknown_fields;
-mod upkeep;
 pub(crate) mod write;
 
 use std::path::Path;

@@ -22,8 +22,8 @@ use serde::de::DeserializeOwned;
 use super::context::ReplayEnd;
 use super::file_snapshot::{self, SnapshotDir};
 use super::history::History;
+use super::maintenance::MaintenanceTracker;
 use super::replies::Replies;
-use super::upkeep::Upkeep;
 use super::{CommandEncoding, ReplicatedState};
 
 /// The key of the mark.
@@ -156,7 +156,7 @@ pub struct OnDiskStore<M: OnDiskStateMachine> {
     /// A snapshot begins with a checkpoint, which must not overlap with one of the replica.
     checkpointing: Mutex<()>,
     replay_end: ReplayEnd,
-    upkeep: Upkeep,
+    maintenance: MaintenanceTracker,
     pub(super) replies: Replies<M::Reply>,
     /// The last field, so that the directory is unlocked only after the rest is dropped.
     pub(super) lock: Option<Arc<DirLock>>,
@@ -230,7 +230,7 @@ impl<M: OnDiskStateMachine> OnDiskStore<M> {
             checkpointed: AtomicU64::new(at.0),
             checkpointing: Mutex::default(),
             replay_end: ReplayEnd::default(),
-            upkeep: Upkeep::default(),
+            maintenance: MaintenanceTracker::default(),
             replies: Replies::new()?,
             lock: None,
         })
@@ -448,7 +448,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
             live.applied
         };
 
-        self.upkeep.run(|| self.machine.sync()).inspect_err(|error| {
+        self.maintenance.run(|| self.machine.sync()).inspect_err(|error| {
             // A replica outlives the error of a snapshot, but no later sync could be trusted.
             if error.shortage().is_none() {
                 self.live.lock().failed.get_or_insert_with(|| error.clone());
@@ -459,7 +459,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     }
 
     fn is_busy(&self) -> bool {
-        self.upkeep.is_running()
+        self.maintenance.is_running()
     }
 
     fn checkpointed(&self) -> Lsn {
@@ -469,7 +469,7 @@ impl<M: OnDiskStateMachine> StateStore for OnDiskStore<M> {
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         let dir = SnapshotDir::create(&self.dir)?;
         // ORDER: the copy is closed before its files are listed.
-        let at = self.upkeep.run(|| self.write_copy(dir.path()))?;
+        let at = self.maintenance.run(|| self.write_copy(dir.path()))?;
         dir.into_files(at)
     }
 

@@ -16,8 +16,8 @@ use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use super::codec::CommandCodec;
 use super::context::ReplayEnd;
 use super::history::History;
+use super::maintenance::MaintenanceTracker;
 use super::replies::Replies;
-use super::upkeep::Upkeep;
 
 /// What differs between a state machine in memory and one that the application owns.
 pub trait MachineKind: Send + Sync + Sized + 'static {
@@ -112,7 +112,7 @@ pub struct SnapshotStore<K: MachineKind> {
     /// Held while the snapshot is replaced.
     saving: Mutex<()>,
     replay_end: ReplayEnd,
-    pub(super) upkeep: Upkeep,
+    pub(super) maintenance: MaintenanceTracker,
     pub(super) replies: Replies<K::Reply>,
     /// The last field, so that the directory is unlocked only after the rest is dropped.
     pub(super) lock: Option<Arc<DirLock>>,
@@ -157,7 +157,7 @@ impl<K: MachineKind> SnapshotStore<K> {
             latest,
             saving: Mutex::default(),
             replay_end: ReplayEnd::default(),
-            upkeep: Upkeep::default(),
+            maintenance: MaintenanceTracker::default(),
             replies: Replies::new()?,
             lock: None,
         })
@@ -189,7 +189,7 @@ impl<K: MachineKind> SnapshotStore<K> {
 
     /// Replaces the snapshot, unless `is_current` accepts it once an earlier replacement is done.
     fn save_unless(&self, is_current: impl FnOnce() -> bool) -> Result<Lsn, StoreError> {
-        self.upkeep.run(|| {
+        self.maintenance.run(|| {
             let _saving = self.saving.lock();
             self.failure.check()?;
             if !is_current() {
@@ -281,7 +281,7 @@ impl<K: MachineKind> StateStore for SnapshotStore<K> {
     }
 
     fn is_busy(&self) -> bool {
-        self.upkeep.is_running() || self.kind.is_busy()
+        self.maintenance.is_running() || self.kind.is_busy()
     }
 
     fn checkpointed(&self) -> Lsn {

@@ -308,10 +308,10 @@ async fn append_large<S: ReplicatedState>(
     let own_appender = Arc::clone(appender);
     let command = command.to_bytes();
 
-    let append = move |turn| {
+    let append = move |permit| {
         let record = entry::encode_checked(&S::CODEC, &head, &command)
             .map_err(|error| Attempt::InvalidCommand(S::CODEC.explain(&error)))?;
-        Ok(own_appender.append_in_parts(turn, epoch, &record, deadline.into_std())?)
+        Ok(own_appender.append_in_parts(permit, epoch, &record, deadline.into_std())?)
     };
-    appender.in_turn(deadline, append).await?
+    appender.with_permit(deadline, append).await?
 }

@@ -9,7 +9,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use tokio::process::Child;
 
-use super::{Verdict, say};
+use super::{Verdict, print_line};
 use crate::protocol::{Client, Endpoint, Environment, Purpose};
 use crate::store::write_file;
 
@@ -31,12 +31,12 @@ const START_SERVERS: &str = r#"initdb -N -A trust -U postgres primary
 pub(super) async fn run() -> Result<Verdict> {
     let programs = find_postgresql()
         .context("the demo needs PostgreSQL 15 or later: `sudo apt install postgresql`")?;
-    say(format!("The same failover twice, with {}", programs.display()));
+    print_line(format!("The same failover twice, with {}", programs.display()));
 
-    say("\nWithout outrigger-pg");
+    print_line("\nWithout outrigger-pg");
     let lost_without = Trial::new(&programs)?.fail_over(Protection::None).await?;
 
-    say("\nWith outrigger-pg");
+    print_line("\nWith outrigger-pg");
     let lost_with = Trial::new(&programs)?.fail_over(Protection::Group).await?;
 
     Ok(if lost_without > 0 && lost_with == 0 { Verdict::Good } else { Verdict::Wrong })
@@ -89,17 +89,17 @@ impl Trial {
             Protection::None => "",
             Protection::Group => "ANY 1 (outrigger)",
         };
-        say("  starting PostgreSQL");
+        print_line("  starting PostgreSQL");
         finish(self.script(START_SERVERS).env("NAMES", standby_names))?;
         let mut primary = self.connect(PRIMARY_PORT).await?;
         let mut standby = self.connect(STANDBY_PORT).await?;
 
         if protection == Protection::Group {
             self.start_group()?;
-            say("  a group of three nodes is the synchronous standby");
+            print_line("  a group of three nodes is the synchronous standby");
         }
 
-        say("  a client inserts rows into a primary, and a standby follows it");
+        print_line("  a client inserts rows into a primary, and a standby follows it");
         let mut rows = 0;
         while primary.query(&format!("insert into public.t values ({rows})")).await.is_ok() {
             rows += 1;
@@ -107,20 +107,24 @@ impl Trial {
                 standby.configure(&["reset primary_conninfo".into()]).await?;
                 // Waits until the receiver has exited. Each query takes a round trip.
                 while !standby.query("select pid from pg_stat_wal_receiver").await?.is_empty() {}
-                say(format!("  after {rows} rows the standby loses its connection, and lags"));
+                print_line(format!(
+                    "  after {rows} rows the standby loses its connection, and lags"
+                ));
             } else if rows == 2 * ROWS_PER_STEP {
                 self.script("pg_ctl stop -D primary -m immediate -s").spawn()?;
-                say(format!("  after {rows} rows the primary is killed"));
+                print_line(format!("  after {rows} rows the primary is killed"));
             }
         }
         ensure!(rows >= 2 * ROWS_PER_STEP, "the primary has failed after {rows} rows");
 
         if protection == Protection::Group {
             self.nodes.remove(0).kill().await?;
-            say("  the group's primary is killed, too");
+            print_line("  the group's primary is killed, too");
             let conninfo = self.conninfo(STANDBY_PORT);
             finish(self.outrigger_pg(1)?.args(["take-over", "--standby", &conninfo]))?;
-            say("  `outrigger-pg take-over` lets the standby replay what the other two have");
+            print_line(
+                "  `outrigger-pg take-over` lets the standby replay what the other two have",
+            );
         }
 
         standby.query("select pg_promote()").await?;
@@ -129,8 +133,8 @@ impl Trial {
             standby.value(&format!("select count(*) from public.t where n < {rows}")).await?;
         let lost = rows - kept.parse::<u32>()?;
 
-        say("  the standby is promoted, and commits go on");
-        say(format!("  => {lost} of {rows} acknowledged rows are lost"));
+        print_line("  the standby is promoted, and commits go on");
+        print_line(format!("  => {lost} of {rows} acknowledged rows are lost"));
         Ok(lost)
     }
 

@@ -115,7 +115,7 @@ impl Group {
     }
 
     async fn view_from(&self, node: &str) -> Result<View> {
-        let (state, name) = patiently(async || self.ask(node, &Request::State).await).await?;
+        let (state, name) = with_retries(async || self.ask(node, &Request::State).await).await?;
         Ok(View { node: node.to_owned(), name, state })
     }
 
@@ -124,7 +124,7 @@ impl Group {
     pub(super) async fn watched_from(&self, end: u64) -> Result<u64, Refusal> {
         let mut answers = FuturesUnordered::new();
         for node in &self.peers {
-            answers.push(patiently(async move || self.ask(node, &Request::WatchedFrom).await));
+            answers.push(with_retries(async move || self.ask(node, &Request::WatchedFrom).await));
         }
 
         let mut positions = Vec::new();
@@ -145,7 +145,7 @@ impl Group {
     pub(super) async fn submit(&self, order: Order) -> Result<Receipt> {
         let request = Request::Order(order);
 
-        let reply: Result<Receipt, Refusal> = patiently(async || {
+        let reply: Result<Receipt, Refusal> = with_retries(async || {
             let live_node = self.view().await?.node;
             self.ask(&live_node, &request).await
         })
@@ -163,7 +163,7 @@ impl Group {
 
 /// Repeats `attempt` for up to [`PATIENCE`], unless it lacks a permission or has another version,
 /// which no wait cures.
-pub(super) async fn patiently<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+pub(super) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let error = match attempt().await {
@@ -212,7 +212,7 @@ mod tests {
                 None => Ok(()),
             };
 
-            assert_eq!(patiently(attempt).await.is_ok(), is_repeated, "{alert:?}");
+            assert_eq!(with_retries(attempt).await.is_ok(), is_repeated, "{alert:?}");
         }
     }
 }

@@ -19,7 +19,7 @@ use clap::{Parser, Subcommand};
 use outrigger::wal::Lsn;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::group::{Group, View, patiently};
+use self::group::{Group, View, with_retries};
 use self::journal::LogReader;
 use crate::config::Config;
 use crate::log::{Fence, Mode, Order, Refusal};
@@ -120,18 +120,18 @@ async fn run(arguments: Arguments) -> Result<Verdict> {
     match verb {
         Verb::State(check) => return check.run(&group()?).await,
         Verb::Demo => return unless_interrupted(demo::run()).await,
-        Verb::TakeOver(take_over) => say(take_over.run(&group()?).await?),
-        Verb::Fence => say(fence(&group()?).await?),
-        Verb::Unfence => say(unfence(&group()?).await?),
+        Verb::TakeOver(take_over) => print_line(take_over.run(&group()?).await?),
+        Verb::Fence => print_line(fence(&group()?).await?),
+        Verb::Unfence => print_line(unfence(&group()?).await?),
         Verb::Conninfo => {
             let group = group()?;
-            say(group.conninfo(&group.peers)?);
+            print_line(group.conninfo(&group.peers)?);
         }
-        Verb::Init { observe: true } => say(init(&group()?, Mode::Observe).await?),
-        Verb::Init { observe: false } => say(init(&group()?, Mode::Protect).await?),
-        Verb::Observe => say(set_mode(&group()?, Mode::Observe).await?),
-        Verb::Protect => say(set_mode(&group()?, Mode::Protect).await?),
-        Verb::Reset { accept_data_loss } => say(reset(&group()?, accept_data_loss).await?),
+        Verb::Init { observe: true } => print_line(init(&group()?, Mode::Observe).await?),
+        Verb::Init { observe: false } => print_line(init(&group()?, Mode::Protect).await?),
+        Verb::Observe => print_line(set_mode(&group()?, Mode::Observe).await?),
+        Verb::Protect => print_line(set_mode(&group()?, Mode::Protect).await?),
+        Verb::Reset { accept_data_loss } => print_line(reset(&group()?, accept_data_loss).await?),
         Verb::Serve => {
             tracing_subscriber::fmt().with_ansi(false).event_format(LogReader::of(stdout())).init();
             service::serve(Config::read(&config)?, interrupt()?).await?;
@@ -163,7 +163,7 @@ async fn unfence(group: &Group) -> Result<String> {
 }
 
 async fn init(group: &Group, first_mode: Mode) -> Result<String> {
-    patiently(async || group.ask::<()>(&group.peers[0], &Request::Init).await).await?;
+    with_retries(async || group.ask::<()>(&group.peers[0], &Request::Init).await).await?;
 
     // A repeated `init` keeps the mode that the group has.
     let state = group.view().await?.state;
@@ -176,14 +176,14 @@ async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
     group.submit(Order::SetMode(mode)).await?;
 
     let warnings = RefCell::new(BTreeSet::new());
-    patiently(async || {
+    with_retries(async || {
         let report = state::collect(group).await?;
 
         // A failed login is the usual reason for a long wait, so it is shown at once.
         for finding in report.findings.iter().filter(|finding| finding.kind == Kind::Login) {
             let warning = format!("cannot log in to {} {}", finding.subject, finding.message);
             if warnings.borrow_mut().insert(warning.clone()) {
-                say(format!("warning: {warning}"));
+                print_line(format!("warning: {warning}"));
             }
         }
 
@@ -218,7 +218,7 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
         let findings = state::collect(group).await?.findings;
         let finding = findings.iter().find(|finding| finding.subject == primary.address);
         let verdict = finding.map_or("the group accepts this server", |finding| &finding.message);
-        say(format!("{}: {verdict}", primary.address));
+        print_line(format!("{}: {verdict}", primary.address));
         bail!("this gives up {old_log}; repeat it with --accept-data-loss");
     }
 
@@ -233,7 +233,7 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
 }
 
 /// Prints a line. A closed pipe must not stop a failover halfway, so errors are ignored.
-fn say(line: impl Display) {
+fn print_line(line: impl Display) {
     writeln!(stdout(), "{line}").ok();
 }
 

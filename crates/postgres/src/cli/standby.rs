@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use postgres_protocol::escape::escape_literal;
 use tokio::time::sleep;
 
-use crate::log::{Digest, Log, Promise, Refusal, Server, parse_position};
+use crate::log::{CommitGuarantee, Digest, Log, Refusal, Server, parse_position};
 use crate::protocol::{
     Client, Endpoint, LogStream, Purpose, SqlError, find_obstacle, identify, within,
 };
@@ -75,7 +75,7 @@ impl Standby {
     /// Checks that the standby's own settings name the group.
     pub(super) async fn check_names(&mut self, group: &str) -> Result<()> {
         let names = self.client.value("SHOW synchronous_standby_names").await?;
-        ensure!(!Promise::is_denied_by(&names, group), Refusal::NotNamedOnStandby);
+        ensure!(!CommitGuarantee::is_denied_by(&names, group), Refusal::NotNamedOnStandby);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use outrigger::wal::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::group::Group;
-use super::{Verdict, say};
+use super::{Verdict, print_line};
 use crate::log::{Mode, Refusal, Server};
 use crate::service::{Kind, Report, Request};
 
@@ -37,9 +37,9 @@ impl Check {
         };
 
         if self.json {
-            say(serde_json::to_string(&report)?);
+            print_line(serde_json::to_string(&report)?);
         } else {
-            say(describe(&report));
+            print_line(describe(&report));
         }
         Ok(if report.findings.is_empty() { Verdict::Good } else { Verdict::Wrong })
     }
@@ -71,8 +71,8 @@ pub(super) async fn collect(group: &Group) -> Result<Report> {
         }
     }
 
-    if merged.promise.is_some() && !merged.is_watching {
-        merged.promise = None;
+    if merged.guarantee.is_some() && !merged.is_watching {
+        merged.guarantee = None;
         merged.add(Kind::NotProtected, "take-over", Refusal::Unwatched);
     }
 
@@ -112,9 +112,9 @@ pub(super) fn describe(report: &Report) -> String {
     }
     lines.push(String::new());
 
-    match &report.promise {
-        Some(promise) => lines.push(format!("promise  {promise}")),
-        None => lines.push("promise  none".to_owned()),
+    match &report.guarantee {
+        Some(guarantee) => lines.push(format!("guarantee  {guarantee}")),
+        None => lines.push("guarantee  none".to_owned()),
     }
 
     for note in &report.notes {

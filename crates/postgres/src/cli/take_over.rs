@@ -17,10 +17,10 @@ use anyhow::{Context, Result, ensure};
 use outrigger::wal::Lsn;
 use tokio::time::{Instant, sleep};
 
-use super::group::{Group, PATIENCE, View, patiently};
+use super::group::{Group, PATIENCE, View, with_retries};
 use super::standby::{Progress, SavedSettings, Standby};
-use super::{Interrupted, say, unless_interrupted};
-use crate::log::{Fence, Log, Order, Refusal, Rehearsal, State};
+use super::{Interrupted, print_line, unless_interrupted};
+use crate::log::{Fence, Log, Order, Refusal, State, TakeOverCheck};
 use crate::protocol::Endpoint;
 use crate::service::{RETRY_PAUSE, Request};
 
@@ -114,7 +114,8 @@ impl TakeOver {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let view = group.view().await?;
-            let is_early = matches!(view.state.promotion_target(true), Err(Refusal::NoPromise(_)));
+            let is_early =
+                matches!(view.state.promotion_target(true), Err(Refusal::NoGuarantee(_)));
             if !self.check || !is_early || Instant::now() >= deadline {
                 return Ok((standby, view));
             }
@@ -151,35 +152,37 @@ impl Attempt<'_> {
         self.standby.check_obstacles(&view.name).await
     }
 
-    /// Rehearses, and tells the group the outcome, so that `state` knows it.
+    /// Runs `take-over --check`, and reports the outcome to the group, so that `state` knows it.
     async fn check(mut self, view: &View) -> Result<String> {
         let Self { group, endpoint, .. } = self;
         let started_at = self.standby.started_at().await?;
 
-        let rehearsed = unless_interrupted(self.rehearse(view)).await;
+        let checked = unless_interrupted(self.dry_run(view)).await;
         self.undo().await;
-        let outcome = match rehearsed {
-            Ok(()) => Rehearsal::Passed,
+        let outcome = match checked {
+            Ok(()) => TakeOverCheck::Passed,
             // These two say nothing about a failover, so the previous outcome stands.
             Err(error) if error.is::<Interrupted>() => {
                 if self.settings.is_none() {
-                    say(format!("the settings of {endpoint} are as they were before the check"));
+                    print_line(format!(
+                        "the settings of {endpoint} are as they were before the check"
+                    ));
                 }
                 return Err(error);
             }
             Err(error) if error.downcast_ref() == Some(&Refusal::HeldBack) => return Err(error),
-            Err(ref error) => Rehearsal::Failed { reason: format!("{error:#}") },
+            Err(ref error) => TakeOverCheck::Failed { reason: format!("{error:#}") },
         };
 
-        let request = Request::Rehearsed { started_at, outcome };
+        let request = Request::TakeOverChecked { started_at, outcome };
         let recorded =
-            patiently(async || group.ask::<()>(&group.view().await?.node, &request).await).await;
-        rehearsed.with_context(|| format!("{endpoint} cannot take over"))?;
+            with_retries(async || group.ask::<()>(&group.view().await?.node, &request).await).await;
+        checked.with_context(|| format!("{endpoint} cannot take over"))?;
         recorded.context("the check is not recorded, and has to be repeated")?;
         Ok(format!("{endpoint} can take over"))
     }
 
-    async fn rehearse(&mut self, view: &View) -> Result<()> {
+    async fn dry_run(&mut self, view: &View) -> Result<()> {
         self.prepare(view).await?;
         self.standby.check_not_redirected().await?;
         self.standby.try_slot(&view.name).await?;
@@ -237,7 +240,7 @@ impl Attempt<'_> {
     async fn catch_up(&mut self, view: &View) -> Result<()> {
         if self.standby.progress().await?.replayed < self.target(&view.state)? {
             // A standby that cannot be reconfigured may still get the log from its own source.
-            let obstacle = self.hasten().await?;
+            let obstacle = self.unblock_replay().await?;
             match obstacle {
                 Some(obstacle) => self.replay(view).await.context(obstacle)?,
                 None => self.replay(view).await?,
@@ -247,7 +250,7 @@ impl Attempt<'_> {
     }
 
     /// Lifts any pause or delay of the replay. Returns why no setting can be changed, if so.
-    async fn hasten(&mut self) -> Result<Option<Refusal>> {
+    async fn unblock_replay(&mut self) -> Result<Option<Refusal>> {
         self.standby.resume_replay().await?;
         if self.settings.is_none() {
             match self.standby.save_settings().await? {
@@ -344,7 +347,7 @@ impl Attempt<'_> {
             self.fence = OwnFence::LiftedBy(order);
         }
 
-        say(format!("fenced {} at {}", checked.log()?.source.address, Lsn(receipt.end)));
+        print_line(format!("fenced {} at {}", checked.log()?.source.address, Lsn(receipt.end)));
         Ok(())
     }
 
@@ -374,12 +377,12 @@ impl Attempt<'_> {
         if let OwnFence::LiftedBy(order) = self.fence {
             match self.group.submit(order).await {
                 Ok(_) => self.fence = OwnFence::NotSet,
-                Err(error) => say(format!("cannot lift the fence: {error:#}")),
+                Err(error) => print_line(format!("cannot lift the fence: {error:#}")),
             }
         }
 
         if let Err(error) = self.undo_on_standby().await {
-            say(format!(
+            print_line(format!(
                 "cannot restore the standby, so check its postgresql.auto.conf and its slots: \
                  {error:#}"
             ));
@@ -409,7 +412,7 @@ const fn why_stuck(replayed: u64, log: &Log, target: u64) -> Refusal {
     if replayed >= target {
         Refusal::NotConnecting
     } else if replayed >= log.end() {
-        Refusal::PromisedLater { from: target, end: replayed }
+        Refusal::GuaranteedLater { from: target, end: replayed }
     } else {
         Refusal::Stuck { at: replayed, end: target }
     }

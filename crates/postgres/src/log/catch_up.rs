@@ -1,7 +1,7 @@
 //! How a new generation of the group regains what it knew about PostgreSQL.
 //!
 //! The survivors of a lost majority may lack any of the latest commands: acknowledged log, a
-//! withdrawn promise, or a whole failover with its fence. In the last case the state still names
+//! withdrawn guarantee, or a whole failover with its fence. In the last case the state still names
 //! the old primary, which passes every comparison, and whose next record would shut out the true
 //! one. So the servers are asked for their timelines before any of them is accepted.
 
@@ -69,7 +69,7 @@ impl CatchUp {
     }
 
     /// Leaves the choice of the next source to the fence, which an administrator has just set.
-    pub(super) const fn overrule(&mut self) {
+    pub(super) const fn defer_to_fence(&mut self) {
         if !matches!(self, Self::Until(_)) {
             *self = Self::NoSource { timeline: None };
         }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::catch_up::CatchUp;
+use super::guarantee::CommitGuarantee;
 use super::history::{Branch, History};
-use super::promise::Promise;
 use super::refusal::Refusal;
 use super::retention::Retention;
 use super::scanner::{Digest, Scanner, System};
@@ -21,7 +21,7 @@ pub(crate) struct Server {
     pub(crate) history: History,
     pub(crate) flushed: u64,
     pub(crate) is_standby: bool,
-    pub(crate) promise: Promise,
+    pub(crate) guarantee: CommitGuarantee,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,11 +37,11 @@ pub(crate) struct Log {
     pub(crate) archived_timeline: u32,
     pub(crate) retention: Retention,
     pub(crate) fence: Fence,
-    pub(crate) promise: Promise,
+    pub(crate) guarantee: CommitGuarantee,
     /// Commits before this position may have been acknowledged under other settings.
-    pub(crate) promised_from: u64,
-    /// How often the promise has been recorded.
-    pub(super) promises: u64,
+    pub(crate) guaranteed_from: u64,
+    /// How often the guarantee has been recorded.
+    pub(super) guarantees: u64,
     pub(crate) catch_up: CatchUp,
 }
 
@@ -68,9 +68,9 @@ impl Log {
             archived_timeline: 0,
             retention: Retention::new(start),
             fence: Fence::Nobody,
-            promise: Promise::Unknown,
-            promised_from: 0,
-            promises: 0,
+            guarantee: CommitGuarantee::Unknown,
+            guaranteed_from: 0,
+            guarantees: 0,
             catch_up: CatchUp::NOTHING,
         }
     }
@@ -173,10 +173,10 @@ impl Log {
         self.scanner.rewind();
 
         // If the same server reconnects and its settings could not be read, the known ones stay.
-        let keeps_promise =
-            server.promise == Promise::Unknown && server.address == self.source.address;
-        if !keeps_promise {
-            self.set_promise(&server.promise, server.flushed);
+        let keeps_guarantee =
+            server.guarantee == CommitGuarantee::Unknown && server.address == self.source.address;
+        if !keeps_guarantee {
+            self.set_guarantee(&server.guarantee, server.flushed);
         }
 
         if !self.has_caught_up() {
@@ -197,15 +197,15 @@ impl Log {
         Ok(())
     }
 
-    /// Records that the source gave `promise` when its log ended at `flushed`.
-    pub(super) fn set_promise(&mut self, promise: &Promise, flushed: u64) {
-        self.promises += 1;
+    /// Records that the source gave `guarantee` when its log ended at `flushed`.
+    pub(super) fn set_guarantee(&mut self, guarantee: &CommitGuarantee, flushed: u64) {
+        self.guarantees += 1;
 
-        if self.promise == *promise {
-            self.promised_from = self.promised_from.min(flushed);
+        if self.guarantee == *guarantee {
+            self.guaranteed_from = self.guaranteed_from.min(flushed);
         } else {
-            self.promise = promise.clone();
-            self.promised_from = flushed;
+            self.guarantee = guarantee.clone();
+            self.guaranteed_from = flushed;
         }
     }
 }

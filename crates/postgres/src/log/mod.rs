@@ -4,24 +4,24 @@
 
 mod catch_up;
 mod group_log;
+mod guarantee;
 mod history;
-mod promise;
+mod observations;
 mod refusal;
 mod retention;
 mod scanner;
-mod sightings;
 mod state;
+mod switchover_request;
 mod trimming;
-mod vacancy;
 
 pub(crate) use catch_up::CatchUp;
 pub(crate) use group_log::{Fence, Log, Server};
+pub(crate) use guarantee::{CommitGuarantee, StandbyNames};
 pub(crate) use history::{Branch, History, parse_position};
-pub(crate) use promise::{Promise, StandbyNames};
+pub(crate) use observations::Observations;
 pub(crate) use refusal::Refusal;
-pub(crate) use retention::{Policy, Reach};
+pub(crate) use retention::{LogLocation, Policy};
 pub(crate) use scanner::{Digest, Scanner, System, take};
-pub(crate) use sightings::Sightings;
-pub(crate) use state::{Command, Mode, Order, Receipt, Rehearsal, Revision, State};
+pub(crate) use state::{Command, Mode, Order, Receipt, Revision, State, TakeOverCheck};
+pub(crate) use switchover_request::{PrimaryTask, SwitchoverRequests, TaskHealth};
 pub(crate) use trimming::Checkpoint;
-pub(crate) use vacancy::{Duty, Performance, Vacancies};

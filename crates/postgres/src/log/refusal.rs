@@ -3,7 +3,7 @@
 use outrigger::wal::Lsn;
 use serde::{Deserialize, Serialize};
 
-use super::promise::Promise;
+use super::guarantee::CommitGuarantee;
 
 const WAY_OUT: &str = "The group still has them: run `outrigger-pg take-over` on another standby \
     or on a restored base backup, or give them up with `outrigger-pg reset --accept-data-loss`";
@@ -71,7 +71,7 @@ pub(crate) enum Refusal {
     OnlyObserving,
 
     #[error("the group may lack acknowledged commits, because on the primary {0}")]
-    NoPromise(Promise),
+    NoGuarantee(CommitGuarantee),
 
     #[error(
         "the group may lack acknowledged commits, because every node that answers was restarted or \
@@ -110,7 +110,7 @@ pub(crate) enum Refusal {
         "the group may lack acknowledged commits: the primary is known to wait for it only from {} \
          on, and the log ends at {}; see --accept-data-loss", Lsn(*from), Lsn(*end)
     )]
-    PromisedLater { from: u64, end: u64 },
+    GuaranteedLater { from: u64, end: u64 },
 
     #[error("the standby has a recovery target, at which its replay would stop; remove that")]
     RecoveryTarget,

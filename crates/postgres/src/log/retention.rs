@@ -34,7 +34,7 @@ impl Retention {
 
 /// Where the log from some position on can be had.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reach {
+pub(crate) enum LogLocation {
     InGroup,
     InArchive,
     Discarded,

@@ -13,12 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use super::catch_up::CatchUp;
 use super::group_log::{Fence, Log, Server};
+use super::guarantee::CommitGuarantee;
 use super::history::Branch;
-use super::promise::Promise;
 use super::refusal::Refusal;
 use super::retention::Policy;
 use super::scanner::Digest;
-use super::vacancy::{Duty, Vacancies, VacancyChange};
+use super::switchover_request::{PrimaryTask, SwitchoverRequestChange, SwitchoverRequests};
 use crate::rules::Rule;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -38,13 +38,13 @@ pub(crate) enum Command {
     /// Adds the next bytes, which may end anywhere. A refusal closes the session.
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
-    Promise { seen: Revision, promise: Promise, flushed: u64 },
+    CommitGuarantee { seen: Revision, guarantee: CommitGuarantee, flushed: u64 },
     /// Records the group's id. Another one than before means that commands may have been lost.
     Generation(u128),
     /// Records the newest timeline among all servers, which were asked in this generation.
     NewestTimeline { generation: u128, timeline: u32 },
     /// Records the outcome of `take-over --check` on the server with this address.
-    Rehearsed { server: String, outcome: Rehearsal },
+    TakeOverChecked { server: String, outcome: TakeOverCheck },
     /// Records what is in the archive.
     Archived { resets: u32, end: u64, timeline: u32 },
     /// Records the settings of one node, and forgets those of nodes that are no `members`.
@@ -53,8 +53,8 @@ pub(crate) enum Command {
     Need { resets: u32, server: String, from: u64 },
     /// Obeys an administrator, and closes the session.
     Order(Order),
-    /// Records that the group's primary fails at a duty or no longer does, or a mirror's claim.
-    Vacancy(VacancyChange),
+    /// Records that the group's primary fails at a task or no longer does, or a mirror's claim.
+    SwitchoverRequest(SwitchoverRequestChange),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -78,17 +78,17 @@ pub(crate) struct Receipt {
     pub(crate) acknowledged: u64,
 }
 
-/// Names a source, and what the group knew about its promise when a node set out to ask it.
+/// Names a source, and what the group knew about its guarantee when a node set out to ask it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Revision {
     resets: u32,
     timeline: u32,
-    promises: u64,
+    guarantees: u64,
 }
 
 /// The outcome of `take-over --check`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Rehearsal {
+pub(crate) enum TakeOverCheck {
     Passed,
     Failed { reason: String },
 }
@@ -100,7 +100,7 @@ pub(crate) struct State {
     /// The id of the group, which changes when the survivors of a lost majority start a generation.
     pub(crate) generation: u128,
     /// The latest outcome for each address of a server, since that was last the source.
-    pub(crate) rehearsals: Arc<BTreeMap<String, Rehearsal>>,
+    pub(crate) take_over_checks: Arc<BTreeMap<String, TakeOverCheck>>,
     /// The number of resets. Each log has a directory of its own.
     pub(crate) resets: u32,
     /// Grows when a session opens or closes, so only the open one has this number.
@@ -108,7 +108,7 @@ pub(crate) struct State {
     /// The end of the log when the session opened, if the source had no tail to compare.
     uncompared: Option<u64>,
     pub(crate) log: Option<Log>,
-    pub(crate) vacancies: Vacancies,
+    pub(crate) switchover_requests: SwitchoverRequests,
 }
 
 impl State {
@@ -118,16 +118,16 @@ impl State {
             Command::Append { session, position, ref bytes } => {
                 self.append(session, position, bytes)?;
             }
-            Command::Promise { seen, ref promise, flushed } => {
-                self.record_promise(seen, promise, flushed)?;
+            Command::CommitGuarantee { seen, ref guarantee, flushed } => {
+                self.record_guarantee(seen, guarantee, flushed)?;
             }
             Command::Generation(generation) => self.enter(generation),
             Command::NewestTimeline { generation, timeline } => {
                 Rule::NewGeneration.require(generation == self.generation, Refusal::Stale)?;
                 self.log_mut()?.catch_up.learn_timeline(timeline);
             }
-            Command::Rehearsed { ref server, ref outcome } => {
-                Arc::make_mut(&mut self.rehearsals).insert(server.clone(), outcome.clone());
+            Command::TakeOverChecked { ref server, ref outcome } => {
+                Arc::make_mut(&mut self.take_over_checks).insert(server.clone(), outcome.clone());
             }
             Command::Archived { resets, end, timeline } => {
                 Rule::KeepAcknowledged.require(resets == self.resets, Refusal::Stale)?;
@@ -141,10 +141,10 @@ impl State {
                 self.log_mut()?.record_need(server, from);
             }
             Command::Order(order) => {
-                self.obey(order)?;
+                self.execute_order(order)?;
                 self.close_session();
             }
-            Command::Vacancy(ref change) => self.vacancies.apply(change)?,
+            Command::SwitchoverRequest(ref change) => self.switchover_requests.apply(change)?,
         }
         Ok(self.receipt())
     }
@@ -165,7 +165,7 @@ impl State {
         self.session += 1;
 
         // It becomes a standby again by a rewind or a backup, which replace its settings.
-        Arc::make_mut(&mut self.rehearsals).remove(&server.address);
+        Arc::make_mut(&mut self.take_over_checks).remove(&server.address);
         Ok(())
     }
 
@@ -190,14 +190,14 @@ impl State {
         self.close_session();
         if let Some(log) = &mut self.log {
             log.catch_up = CatchUp::PrimaryUnknown;
-            log.set_promise(&Promise::Unknown, 0);
+            log.set_guarantee(&CommitGuarantee::Unknown, 0);
         }
     }
 
-    fn record_promise(
+    fn record_guarantee(
         &mut self,
         seen: Revision,
-        promise: &Promise,
+        guarantee: &CommitGuarantee,
         flushed: u64,
     ) -> Result<(), Refusal> {
         let latest = self.revision()?;
@@ -205,24 +205,26 @@ impl State {
             return Err(Refusal::Stale);
         }
 
-        // Nodes report in any order. If a weaker promise is outdated, the next look corrects it,
+        // Nodes report in any order. If a weaker guarantee is outdated, the next look corrects it,
         // whereas an outdated stronger one would let a failover lose commits.
-        let is_weaker = promise.is_weaker_than(&self.log()?.promise);
-        Rule::WeakerPromiseWins.require(is_weaker || seen == latest, Refusal::Stale)?;
-        self.log_mut()?.set_promise(promise, flushed);
+        let is_weaker = guarantee.is_weaker_than(&self.log()?.guarantee);
+        Rule::WeakerGuaranteeWins.require(is_weaker || seen == latest, Refusal::Stale)?;
+        self.log_mut()?.set_guarantee(guarantee, flushed);
 
         // With a wildcard the group could displace a real standby, so `admit` has to judge again.
         // And a `Connect` that is on its way carries the settings from before a withdrawal.
-        if *promise == Promise::Wildcard || (is_weaker && Rule::WeakerPromiseWins.holds()) {
+        if *guarantee == CommitGuarantee::Wildcard
+            || (is_weaker && Rule::WeakerGuaranteeWins.holds())
+        {
             self.close_session();
         }
         Ok(())
     }
 
-    fn obey(&mut self, order: Order) -> Result<(), Refusal> {
+    fn execute_order(&mut self, order: Order) -> Result<(), Refusal> {
         match order {
             Order::SetMode(mode) => {
-                let is_awaited = self.log().is_ok_and(|log| log.promise.is_given());
+                let is_awaited = self.log().is_ok_and(|log| log.guarantee.is_given());
                 if mode == Mode::Observe && is_awaited {
                     return Err(Refusal::StillNamed);
                 }
@@ -233,14 +235,14 @@ impl State {
                     return Err(Refusal::Stale);
                 }
                 self.log_mut()?.fence = Fence::SourceToo;
-                self.log_mut()?.catch_up.overrule();
+                self.log_mut()?.catch_up.defer_to_fence();
             }
             Order::Unfence { session } => {
                 if session != self.session {
                     return Err(self.refuse_outdated_order());
                 }
                 self.log_mut()?.fence = Fence::Nobody;
-                self.log_mut()?.catch_up.overrule();
+                self.log_mut()?.catch_up.defer_to_fence();
             }
             Order::Reset { resets } => {
                 if resets != self.resets {
@@ -248,7 +250,7 @@ impl State {
                 }
                 self.resets += 1;
                 self.log = None;
-                self.rehearsals = Arc::default();
+                self.take_over_checks = Arc::default();
             }
         }
         Ok(())
@@ -266,7 +268,7 @@ impl State {
     pub(crate) fn revision(&self) -> Result<Revision, Refusal> {
         let log = self.log()?;
         let timeline = log.source.history.timeline();
-        Ok(Revision { resets: self.resets, timeline, promises: log.promises })
+        Ok(Revision { resets: self.resets, timeline, guarantees: log.guarantees })
     }
 
     /// Returns whether the effect of an order is there. If the answer to an order is lost, its
@@ -301,7 +303,7 @@ impl State {
     /// Checks everything about a would-be source that needs none of its log.
     pub(crate) fn admit(&self, server: &Server) -> Result<(), Refusal> {
         Rule::OnePrimaryOfOneSystem.require(!server.is_standby, Refusal::InRecovery)?;
-        if self.mode == Some(Mode::Protect) && server.promise == Promise::Wildcard {
+        if self.mode == Some(Mode::Protect) && server.guarantee == CommitGuarantee::Wildcard {
             return Err(Refusal::Wildcard);
         }
 
@@ -313,11 +315,11 @@ impl State {
         Ok(())
     }
 
-    /// As [`Self::admit`], for a mirror that would take the role because of `duty`. A full budget,
+    /// As [`Self::admit`], for a mirror that would take the role because of `task`. A full budget,
     /// which is checked last, is just what a working archive cures.
-    pub(crate) fn admit_for(&self, duty: Duty, server: &Server) -> Result<(), Refusal> {
+    pub(crate) fn admit_for(&self, task: PrimaryTask, server: &Server) -> Result<(), Refusal> {
         match self.admit(server) {
-            Err(Refusal::OverBudget { .. }) if duty == Duty::Archive => Ok(()),
+            Err(Refusal::OverBudget { .. }) if task == PrimaryTask::Archive => Ok(()),
             verdict => verdict,
         }
     }
@@ -330,16 +332,16 @@ impl State {
             return Err(Refusal::OnlyObserving);
         }
         Rule::NewGeneration.require(log.has_caught_up(), Refusal::NewGeneration)?;
-        if !log.promise.is_given() {
-            return Err(Refusal::NoPromise(log.promise.clone()));
+        if !log.guarantee.is_given() {
+            return Err(Refusal::NoGuarantee(log.guarantee.clone()));
         }
-        if log.promise == Promise::InGroupOrOnStandby && !is_synchronous {
+        if log.guarantee == CommitGuarantee::InGroupOrOnStandby && !is_synchronous {
             return Err(Refusal::NeedsStandby);
         }
 
-        // Commits before `promised_from` may not have waited for the group. If its log does not
+        // Commits before `guaranteed_from` may not have waited for the group. If its log does not
         // reach that far, the standby must have the rest from elsewhere.
-        Ok(log.end().max(log.promised_from))
+        Ok(log.end().max(log.guaranteed_from))
     }
 
     /// Returns the address of the only server that clients may use. There is none during a

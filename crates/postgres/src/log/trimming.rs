@@ -6,13 +6,13 @@
 //!
 //! At the budget, the two needs differ. Log that is not archived has no other way into the archive,
 //! so the group stops receiving. A standby can still catch up from its primary, so its log is
-//! trimmed, and [`Log::reach`] tells that it cannot take over.
+//! trimmed, and [`Log::location_of`] tells that it cannot take over.
 
 use std::sync::Arc;
 
 use super::group_log::{Log, Server};
 use super::refusal::Refusal;
-use super::retention::{Policy, Reach};
+use super::retention::{LogLocation, Policy};
 use crate::rules::Rule;
 
 /// This fraction of the budget stays although nobody is known to need it. It serves those of whom
@@ -38,13 +38,13 @@ impl Log {
         self.retention.policy.as_ref().is_some_and(|policy| policy.has_archive)
     }
 
-    pub(crate) const fn reach(&self, position: u64) -> Reach {
+    pub(crate) const fn location_of(&self, position: u64) -> LogLocation {
         if position >= self.start {
-            Reach::InGroup
+            LogLocation::InGroup
         } else if position >= self.retention.kept_from {
-            Reach::InArchive
+            LogLocation::InArchive
         } else {
-            Reach::Discarded
+            LogLocation::Discarded
         }
     }
 

@@ -9,7 +9,7 @@ use outrigger::wal::Lsn;
 
 use super::client::{Client, within};
 use super::wire::{SqlError, Wire, code, tag};
-use crate::log::{Digest, History, Log, Promise, Refusal, Server, System, parse_position};
+use crate::log::{CommitGuarantee, Digest, History, Log, Refusal, Server, System, parse_position};
 
 /// The tag of `XLogData`, the position of its bytes, the end of the server's log, and the time.
 const XLOG_DATA_HEADER: usize = 1 + 8 + 8 + 8;
@@ -37,7 +37,7 @@ pub(crate) async fn identify(client: &mut Client) -> Result<Server> {
         history,
         flushed: parse_position(&flushed)?,
         is_standby,
-        promise: Promise::Unknown,
+        guarantee: CommitGuarantee::Unknown,
     })
 }
 

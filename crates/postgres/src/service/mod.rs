@@ -4,13 +4,13 @@ mod archive_command;
 mod archiver;
 mod monitoring;
 mod receiver;
-mod rehearsal;
 mod report;
 mod requests;
 mod retention;
 mod sender;
-mod succession;
 mod survey;
+mod switchover;
+mod take_over_check;
 mod watch;
 
 use std::collections::BTreeMap;
@@ -28,16 +28,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::rehearsal::STARTED_AT;
 pub(crate) use self::report::{Kind, Report};
 pub(crate) use self::requests::Request;
+pub(crate) use self::take_over_check::STARTED_AT;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use self::{
     requests::{Answer, Next, answer},
     sender::{TlsRequest, negotiate},
 };
 use crate::config::{Config, client_address};
-use crate::log::{Command, Duty, Mode, Sightings, State};
+use crate::log::{Command, Mode, Observations, PrimaryTask, State};
 use crate::protocol::Endpoint;
 use crate::store::Store;
 
@@ -58,7 +58,7 @@ struct Service {
     failures: Mutex<BTreeMap<String, String>>,
     /// Whether this node has a stream that has outlived its first moment.
     is_streaming: AtomicBool,
-    sightings: Mutex<Sightings>,
+    observations: Mutex<Observations>,
 }
 
 /// Runs a node until it fails or `stop` completes.
@@ -82,7 +82,7 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         servers,
         failures: Mutex::default(),
         is_streaming: AtomicBool::new(false),
-        sightings: Mutex::default(),
+        observations: Mutex::default(),
     });
 
     // The receiver has a thread of its own, so that no client can delay a commit.
@@ -108,9 +108,9 @@ pub(crate) async fn serve(config: Config, stop: impl Future<Output = ()>) -> Res
         () = service.as_primary(retention::run) => {}
         () = retention::declare_policy(&service) => {}
         () = retention::remove_trimmed(&service) => {}
-        () = service.as_primary(succession::announce) => {}
-        () = succession::stand_by(&service, Duty::Stream) => {}
-        () = succession::stand_by(&service, Duty::Archive) => {}
+        () = service.as_primary(switchover::announce) => {}
+        () = switchover::watch_requests(&service, PrimaryTask::Stream) => {}
+        () = switchover::watch_requests(&service, PrimaryTask::Archive) => {}
         () = accept(clients, |socket| sender::greet(Arc::clone(&service), socket)) => {}
     }
     bail!("a task of the node has stopped")

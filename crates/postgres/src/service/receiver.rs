@@ -17,7 +17,7 @@ use outrigger::wal::Lsn;
 use tokio::time::{Instant, interval, sleep, timeout};
 
 use super::{Primary, RETRY_PAUSE, Service};
-use crate::log::{Command, Log, Mode, Promise, Receipt, Refusal};
+use crate::log::{Command, CommitGuarantee, Log, Mode, Receipt, Refusal};
 use crate::protocol::{
     Client, Endpoint, LogStream, Purpose, REPORT_INTERVAL, SqlError, code, identify,
 };
@@ -106,9 +106,9 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
     }
 
     // Commits must not depend on the survey, which may wait for a lock that one of them holds.
-    // Without it, the promise stays unknown.
+    // Without it, the guarantee stays unknown.
     if let Ok(survey) = &survey {
-        server.promise = survey.server.promise.clone();
+        server.guarantee = survey.server.guarantee.clone();
     }
     state.admit(&server)?;
 
@@ -133,8 +133,8 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
 
     let server = Arc::new(server);
     let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
-    if server.promise != Promise::Unknown {
-        service.sightings.lock().record(&server, &server.promise, server.flushed);
+    if server.guarantee != CommitGuarantee::Unknown {
+        service.observations.lock().record(&server, &server.guarantee, server.flushed);
     }
 
     let (stream, tail) = LogStream::open(client, Arc::clone(&server), &log, slot).await?;

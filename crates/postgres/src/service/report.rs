@@ -14,7 +14,8 @@ use super::survey::Survey;
 use super::{ARCHIVE, Service};
 use crate::certificates::expiry_warning;
 use crate::log::{
-    Duty, Fence, Log, Mode, Promise, Refusal, Rehearsal, Server, StandbyNames, State,
+    CommitGuarantee, Fence, Log, Mode, PrimaryTask, Refusal, Server, StandbyNames, State,
+    TakeOverCheck,
 };
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
@@ -60,7 +61,7 @@ pub(crate) struct Report {
     pub(crate) notes: Vec<Note>,
     pub(crate) role: NodeRole,
     pub(crate) mode: Option<Mode>,
-    pub(crate) promise: Option<Promise>,
+    pub(crate) guarantee: Option<CommitGuarantee>,
     /// Whether the node has seen the source wait since it started. One such node is enough.
     pub(crate) is_watching: bool,
     /// The number of nodes on which the log is durable before it is acknowledged.
@@ -103,7 +104,7 @@ impl Report {
                 }
                 report.check_log(service).await;
                 report.check_watch(service, &state);
-                report.check_vacancies(&state);
+                report.check_switchover_requests(&state);
             }
             Err(error) if status.group.is_some() => report.add(Kind::NotStreaming, "group", error),
             _ => report.add(Kind::NotStreaming, "group", "if it is new, run `outrigger-pg init`"),
@@ -137,7 +138,7 @@ impl Report {
     /// The other nodes that have been watching may be lost together with the primary.
     fn check_watch(&mut self, service: &Service, state: &State) {
         let Some(log) = &state.log else { return };
-        let Ok(from) = service.sightings.lock().watched_from(log) else { return };
+        let Ok(from) = service.observations.lock().watched_from(log) else { return };
         self.is_watching = true;
 
         if self.log.as_ref().is_some_and(|latest| latest.end < from) {
@@ -147,9 +148,9 @@ impl Report {
     }
 
     /// A failure of the archive outlives the primary that knew its cause.
-    fn check_vacancies(&mut self, state: &State) {
+    fn check_switchover_requests(&mut self, state: &State) {
         let is_reported = self.findings.iter().any(|finding| finding.kind == Kind::Archive);
-        if state.vacancies.is_neglected(Duty::Archive) && !is_reported {
+        if state.switchover_requests.is_failing(PrimaryTask::Archive) && !is_reported {
             let message =
                 "the archive has not caught up since it failed; the nodes have logged why";
             self.add(Kind::Archive, ARCHIVE, message);
@@ -160,7 +161,7 @@ impl Report {
     fn add_missing_primary(&mut self, service: &Service, state: &State) {
         if self.role == NodeRole::Primary && service.is_streaming.load(Ordering::Relaxed) {
             let message = "the primary streams, but the group cannot log in to check it";
-            self.promise = None;
+            self.guarantee = None;
             self.add(Kind::NotProtected, "PostgreSQL", message);
         } else {
             let advice = if state.log.is_some() {
@@ -207,7 +208,7 @@ impl Report {
         if let Some(log) = &state.log
             && state.promotion_target(true).is_ok()
         {
-            self.promise = Some(log.promise.clone());
+            self.guarantee = Some(log.guarantee.clone());
         }
 
         if state.promotion_target(true) == Err(Refusal::NewGeneration) {
@@ -230,11 +231,11 @@ impl Report {
                 {
                     self.add(Kind::Server, endpoint, problem);
                 }
-                self.check_rehearsal(&survey.server.address, state);
+                self.report_take_over_check(&survey.server.address, state);
             } else if let Some(problem) = problem_of(&survey) {
                 self.add(urgency, endpoint, problem);
             } else if let Some(problem) = protection_problem(&survey, state, &name) {
-                self.promise = None;
+                self.guarantee = None;
                 self.add(Kind::NotProtected, endpoint, problem);
             }
 
@@ -248,11 +249,11 @@ impl Report {
         }
     }
 
-    fn check_rehearsal(&mut self, standby: &str, state: &State) {
-        match state.rehearsals.get(standby) {
+    fn report_take_over_check(&mut self, standby: &str, state: &State) {
+        match state.take_over_checks.get(standby) {
             _ if state.mode == Some(Mode::Observe) => {}
-            Some(Rehearsal::Passed) => {}
-            Some(Rehearsal::Failed { reason }) => {
+            Some(TakeOverCheck::Passed) => {}
+            Some(TakeOverCheck::Failed { reason }) => {
                 let message =
                     format!("`take-over --check` has failed and must be repeated: {reason}");
                 self.add(Kind::Server, standby, message);
@@ -264,7 +265,7 @@ impl Report {
         }
     }
 
-    /// Any role may give up the promise for its own commits, which takes nothing from the others.
+    /// Any role may give up the guarantee for its own commits, which takes nothing from the others.
     fn check_overrides(&mut self, survey: &Survey) {
         let Survey { server, overrides, .. } = survey;
         if !server.is_standby && !overrides.is_empty() {
@@ -325,7 +326,7 @@ async fn log_in_and_survey(
 
     let survey = service.visit(server).await?;
     if let Some(log) = &state.log {
-        service.record_sighting(&survey, log);
+        service.record_observation(&survey, log);
     }
     Ok(survey)
 }
@@ -383,13 +384,13 @@ fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<Stri
     let log = state.log.as_ref()?;
 
     if state.mode == Some(Mode::Observe) {
-        if server.promise.is_given() {
+        if server.guarantee.is_given() {
             return Some("commits wait for the group, which only observes; run `protect`".into());
         }
         return None;
     }
-    if !server.promise.is_given() {
-        return Some(format!("the primary does not wait for {name}: {}", server.promise));
+    if !server.guarantee.is_given() {
+        return Some(format!("the primary does not wait for {name}: {}", server.guarantee));
     }
 
     let StandbyNames { needed, names } = StandbyNames::parse(listed);
@@ -403,8 +404,8 @@ fn protection_problem(survey: &Survey, state: &State, name: &str) -> Option<Stri
         return Some(format!("another receiver is called {name}, too; rename it"));
     }
 
-    let has_caught_up = log.promise == server.promise
-        && log.end() >= log.promised_from
+    let has_caught_up = log.guarantee == server.guarantee
+        && log.end() >= log.guaranteed_from
         && log.end() + BACKLOG_BYTES > server.flushed;
     if !has_caught_up {
         return Some("the group is still catching up with the primary".into());
@@ -434,10 +435,10 @@ fn standby_problem(survey: &Survey, log: &Log) -> Option<String> {
     if lag > STANDBY_LAG_BYTES {
         return Some(format!("the standby lags by {} MiB", lag >> 20));
     }
-    if log.promise.is_given() && !server.promise.is_given() {
+    if log.guarantee.is_given() && !server.guarantee.is_given() {
         return Some(format!(
             "the standby would be unprotected as the primary: {}",
-            server.promise
+            server.guarantee
         ));
     }
     None

@@ -5,7 +5,7 @@ use std::ops::Range;
 use anyhow::{Result, bail, ensure};
 use outrigger::wal::Lsn;
 
-use crate::log::{Branch, Log, Order, Rehearsal, parse_position};
+use crate::log::{Branch, Log, Order, TakeOverCheck, parse_position};
 use crate::protocol::{SqlError, code};
 use crate::rules::Rule;
 use crate::version;
@@ -25,9 +25,9 @@ pub(crate) enum Request {
     Init,
     Order(Order),
     /// Records the outcome of `take-over --check` for the server that was started at this time.
-    Rehearsed {
+    TakeOverChecked {
         started_at: String,
-        outcome: Rehearsal,
+        outcome: TakeOverCheck,
     },
 }
 

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::archive_command::OVERDUE;
 use super::{ARCHIVE, Kind, Primary, Report, Service};
-use crate::log::{Checkpoint, Command, Log, Mode, Policy, Reach, parse_position};
+use crate::log::{Checkpoint, Command, Log, LogLocation, Mode, Policy, parse_position};
 use crate::protocol::{Client, Endpoint, Purpose};
 use crate::store::{Segments, Store};
 
@@ -128,22 +128,22 @@ impl Report {
             );
             let lag = log.end().saturating_sub(need);
 
-            match log.reach(need) {
-                Reach::Discarded => {
+            match log.location_of(need) {
+                LogLocation::Discarded => {
                     let is_protecting = self.mode == Some(Mode::Protect);
                     let kind = if is_protecting { Kind::NotProtected } else { Kind::Server };
                     let message = format!(
                         "{gap}, and the rest was not archived, so it cannot take over. Let it \
                          catch up with the primary, rebuild it, or remove it from `postgresql`"
                     );
-                    self.promise = None;
+                    self.guarantee = None;
                     self.add(kind, address, message);
                 }
-                Reach::InArchive => {
+                LogLocation::InArchive => {
                     let message = format!("{gap}; it needs the archive to catch up");
                     self.add(Kind::Server, address, message);
                 }
-                Reach::InGroup if lag > budget / 2 => {
+                LogLocation::InGroup if lag > budget / 2 => {
                     let message = format!(
                         "the group holds {} MiB for this server, and trims them at {} MiB \
                          (`max_log_bytes`)",
@@ -152,11 +152,11 @@ impl Report {
                     );
                     self.add(Kind::Server, address, message);
                 }
-                Reach::InGroup if surveyed.is_none() => {
+                LogLocation::InGroup if surveyed.is_none() => {
                     let message = format!("the group keeps the {} MiB that it needs", lag >> 20);
                     self.note(address, message);
                 }
-                Reach::InGroup => {}
+                LogLocation::InGroup => {}
             }
         }
     }

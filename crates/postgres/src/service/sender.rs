@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::interval;
 
 use super::requests::{Answer, Cursor, Next, answer};
-use super::{Report, Request, Service, rehearsal, watch};
+use super::{Report, Request, Service, take_over_check, watch};
 use crate::log::{Branch, Command};
 use crate::protocol::{SSL_REQUEST, Socket, SqlError, Wire, code, tag, within};
 use crate::store::Store;
@@ -134,7 +134,7 @@ pub(crate) async fn negotiate(socket: &mut impl Socket, tls: TlsRequest) -> Resu
 
 impl Session {
     async fn run(mut self) -> Result<()> {
-        let Err(error) = self.converse().await;
+        let Err(error) = self.serve_queries().await;
         within(CLIENT_TIMEOUT, self.wire.send_error(&error)).await
     }
 
@@ -143,7 +143,7 @@ impl Session {
     }
 
     /// Answers queries until the connection fails or closes.
-    async fn converse(&mut self) -> Result<Infallible> {
+    async fn serve_queries(&mut self) -> Result<Infallible> {
         let _permit = if self.is_operator() {
             None
         } else {
@@ -232,9 +232,9 @@ impl Session {
             }
             Request::WatchedFrom => serde_json::to_string(&watch::watched_from(service).await?)?,
             Request::Init => serde_json::to_string(&service.node.init().await?)?,
-            Request::Rehearsed { started_at, outcome } => {
-                serde_json::to_string(&rehearsal::record(service, &started_at, outcome).await?)?
-            }
+            Request::TakeOverChecked { started_at, outcome } => serde_json::to_string(
+                &take_over_check::record(service, &started_at, outcome).await?,
+            )?,
             Request::Order(order) => {
                 let reply = service.node.write(Command::Order(order)).await?;
                 serde_json::to_string(&reply)?

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::Service;
-use crate::log::{Log, Promise, Refusal, Server, parse_position};
+use crate::log::{CommitGuarantee, Log, Refusal, Server, parse_position};
 use crate::protocol::{Client, Endpoint, Purpose, find_obstacle, identify};
 
 /// The name of each connected standby, and whether it has logged in with the group's role.
@@ -39,7 +39,7 @@ const IDLE_SLOT: &str = "
 
 /// Whom a server waits for. The private fields are those of [`Survey`].
 pub(super) struct Settings {
-    pub(super) promise: Promise,
+    pub(super) guarantee: CommitGuarantee,
     listed: String,
     standbys: Vec<String>,
 }
@@ -74,8 +74,8 @@ impl Service {
     }
 
     /// Remembers a survey that began after `log` was read. Returns whether it is of the source.
-    pub(super) fn record_sighting(&self, survey: &Survey, log: &Log) -> bool {
-        self.sightings.lock().record_server(&survey.server, survey.idle_slot.is_some(), log)
+    pub(super) fn record_observation(&self, survey: &Survey, log: &Log) -> bool {
+        self.observations.lock().record_server(&survey.server, survey.idle_slot.is_some(), log)
     }
 
     pub(super) async fn read_settings(&self, client: &mut Client) -> Result<Settings> {
@@ -93,8 +93,9 @@ impl Service {
         }
 
         let [listed, level] = client.row(SETTINGS).await?;
-        let promise = Promise::of(&listed, name, &others, self.servers.len()).at_level(level);
-        Ok(Settings { promise, listed, standbys })
+        let guarantee =
+            CommitGuarantee::of(&listed, name, &others, self.servers.len()).at_level(level);
+        Ok(Settings { guarantee, listed, standbys })
     }
 
     async fn survey(&self, client: &mut Client) -> Result<Survey> {
@@ -102,10 +103,10 @@ impl Service {
 
         // ORDER: the position is read after the settings, so that it covers all commits that were
         // made under earlier ones.
-        let Settings { promise, listed, standbys } = self.read_settings(client).await?;
+        let Settings { guarantee, listed, standbys } = self.read_settings(client).await?;
         let [replayed, receiver_pid, primary_slot] = client.row(REPLAY).await?;
         let mut server = identify(client).await?;
-        server.promise = promise;
+        server.guarantee = guarantee;
 
         // What a standby has only received may end inside a record that was given up.
         if server.is_standby {

@@ -1,4 +1,4 @@
-//! Keeps the source's promise in the replicated state, because `take-over` can no longer ask it.
+//! Keeps the source's guarantee in the replicated state, because `take-over` can no longer ask it.
 //!
 //! Every node watches. An administrator takes the group out of `synchronous_standby_names` when
 //! commits wait, which is just when the group's primary or its majority may be unable to look.
@@ -12,7 +12,9 @@ use outrigger::{Node, OnDisk, ReadLevel};
 use tokio::time::{sleep, timeout};
 
 use super::{RETRY_PAUSE, Service};
-use crate::log::{CatchUp, Command, Log, Promise, Refusal, Revision, State, parse_position};
+use crate::log::{
+    CatchUp, Command, CommitGuarantee, Log, Refusal, Revision, State, parse_position,
+};
 use crate::protocol::{Client, Endpoint, Purpose, SqlError, code};
 use crate::store::Store;
 
@@ -28,13 +30,13 @@ const IDENTITY: &str = "
 struct Watch<'a> {
     service: &'a Service,
     client: Option<Client>,
-    looks_left: u32,
-    /// The last weaker promise that this node has set out to record.
-    withdrawal: Option<(Revision, Promise)>,
+    polls_left: u32,
+    /// The last weaker guarantee that this node has set out to record.
+    withdrawal: Option<(Revision, CommitGuarantee)>,
 }
 
 pub(super) async fn run(service: &Service) {
-    let mut watch = Watch { service, client: None, looks_left: 0, withdrawal: None };
+    let mut watch = Watch { service, client: None, polls_left: 0, withdrawal: None };
     loop {
         sleep(INTERVAL).await;
 
@@ -43,7 +45,7 @@ pub(super) async fn run(service: &Service) {
         let Ok(state) = service.node.read(ReadLevel::Local, Store::state).await else { continue };
 
         // The report says why a server or the group does not answer.
-        watch.look(&state).await.ok();
+        watch.poll(&state).await.ok();
         if state.log().is_ok_and(|log| log.catch_up == CatchUp::PrimaryUnknown) {
             find_newest_timeline(service, &state).await.ok();
         }
@@ -51,33 +53,33 @@ pub(super) async fn run(service: &Service) {
 }
 
 impl Watch<'_> {
-    async fn look(&mut self, state: &State) -> Result<()> {
+    async fn poll(&mut self, state: &State) -> Result<()> {
         let service = self.service;
         let log = state.log()?;
         let seen = state.revision()?;
         let source = source_of(service, log).ok_or(Refusal::Stale)?;
 
-        let (promise, flushed) = match self.ask(source, log).await {
+        let (guarantee, flushed) = match self.ask(source, log).await {
             Ok(answer) => answer,
             Err(error) => {
                 if is_rejection(&error) {
-                    service.sightings.lock().record(&log.source, &Promise::Unknown, 0);
+                    service.observations.lock().record(&log.source, &CommitGuarantee::Unknown, 0);
                 }
                 return Err(error);
             }
         };
-        service.sightings.lock().record(&log.source, &promise, flushed);
+        service.observations.lock().record(&log.source, &guarantee, flushed);
 
-        let command = Command::Promise { seen, promise: promise.clone(), flushed };
-        let news = format!("{source}: {promise}");
-        if promise.is_weaker_than(&log.promise) {
-            let withdrawal = Some((seen, promise));
+        let command = Command::CommitGuarantee { seen, guarantee: guarantee.clone(), flushed };
+        let news = format!("{source}: {guarantee}");
+        if guarantee.is_weaker_than(&log.guarantee) {
+            let withdrawal = Some((seen, guarantee));
             if self.withdrawal != withdrawal {
                 self.withdrawal = withdrawal;
-                tracing::warn!("{source} has changed its settings; withdrawing the promise");
-                tokio::spawn(insist(service.node.clone(), command, news));
+                tracing::warn!("{source} has changed its settings; withdrawing the guarantee");
+                tokio::spawn(write_until_committed(service.node.clone(), command, news));
             }
-        } else if promise != log.promise {
+        } else if guarantee != log.guarantee {
             // Without a majority the write would wait, and might be untrue when it takes effect.
             service.state().await?;
             service.node.write(command).await??;
@@ -86,20 +88,20 @@ impl Watch<'_> {
         Ok(())
     }
 
-    /// Returns the source's promise, and where its log ended when it gave that.
-    async fn ask(&mut self, source: &Endpoint, log: &Log) -> Result<(Promise, u64)> {
+    /// Returns the source's guarantee, and where its log ended when it gave that.
+    async fn ask(&mut self, source: &Endpoint, log: &Log) -> Result<(CommitGuarantee, u64)> {
         let mut client = self.take_connection(source).await?;
         if client.value("SHOW in_hot_standby").await? != "off" {
             // A source that has restarted as a standby can still show that it did not wait.
             let survey = self.service.visit(source).await.or(Err(Refusal::InRecovery))?;
-            let is_source = self.service.record_sighting(&survey, log);
-            ensure!(is_source && !survey.server.promise.is_given(), Refusal::InRecovery);
-            return Ok((survey.server.promise, survey.server.flushed));
+            let is_source = self.service.record_observation(&survey, log);
+            ensure!(is_source && !survey.server.guarantee.is_given(), Refusal::InRecovery);
+            return Ok((survey.server.guarantee, survey.server.flushed));
         }
 
         // ORDER: the position is read after the settings, so that it covers all commits that were
         // made under earlier ones.
-        let promise = self.service.read_settings(&mut client).await?.promise;
+        let guarantee = self.service.read_settings(&mut client).await?.guarantee;
         let [system, timeline, flushed] = client.row(IDENTITY).await?;
         let flushed = parse_position(&flushed)?;
         self.client = Some(client);
@@ -109,17 +111,17 @@ impl Watch<'_> {
             && u32::from_str_radix(&timeline, 16)? == log.source.history.timeline()
             && flushed >= log.end();
         ensure!(is_source, Refusal::Stale);
-        Ok((promise, flushed))
+        Ok((guarantee, flushed))
     }
 
     async fn take_connection(&mut self, source: &Endpoint) -> Result<Client> {
         let mut open = self.client.take().filter(|client| client.address == source.to_string());
-        if let Some(client) = open.take_if(|_| self.looks_left > 0) {
-            self.looks_left -= 1;
+        if let Some(client) = open.take_if(|_| self.polls_left > 0) {
+            self.polls_left -= 1;
             return Ok(client);
         }
 
-        self.looks_left = LOOKS_PER_CONNECTION;
+        self.polls_left = LOOKS_PER_CONNECTION;
         match Client::connect(source, Purpose::Sql).await {
             // Waiting commits soon use up `max_connections`, so the old connection is worth keeping.
             Err(error) if is_rejection(&error) => open.ok_or(error),
@@ -138,9 +140,9 @@ pub(super) async fn watched_from(service: &Service) -> Result<Result<u64, Refusa
     if let Some(source) = source_of(service, log)
         && let Ok(Ok(survey)) = timeout(service.config.node.takeover, service.visit(source)).await
     {
-        service.record_sighting(&survey, log);
+        service.record_observation(&survey, log);
     }
-    Ok(service.sightings.lock().watched_from(log))
+    Ok(service.observations.lock().watched_from(log))
 }
 
 fn source_of<'a>(service: &'a Service, log: &Log) -> Option<&'a Endpoint> {
@@ -161,7 +163,7 @@ fn is_rejection(error: &anyhow::Error) -> bool {
 }
 
 /// Repeats a write until the group has a majority for it. The source may be gone by then.
-async fn insist(node: Node<OnDisk<Store>>, command: Command, news: String) {
+async fn write_until_committed(node: Node<OnDisk<Store>>, command: Command, news: String) {
     while node.write(command.clone()).await.is_err() {
         sleep(RETRY_PAUSE).await;
     }

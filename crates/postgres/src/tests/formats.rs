@@ -10,7 +10,8 @@ use outrigger_replica::format_check::samples;
 use super::first;
 use super::retention::{retain, with_archive};
 use crate::log::{
-    Command, Duty, Mode, Order, Performance, Promise, Receipt, Refusal, Rehearsal, State,
+    Command, CommitGuarantee, Mode, Order, PrimaryTask, Receipt, Refusal, State, TakeOverCheck,
+    TaskHealth,
 };
 use crate::service::{Kind, Report, Request};
 use crate::store::Store;
@@ -38,18 +39,23 @@ fn history() -> (Vec<Command>, State) {
         &|_| Command::Order(Order::SetMode(Mode::Protect)),
         &|state| source.connect(state),
         &|state| source.append(state, source.end() - SEGMENT - 20),
-        &|state| Command::Promise {
+        &|state| Command::CommitGuarantee {
             seen: state.revision().unwrap(),
-            promise: Promise::CommitLevel("off".into()),
+            guarantee: CommitGuarantee::CommitLevel("off".into()),
             flushed: source.end(),
         },
-        &|_| Command::Rehearsed { server: "b".into(), outcome: Rehearsal::Passed },
+        &|_| Command::TakeOverChecked { server: "b".into(), outcome: TakeOverCheck::Passed },
         &|_| retain(with_archive(&["b", "db"])),
         &|_| Command::Need { resets: 1, server: "b".into(), from: 0 },
         &|_| Command::Archived { resets: 1, end: SEGMENT, timeline: 2 },
         &|state| {
-            let change = state.vacancies.announce(Duty::Archive, "n", 5, Performance::Failing);
-            Command::Vacancy(change.unwrap())
+            let change = state.switchover_requests.announce(
+                PrimaryTask::Archive,
+                "n",
+                5,
+                TaskHealth::Failing,
+            );
+            Command::SwitchoverRequest(change.unwrap())
         },
         &|state| Command::Order(state.fence_order().unwrap()),
         &|state| Command::Order(Order::Unfence { session: state.session }),
@@ -143,7 +149,7 @@ fn the_requests_and_their_answers_equal_their_fixture() {
         Request::WatchedFrom,
         Request::Init,
         Request::Order(state.fence_order().unwrap()),
-        Request::Rehearsed { started_at: "1".into(), outcome: Rehearsal::Passed },
+        Request::TakeOverChecked { started_at: "1".into(), outcome: TakeOverCheck::Passed },
     ] {
         let query = request.to_query().unwrap();
         assert_eq!(Request::from_query(&query).unwrap().unwrap().to_query().unwrap(), query);

@@ -2,7 +2,7 @@
 
 use super::inputs::run_inputs;
 use crate::config::Config;
-use crate::log::{History, Promise, State};
+use crate::log::{CommitGuarantee, History, State};
 use crate::protocol::Endpoint;
 use crate::store::write_file;
 use crate::testing::{
@@ -29,23 +29,23 @@ fn the_corpus_of_the_client_reaches_the_state_machine() {
 }
 
 #[test]
-fn the_promise_follows_from_the_names_of_the_standbys() {
-    for (names, connected, promise) in [
-        ("ANY 1 (outrigger)", "b", Promise::InGroup),
-        ("\"Outrigger\"", "", Promise::InGroup),
-        ("FIRST 2 (b, outrigger)", "b", Promise::InGroup),
-        ("outrigger", "outrigger", Promise::InGroupOrOnStandby),
-        ("outrigger, \"b, (c)\"", "", Promise::InGroupOrOnStandby),
-        ("ANY 1 (a, b, outrigger)", "b", Promise::InGroupOrOnStandby),
-        ("ANY 1 (b, c, outrigger)", "b c", Promise::TooManyStandbys),
-        ("ANY 1 (b, outrigger)", "b b", Promise::TooManyStandbys),
-        ("1 (a, b, c, outrigger)", "", Promise::TooManyStandbys),
-        ("outrigger, *", "", Promise::Wildcard),
-        ("outrigger2", "", Promise::NotNamed),
-        ("", "", Promise::NotNamed),
+fn the_guarantee_follows_from_the_names_of_the_standbys() {
+    for (names, connected, guarantee) in [
+        ("ANY 1 (outrigger)", "b", CommitGuarantee::InGroup),
+        ("\"Outrigger\"", "", CommitGuarantee::InGroup),
+        ("FIRST 2 (b, outrigger)", "b", CommitGuarantee::InGroup),
+        ("outrigger", "outrigger", CommitGuarantee::InGroupOrOnStandby),
+        ("outrigger, \"b, (c)\"", "", CommitGuarantee::InGroupOrOnStandby),
+        ("ANY 1 (a, b, outrigger)", "b", CommitGuarantee::InGroupOrOnStandby),
+        ("ANY 1 (b, c, outrigger)", "b c", CommitGuarantee::TooManyStandbys),
+        ("ANY 1 (b, outrigger)", "b b", CommitGuarantee::TooManyStandbys),
+        ("1 (a, b, c, outrigger)", "", CommitGuarantee::TooManyStandbys),
+        ("outrigger, *", "", CommitGuarantee::Wildcard),
+        ("outrigger2", "", CommitGuarantee::NotNamed),
+        ("", "", CommitGuarantee::NotNamed),
     ] {
         let connected = Vec::from_iter(connected.split_whitespace().map(str::to_owned));
-        assert_eq!(Promise::of(names, "outrigger", &connected, 2), promise, "{names}");
+        assert_eq!(CommitGuarantee::of(names, "outrigger", &connected, 2), guarantee, "{names}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! What stays for the archive and for the listed servers, and what the budget does to that.
 
 use super::{first, holding, stream};
-use crate::log::{Checkpoint, Command, Duty, Policy, Reach, Refusal, Server, State};
+use crate::log::{Checkpoint, Command, LogLocation, Policy, PrimaryTask, Refusal, Server, State};
 use crate::rules::Rule;
 use crate::testing::{Postgres, SEGMENT};
 
@@ -45,9 +45,9 @@ fn first_segment_after(state: &mut State, command: &Command) -> u64 {
     state.log().unwrap().start / SEGMENT
 }
 
-fn reach_of(state: &State, server: &str) -> Reach {
+fn reach_of(state: &State, server: &str) -> LogLocation {
     let log = state.log().unwrap();
-    log.reach(log.retention.needs[server])
+    log.location_of(log.retention.needs[server])
 }
 
 #[test]
@@ -64,15 +64,15 @@ fn only_what_every_listed_server_has_is_trimmed_even_if_one_was_never_seen() {
 fn a_server_whose_log_the_budget_has_taken_is_known_until_it_has_caught_up() {
     let mut state = group(policy(&["b"]), &written_to(6));
     assert_eq!(state.log().unwrap().start, 3 * SEGMENT);
-    assert_eq!(reach_of(&state, "b"), Reach::Discarded);
+    assert_eq!(reach_of(&state, "b"), LogLocation::Discarded);
 
     // An archive that comes too late does not have that log either.
     state.apply(&retain(with_archive(&["b"]))).unwrap();
-    assert_eq!(reach_of(&state, "b"), Reach::Discarded);
+    assert_eq!(reach_of(&state, "b"), LogLocation::Discarded);
     assert_eq!(state.log().unwrap().archived, 3 * SEGMENT);
 
     state.apply(&need("b", 3)).unwrap();
-    assert_eq!(reach_of(&state, "b"), Reach::InGroup);
+    assert_eq!(reach_of(&state, "b"), LogLocation::InGroup);
 }
 
 #[test]
@@ -86,18 +86,24 @@ fn a_budget_full_of_unarchived_log_takes_no_more_until_the_archive_works() {
     let archived = Command::Archived { resets: 0, end: 5 * SEGMENT, timeline: 1 };
     assert_eq!(first_segment_after(&mut state, &archived), 2);
     assert_eq!(stream(&mut state, &source), Ok(source.end()));
-    assert_eq!(reach_of(&state, "b"), Reach::InArchive);
+    assert_eq!(reach_of(&state, "b"), LogLocation::InArchive);
 }
 
 #[test]
 fn a_failover_with_a_full_budget_still_lets_another_node_try_the_archive() {
     let mut state = group(with_archive(&["b"]), &written_to(5));
     state.apply(&Command::Order(state.fence_order().unwrap())).unwrap();
-    assert_eq!(state.admit_for(Duty::Archive, &written_to(5).server()), Err(Refusal::Fenced));
+    assert_eq!(
+        state.admit_for(PrimaryTask::Archive, &written_to(5).server()),
+        Err(Refusal::Fenced)
+    );
 
     let promoted = written_to(5).promote().server();
-    assert_eq!(state.admit_for(Duty::Archive, &promoted), Ok(()));
-    assert!(matches!(state.admit_for(Duty::Stream, &promoted), Err(Refusal::OverBudget { .. })));
+    assert_eq!(state.admit_for(PrimaryTask::Archive, &promoted), Ok(()));
+    assert!(matches!(
+        state.admit_for(PrimaryTask::Stream, &promoted),
+        Err(Refusal::OverBudget { .. })
+    ));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use outrigger::{Node, OnDisk};
 use super::retention::{retain, with_archive};
 use super::{first, holding, stream};
 use crate::config::Config;
-use crate::log::{Command, Order, Promise, Refusal, Server, State};
+use crate::log::{Command, CommitGuarantee, Order, Refusal, Server, State};
 use crate::rules::Rule;
 use crate::service::{Answer, Next, answer};
 use crate::store::Store;
@@ -200,14 +200,21 @@ fn a_standby_gets_no_bytes_that_another_server_may_replace() {
 #[test]
 fn commits_from_before_the_primary_began_to_wait_count_for_a_promotion() {
     let mut state = holding(&first());
-    let mut target_after = |promise, flushed| {
+    let mut target_after = |guarantee, flushed| {
         state
-            .apply(&Command::Promise { seen: state.revision().unwrap(), promise, flushed })
+            .apply(&Command::CommitGuarantee {
+                seen: state.revision().unwrap(),
+                guarantee,
+                flushed,
+            })
             .unwrap();
         state.promotion_target(false)
     };
-    assert_eq!(target_after(Promise::InGroup, 5 * SEGMENT), Ok(first().end()));
-    assert_eq!(target_after(Promise::InGroupOrOnStandby, 6 * SEGMENT), Err(Refusal::NeedsStandby));
-    assert!(target_after(Promise::NotNamed, 7 * SEGMENT).is_err());
-    assert_eq!(target_after(Promise::InGroup, 8 * SEGMENT), Ok(8 * SEGMENT));
+    assert_eq!(target_after(CommitGuarantee::InGroup, 5 * SEGMENT), Ok(first().end()));
+    assert_eq!(
+        target_after(CommitGuarantee::InGroupOrOnStandby, 6 * SEGMENT),
+        Err(Refusal::NeedsStandby)
+    );
+    assert!(target_after(CommitGuarantee::NotNamed, 7 * SEGMENT).is_err());
+    assert_eq!(target_after(CommitGuarantee::InGroup, 8 * SEGMENT), Ok(8 * SEGMENT));
 }

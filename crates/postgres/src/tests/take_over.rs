@@ -2,12 +2,13 @@
 
 use super::{first, holding, stream};
 use crate::log::{
-    CatchUp, Command, Order, Promise, Receipt, Refusal, Rehearsal, Server, Sightings, State,
+    CatchUp, Command, CommitGuarantee, Observations, Order, Receipt, Refusal, Server, State,
+    TakeOverCheck,
 };
 use crate::rules::Rule;
 
-fn sighting(state: &State, promise: Promise) -> Command {
-    Command::Promise { seen: state.revision().unwrap(), promise, flushed: first().end() }
+fn observation(state: &State, guarantee: CommitGuarantee) -> Command {
+    Command::CommitGuarantee { seen: state.revision().unwrap(), guarantee, flushed: first().end() }
 }
 
 fn fence(state: &mut State) -> Receipt {
@@ -26,33 +27,33 @@ fn a_passed_check_counts_until_its_server_is_promoted_or_the_log_is_reset() {
     let mut state = holding(&first());
     let promoted = first().promote();
     for server in [promoted.server().address, "other".to_owned()] {
-        state.apply(&Command::Rehearsed { server, outcome: Rehearsal::Passed }).unwrap();
+        state.apply(&Command::TakeOverChecked { server, outcome: TakeOverCheck::Passed }).unwrap();
     }
 
     state.apply(&promoted.connect(&state)).unwrap();
-    assert_eq!(Vec::from_iter(state.rehearsals.keys()), ["other"]);
+    assert_eq!(Vec::from_iter(state.take_over_checks.keys()), ["other"]);
 
     state.apply(&Command::Order(Order::Reset { resets: 0 })).unwrap();
-    assert!(state.rehearsals.is_empty());
+    assert!(state.take_over_checks.is_empty());
 }
 
 #[test]
-fn a_slow_node_does_not_bring_back_a_promise_that_was_withdrawn() {
-    Rule::WeakerPromiseWins.decides(|| {
+fn a_slow_node_does_not_bring_back_a_guarantee_that_was_withdrawn() {
+    Rule::WeakerGuaranteeWins.decides(|| {
         let mut state = holding(&first());
-        let delayed = sighting(&state, Promise::InGroup);
-        state.apply(&sighting(&state, Promise::NotNamed)).unwrap();
+        let delayed = observation(&state, CommitGuarantee::InGroup);
+        state.apply(&observation(&state, CommitGuarantee::NotNamed)).unwrap();
         state.apply(&delayed).ok();
         state.promotion_target(false).is_err()
     });
 }
 
 #[test]
-fn a_slow_connection_does_not_bring_back_a_promise_that_was_withdrawn() {
-    Rule::WeakerPromiseWins.decides(|| {
+fn a_slow_connection_does_not_bring_back_a_guarantee_that_was_withdrawn() {
+    Rule::WeakerGuaranteeWins.decides(|| {
         let mut state = holding(&first());
         let delayed = first().connect(&state);
-        state.apply(&sighting(&state, Promise::NotNamed)).unwrap();
+        state.apply(&observation(&state, CommitGuarantee::NotNamed)).unwrap();
         state.apply(&delayed).ok();
         state.promotion_target(false).is_err()
     });
@@ -93,7 +94,7 @@ fn a_promotion_by_hand_that_may_lack_forgotten_commits_is_refused_until_they_are
 fn a_late_withdrawal_counts_for_its_source_and_not_for_the_next() {
     for (source, counts) in [(first(), true), (first().promote(), false)] {
         let mut state = holding(&first());
-        let delayed = sighting(&state, Promise::NotNamed);
+        let delayed = observation(&state, CommitGuarantee::NotNamed);
         stream(&mut state, &source).unwrap();
         state.apply(&delayed).ok();
         assert_eq!(state.promotion_target(false).is_err(), counts);
@@ -107,51 +108,54 @@ fn a_node_vouches_only_for_the_log_since_it_was_started_or_locked_out() {
     let log = holding(&source).log.unwrap();
 
     // A backup that was restored at the source's address tells nothing about the source.
-    let mut sightings = Sightings::default();
-    sightings.record_server(&first().server(), true, &log);
-    Rule::Watched.decides(|| sightings.watched_from(&log) == Err(Refusal::Unwatched));
+    let mut observations = Observations::default();
+    observations.record_server(&first().server(), true, &log);
+    Rule::Watched.decides(|| observations.watched_from(&log) == Err(Refusal::Unwatched));
 
-    sightings.record_server(&source.server(), true, &log);
-    sightings.record_server(&later.server(), true, &log);
-    assert_eq!(sightings.watched_from(&log), Ok(source.end()));
+    observations.record_server(&source.server(), true, &log);
+    observations.record_server(&later.server(), true, &log);
+    assert_eq!(observations.watched_from(&log), Ok(source.end()));
 
-    sightings.record(&log.source, &Promise::Unknown, 0);
-    Rule::Watched.decides(|| sightings.watched_from(&log).is_err());
-    sightings.record_server(&later.server(), true, &log);
-    Rule::Watched.decides(|| sightings.watched_from(&log) == Ok(later.end()));
+    observations.record(&log.source, &CommitGuarantee::Unknown, 0);
+    Rule::Watched.decides(|| observations.watched_from(&log).is_err());
+    observations.record_server(&later.server(), true, &log);
+    Rule::Watched.decides(|| observations.watched_from(&log) == Ok(later.end()));
 }
 
 #[test]
 fn a_standby_speaks_only_for_the_source_that_it_was() {
     let standby = Server { is_standby: true, ..first().server() };
     let log = holding(&first()).log.unwrap();
-    let mut sightings = Sightings::default();
+    let mut observations = Observations::default();
 
     for (has_slot, expected) in [(false, Err(Refusal::Unwatched)), (true, Ok(first().end()))] {
-        sightings.record_server(&standby, has_slot, &log);
-        assert_eq!(sightings.watched_from(&log), expected);
+        observations.record_server(&standby, has_slot, &log);
+        assert_eq!(observations.watched_from(&log), expected);
     }
 
     let promoted = holding(&first().promote()).log.unwrap();
-    assert_eq!(sightings.watched_from(&promoted), Err(Refusal::Unwatched));
+    assert_eq!(observations.watched_from(&promoted), Err(Refusal::Unwatched));
 
-    sightings.record(&log.source, &Promise::NotNamed, 0);
-    sightings.record_server(&standby, true, &log);
-    assert_eq!(sightings.watched_from(&log), Err(Refusal::NoPromise(Promise::NotNamed)));
+    observations.record(&log.source, &CommitGuarantee::NotNamed, 0);
+    observations.record_server(&standby, true, &log);
+    assert_eq!(
+        observations.watched_from(&log),
+        Err(Refusal::NoGuarantee(CommitGuarantee::NotNamed))
+    );
 }
 
 #[test]
 fn remote_write_is_enough_only_if_every_commit_waits_for_the_group() {
-    assert!(Promise::InGroup.at_level("remote_write".into()).is_given());
-    assert!(!Promise::InGroupOrOnStandby.at_level("remote_write".into()).is_given());
-    assert!(!Promise::InGroup.at_level("local".into()).is_given());
+    assert!(CommitGuarantee::InGroup.at_level("remote_write".into()).is_given());
+    assert!(!CommitGuarantee::InGroupOrOnStandby.at_level("remote_write".into()).is_given());
+    assert!(!CommitGuarantee::InGroup.at_level("local".into()).is_given());
 }
 
 #[test]
 fn a_new_generation_allows_a_promotion_only_after_it_has_caught_up() {
     // The server that the state names still waits for the group, but may have been replaced.
     let mut state = survivor();
-    state.apply(&sighting(&state, Promise::InGroup)).unwrap();
+    state.apply(&observation(&state, CommitGuarantee::InGroup)).unwrap();
     Rule::NewGeneration.decides(|| state.promotion_target(false).is_err());
 
     let source = first().commit(2, 100);

@@ -42,8 +42,8 @@ pub enum FileKind {
     Agent,
     /// The promises and the accepted value of a voter.
     Voter,
-    /// Where the node of a group stands among its generations.
-    Standing,
+    /// The generation state of a node of a group.
+    GenerationState,
 }
 
 impl FileKind {
@@ -58,7 +58,7 @@ impl FileKind {
             Self::Catalog => *b"\x89ORK\r\n\x1a\n",
             Self::Agent => *b"\x89ORA\r\n\x1a\n",
             Self::Voter => *b"\x89ORV\r\n\x1a\n",
-            Self::Standing => *b"\x89ORN\r\n\x1a\n",
+            Self::GenerationState => *b"\x89ORN\r\n\x1a\n",
         };
         SlotFormat { magic, version: 2 }
     }

@@ -23,19 +23,19 @@ pub(crate) struct CheckpointSchedule {
 
 /// The place of a replica among those of its shard.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Turn {
+pub(crate) struct StaggerPosition {
     index: u64,
     replicas: u64,
 }
 
-impl Turn {
+impl StaggerPosition {
     pub(crate) fn of(own: InstanceId, replicas: impl Iterator<Item = InstanceId>) -> Self {
-        let mut turn = Self { index: 0, replicas: 1 };
+        let mut stagger = Self { index: 0, replicas: 1 };
         for other in replicas.filter(|replica| *replica != own) {
-            turn.index = turn.index.saturating_add(u64::from(other < own));
-            turn.replicas = turn.replicas.saturating_add(1);
+            stagger.index = stagger.index.saturating_add(u64::from(other < own));
+            stagger.replicas = stagger.replicas.saturating_add(1);
         }
-        turn
+        stagger
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct CheckpointNeed {
     pub(crate) rewritten_bytes: Option<u64>,
     /// Free space on the log's disk, if it is known.
     pub(crate) free_bytes: Option<u64>,
-    pub(crate) turn: Turn,
+    pub(crate) stagger: StaggerPosition,
 }
 
 impl CheckpointSchedule {
@@ -73,7 +73,7 @@ impl CheckpointSchedule {
         }
 
         let period = self.period_bytes(state_bytes);
-        let Turn { index, replicas } = need.turn;
+        let StaggerPosition { index, replicas } = need.stagger;
         let offset = period.checked_div(replicas).unwrap_or(0).saturating_mul(index);
 
         // A checkpoint shortly before the turn, such as one that somebody asked for, stands for it.
@@ -106,8 +106,8 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     fn need(instance: InstanceId, state_bytes: u64) -> CheckpointNeed {
-        let turn = Turn::of(instance, [9, 2, 5].map(InstanceId).into_iter());
-        CheckpointNeed { rewritten_bytes: Some(state_bytes), free_bytes: None, turn }
+        let stagger = StaggerPosition::of(instance, [9, 2, 5].map(InstanceId).into_iter());
+        CheckpointNeed { rewritten_bytes: Some(state_bytes), free_bytes: None, stagger }
     }
 
     /// Returns where 20 checkpoints are taken after the one at `last`, each a little late.

@@ -51,7 +51,7 @@ pub enum Fitness {
 /// What a replica has to wait for before it could serve as primary. It is displayed as a clause
 /// about that replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Holdup {
+pub enum ServingBlocker {
     /// Its store has run ahead in an epoch that has ended, and is still in use.
     StoreInUse,
     /// That store is being opened again.
@@ -62,7 +62,7 @@ pub enum Holdup {
     Log,
 }
 
-impl Display for Holdup {
+impl Display for ServingBlocker {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::StoreInUse => {
@@ -137,16 +137,18 @@ impl ReplicaCore {
 
     /// Returns what this replica has to wait for before it could serve as primary.
     #[must_use]
-    pub fn holdup(&self) -> Option<Holdup> {
+    pub fn serving_blocker(&self) -> Option<ServingBlocker> {
         if self.committing_epoch().is_some() {
             return None;
         }
 
         match (self.store_phase, &self.phase) {
-            (StorePhase::Ahead { .. } | StorePhase::Closing, _) => Some(Holdup::StoreInUse),
-            (StorePhase::Opening, _) => Some(Holdup::StoreOpening),
-            (_, Phase::Electing(election)) if election.adoption.is_some() => Some(Holdup::Log),
-            (_, Phase::Primary(_)) if self.applied() < self.commit => Some(Holdup::Replay),
+            (StorePhase::Ahead { .. } | StorePhase::Closing, _) => Some(ServingBlocker::StoreInUse),
+            (StorePhase::Opening, _) => Some(ServingBlocker::StoreOpening),
+            (_, Phase::Electing(election)) if election.adoption.is_some() => {
+                Some(ServingBlocker::Log)
+            }
+            (_, Phase::Primary(_)) if self.applied() < self.commit => Some(ServingBlocker::Replay),
             _ => None,
         }
     }

@@ -531,7 +531,12 @@ impl ReplicaCore {
         // Until its first block is committed, a primary's commit LSN may lack earlier commits.
         let commit = self.primary_marks.commit;
         if latest.epoch == stream.epoch() && commit > latest.start {
-            stream.observe_pace(self.now, self.log.durable(), commit, self.options.silence_timeout);
+            stream.observe_catch_up_round(
+                self.now,
+                self.log.durable(),
+                commit,
+                self.options.silence_timeout,
+            );
         }
     }
 

@@ -48,6 +48,7 @@
 
 mod apply_queue;
 mod backup_grant;
+mod catch_up_rounds;
 pub(crate) mod checkpoint_schedule;
 mod commit;
 mod configuration;
@@ -69,7 +70,6 @@ mod model_check;
 mod op_ids;
 mod options;
 mod output;
-mod pace;
 mod peers;
 mod phase;
 mod primary_stream;
@@ -96,7 +96,7 @@ pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use corrupt_store::OldStore;
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
-pub use fitness::{Fitness, Holdup, HostFault};
+pub use fitness::{Fitness, HostFault, ServingBlocker};
 pub use levels::{Levels, SyncLevel};
 pub use mirror::BaseBackupNeed;
 #[cfg(feature = "model")]

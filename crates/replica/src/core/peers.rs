@@ -36,11 +36,11 @@ use outrigger_wal::{InstanceId, Lsn, Micros};
 pub(super) use membership::{LEFT, OwnProgress};
 pub use status::{StreamState, StreamStatus};
 
+use super::catch_up_rounds::CatchUpRounds;
 use super::event::{Action, LinkId};
 use super::levels::Levels;
 use super::links::Links;
 use super::output::Output;
-use super::pace::Pace;
 use crate::rules::{Rule, Rules};
 use membership::SetChange;
 
@@ -138,7 +138,7 @@ pub(super) struct ConnectedPeer {
     /// The history of its log, from its `Welcome`.
     history: Option<History>,
     admission: Admission,
-    pace: Pace,
+    catch_up_rounds: CatchUpRounds,
     /// Its applied LSN is unknown until it has acknowledged something.
     has_acked: bool,
     /// The received and applied LSNs that it was already asked to report.
@@ -333,13 +333,14 @@ impl Peer {
         self.connection().is_some_and(|connection| connection.admission == Admission::Confirmed)
     }
 
-    fn pace(&self) -> Option<&Pace> {
-        self.connection().map(|connection| &connection.pace)
+    fn catch_up_rounds(&self) -> Option<&CatchUpRounds> {
+        self.connection().map(|connection| &connection.catch_up_rounds)
     }
 
     /// Returns whether the replica holds what was committed at most `limit` ago.
     fn is_caught_up(&self, now: Micros, limit: Duration) -> bool {
-        self.pace().is_some_and(|pace| pace.is_caught_up(now, limit))
+        self.catch_up_rounds()
+            .is_some_and(|catch_up_rounds| catch_up_rounds.is_caught_up(now, limit))
     }
 }
 

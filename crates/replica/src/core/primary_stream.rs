@@ -13,9 +13,9 @@ use outrigger_net::{
 use outrigger_wal::format::Block;
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, RunningHash};
 
+use super::catch_up_rounds::CatchUpRounds;
 use super::event::LinkId;
 use super::output::Output;
-use super::pace::Pace;
 
 /// What the primary has announced about the log.
 #[derive(Clone, Copy, Hash, Debug)]
@@ -66,7 +66,7 @@ pub(super) struct PrimaryStream {
 enum CatchUp {
     /// The primary has not announced its commit LSN yet.
     Unknown,
-    Behind(Pace),
+    Behind(CatchUpRounds),
     /// The log has caught up, and this much was committed then.
     Reached(Lsn),
 }
@@ -200,22 +200,22 @@ impl PrimaryStream {
 
     fn on_commit_announced(&mut self) {
         if matches!(self.catch_up, CatchUp::Unknown) {
-            self.catch_up = CatchUp::Behind(Pace::default());
+            self.catch_up = CatchUp::Behind(CatchUpRounds::default());
         }
     }
 
     /// Measures this mirror as its primary does: the log has caught up once it holds what was
     /// committed at most `max_lag` ago.
-    pub(super) fn observe_pace(
+    pub(super) fn observe_catch_up_round(
         &mut self,
         now: Micros,
         durable: Lsn,
         commit: Lsn,
         max_lag: Duration,
     ) {
-        let CatchUp::Behind(pace) = &mut self.catch_up else { return };
-        pace.observe(now, durable, commit);
-        if pace.is_caught_up(now, max_lag) {
+        let CatchUp::Behind(catch_up_rounds) = &mut self.catch_up else { return };
+        catch_up_rounds.observe(now, durable, commit);
+        if catch_up_rounds.is_caught_up(now, max_lag) {
             self.catch_up = CatchUp::Reached(commit);
         }
     }

@@ -196,7 +196,7 @@ impl<'a> DataPart<'a> {
     /// A volume that cannot be listed does not count as empty.
     pub(crate) fn is_empty(self) -> bool {
         !path_exists(&self.transit_dir())
-            && outwait_refusal(|| Ok(self.entries(&self.path())?))
+            && wait_out_refusal(|| Ok(self.entries(&self.path())?))
                 .is_ok_and(|names| names.is_empty())
     }
 
@@ -250,7 +250,7 @@ impl Step {
 
 /// Repeats a look at a volume until the operating system no longer refuses it. A guess would not
 /// do, because the answer decides which files are preserved and which are deleted.
-fn outwait_refusal<T>(look: impl Fn() -> Result<T, VolumeError>) -> Result<T, VolumeError> {
+fn wait_out_refusal<T>(look: impl Fn() -> Result<T, VolumeError>) -> Result<T, VolumeError> {
     loop {
         match look() {
             Err(VolumeError::Disk(DiskError::Refused { .. })) => {

@@ -22,7 +22,7 @@ use outrigger_wal::disk::{
     write_private,
 };
 
-use super::{DataPart, STORE, failed, outwait_refusal, path_exists};
+use super::{DataPart, STORE, failed, path_exists, wait_out_refusal};
 
 /// Implements [`Replica::claim_volumes`](crate::Replica::claim_volumes), for a directory whose lock
 /// is held.
@@ -138,7 +138,7 @@ impl DataPart<'_> {
 
     pub(super) fn is_claimed(self) -> bool {
         self.is_volume()
-            && matches!(outwait_refusal(|| self.inspect()), Ok(Claim::Begun | Claim::Complete))
+            && matches!(wait_out_refusal(|| self.inspect()), Ok(Claim::Begun | Claim::Complete))
     }
 
     pub(super) fn record_path(self) -> PathBuf {

@@ -6,7 +6,7 @@ use outrigger_wal::disk::{Disk, DiskExt};
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use serde::{Deserialize, Serialize};
 
-use super::standing::Standing;
+use super::generation_state::GenerationState;
 use crate::control::{ControlError, ControlFile};
 use crate::core::{CoreOptions, ReplicaCore};
 use crate::log_recovery::recover_log;
@@ -84,15 +84,15 @@ impl From<&ControlFile> for ReplicaReport {
 /// The id is durable when this returns.
 pub fn fence_log(
     disk: &mut dyn Disk,
-    standing: &Standing,
+    generation_state: &GenerationState,
     rules: Rules,
 ) -> Result<ReplicaReport, LogFilesError> {
     let (slot_generation, mut control) = ControlFile::open(&mut disk.blocking())?;
     let identity = control.identity;
-    let label = standing.fenced_label(identity.instance, identity.cluster);
+    let label = generation_state.fenced_label(identity.instance, identity.cluster);
 
     let mut log = None;
-    if standing.last_fence().is_some_and(|fence| fence.generation == label) {
+    if generation_state.last_fence().is_some_and(|fence| fence.generation == label) {
         let history = read_history(disk, &mut control, None, rules)?;
         let known_version = control.config.as_ref().map(|config| config.version);
         log = Some(FencedLog {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ForcedRecoveryError;
 use super::fenced_log::{FencedLog, ReplicaReport};
-use super::standing::{Fence, Standing};
+use super::generation_state::{Fence, GenerationState};
 use crate::rules::{Rule, Rules};
 
 /// What an administrator asks for.
@@ -32,7 +32,7 @@ pub struct ForcedRecoveryRequest {
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct HostReport {
     /// Its generation, and the fences that it has accepted.
-    pub standing: Standing,
+    pub generation_state: GenerationState,
     /// Each of its replicas, or why that cannot be read.
     pub replicas: BTreeMap<InstanceId, Result<ReplicaReport, String>>,
 }
@@ -120,7 +120,7 @@ pub struct ForcedRecovery {
     /// The replicas that could not be read after the fence, and why.
     unreadable: BTreeMap<InstanceId, String>,
     /// The replicas that have commits which the chosen logs lack.
-    dissenters: BTreeSet<InstanceId>,
+    diverged_replicas: BTreeSet<InstanceId>,
     rules: Rules,
 }
 
@@ -133,7 +133,7 @@ struct Candidate<'a> {
 
 /// The replicas of a survey, by whether they count.
 #[derive(Default)]
-struct Roll<'a> {
+struct ClassifiedReplicas<'a> {
     candidates: BTreeMap<ShardId, Vec<Candidate<'a>>>,
     absent: Vec<(Placement, Absence)>,
 }
@@ -152,8 +152,9 @@ impl ForcedRecovery {
     ) -> Result<Self, ForcedRecoveryError> {
         let (parent, survivors) = find_survivors(&request.lost, survey, rules)?;
 
-        let standings = survey.hosts.values().flatten().map(|report| &report.standing);
-        let known = standings.flat_map(|it| [it.last_promised(), it.latest_started()]);
+        let generation_states =
+            survey.hosts.values().flatten().map(|report| &report.generation_state);
+        let known = generation_states.flat_map(|it| [it.last_promised(), it.latest_started()]);
         let latest = known.filter(|id| id.is_same_cluster(parent)).fold(parent, ClusterId::max);
 
         let fence = Fence {
@@ -168,11 +169,11 @@ impl ForcedRecovery {
             survivors,
             absent: Vec::new(),
             unreadable: BTreeMap::new(),
-            dissenters: BTreeSet::new(),
+            diverged_replicas: BTreeSet::new(),
             rules,
         };
 
-        let Roll { candidates, absent } = recovery.call_roll(survey)?;
+        let ClassifiedReplicas { candidates, absent } = recovery.classify_replicas(survey)?;
         let outsiders = candidates.values().flatten().filter(|it| it.origin != parent);
         recovery.fence.adopted = outsiders.map(|it| (it.place.instance, it.origin)).collect();
         recovery.absent = absent;
@@ -200,8 +201,8 @@ impl ForcedRecovery {
 
     /// Returns the replicas that stay out because they have commits which the chosen logs lack.
     #[must_use]
-    pub const fn dissenters(&self) -> &BTreeSet<InstanceId> {
-        &self.dissenters
+    pub const fn diverged_replicas(&self) -> &BTreeSet<InstanceId> {
+        &self.diverged_replicas
     }
 
     /// Chooses the primary of each shard, from what the survivors have answered to the fence.
@@ -211,12 +212,12 @@ impl ForcedRecovery {
     pub fn choose(&mut self, fenced: &Survey) -> Result<Progress, ForcedRecoveryError> {
         for host in &self.survivors {
             let report = fenced.hosts.get(host).and_then(|answer| answer.as_ref().ok());
-            if report.and_then(|report| report.standing.last_fence()) != Some(&self.fence) {
+            if report.and_then(|report| report.generation_state.last_fence()) != Some(&self.fence) {
                 return Err(ForcedRecoveryError::NotFenced { host: host.clone() });
             }
         }
 
-        let Roll { candidates, absent } = self.call_roll(fenced)?;
+        let ClassifiedReplicas { candidates, absent } = self.classify_replicas(fenced)?;
         let is_only_shard = candidates.len() == 1;
         if let Some((place, absence)) = absent.iter().find(|it| !self.was_planned(it)).cloned() {
             let Placement { shard, host, .. } = place;
@@ -227,21 +228,22 @@ impl ForcedRecovery {
         }
 
         let mut choices = BTreeMap::new();
-        let mut dissenters = Vec::new();
+        let mut diverged_replicas = Vec::new();
         for (shard, mut candidates) in candidates {
             let host = candidates[0].place.host.clone();
             candidates.retain(|it| !self.fence.excluded.contains(&it.place.instance));
 
             let logs: Option<Vec<_>> = candidates.iter().map(Candidate::fenced_log).collect();
-            let choice = logs.and_then(|logs| choose_log(&logs, self.rules, &mut dissenters));
+            let choice =
+                logs.and_then(|logs| choose_log(&logs, self.rules, &mut diverged_replicas));
             choices.insert(shard, choice.ok_or(ForcedRecoveryError::NotFenced { host })?);
         }
 
-        if dissenters.is_empty() {
+        if diverged_replicas.is_empty() {
             return Ok(Progress::Chosen(choices));
         }
-        self.fence.excluded.extend(&dissenters);
-        self.dissenters.extend(dissenters);
+        self.fence.excluded.extend(&diverged_replicas);
+        self.diverged_replicas.extend(diverged_replicas);
         Ok(Progress::FenceAgain)
     }
 
@@ -279,31 +281,35 @@ impl ForcedRecovery {
         self.absent.iter().any(|(planned, kind)| planned == place && is_same_kind(kind))
     }
 
-    fn call_roll<'a>(&self, survey: &'a Survey) -> Result<Roll<'a>, ForcedRecoveryError> {
-        let mut roll = Roll::default();
+    fn classify_replicas<'a>(
+        &self,
+        survey: &'a Survey,
+    ) -> Result<ClassifiedReplicas<'a>, ForcedRecoveryError> {
+        let mut classified = ClassifiedReplicas::default();
         for place in &survey.replicas {
-            let candidates = roll.candidates.entry(place.shard).or_default();
+            let candidates = classified.candidates.entry(place.shard).or_default();
             match self.examine(survey, place) {
                 Ok(candidate) => candidates.push(candidate),
-                Err(absence) => roll.absent.push((place.clone(), absence)),
+                Err(absence) => classified.absent.push((place.clone(), absence)),
             }
         }
 
         let parent = self.fence.parent;
-        let is_only_shard = roll.candidates.len() == 1;
-        for (&shard, candidates) in &mut roll.candidates {
+        let is_only_shard = classified.candidates.len() == 1;
+        for (&shard, candidates) in &mut classified.candidates {
             let origins = candidates.iter().map(|candidate| candidate.origin);
             let Some(best) = origins.max_by_key(|origin| (*origin == parent, *origin)) else {
-                let of_shard = roll.absent.into_iter().filter(|(place, _)| place.shard == shard);
+                let of_shard =
+                    classified.absent.into_iter().filter(|(place, _)| place.shard == shard);
                 let absent = of_shard.map(|(place, absence)| (place.host, absence)).collect();
                 return Err(ForcedRecoveryError::NoReplica { shard, is_only_shard, absent });
             };
 
             for Candidate { place, origin, report } in candidates.iter() {
                 if *origin != parent {
-                    roll.absent.push(((*place).clone(), Absence::OtherGeneration));
+                    classified.absent.push(((*place).clone(), Absence::OtherGeneration));
                 } else if report.is_lost {
-                    roll.absent.push(((*place).clone(), Absence::Incomplete));
+                    classified.absent.push(((*place).clone(), Absence::Incomplete));
                 }
             }
 
@@ -312,7 +318,7 @@ impl ForcedRecovery {
                 candidates.retain(|candidate| candidate.origin == best);
             }
         }
-        Ok(roll)
+        Ok(classified)
     }
 
     fn examine<'a>(
@@ -343,7 +349,7 @@ impl ForcedRecovery {
         if !report.generation.is_same_cluster(parent) {
             return Err(unreadable("it belongs to another cluster"));
         }
-        let origin = host.standing.origin(parent, place.instance, report.generation);
+        let origin = host.generation_state.origin(parent, place.instance, report.generation);
         Ok(Candidate { place, origin, report })
     }
 }
@@ -367,7 +373,7 @@ fn find_survivors(
     let mut survivors = BTreeMap::new();
     for (host, answer) in survey.hosts.iter().filter(|(host, _)| !lost.contains(*host)) {
         match answer {
-            Ok(report) => drop(survivors.insert(host.clone(), &report.standing)),
+            Ok(report) => drop(survivors.insert(host.clone(), &report.generation_state)),
             Err(reason) if rules.enforces(Rule::S11Name) => {
                 return Err(ForcedRecoveryError::Silent {
                     host: host.clone(),
@@ -378,19 +384,20 @@ fn find_survivors(
         }
     }
 
-    let generations = survivors.values().map(|standing| standing.generation());
+    let generations = survivors.values().map(|generation_state| generation_state.generation());
     let parent = generations.max().ok_or(ForcedRecoveryError::NoHost)?;
-    for (host, standing) in &survivors {
-        if !standing.is_of(parent) && rules.enforces(Rule::S11OneParent) {
-            let found = standing.generation();
+    for (host, generation_state) in &survivors {
+        if !generation_state.is_of(parent) && rules.enforces(Rule::S11OneParent) {
+            let found = generation_state.generation();
             return Err(ForcedRecoveryError::OtherGeneration { host: host.clone(), found, parent });
         }
     }
 
     // A host of an earlier generation has nothing to add, so it may be named although it answers.
     for host in lost {
-        if let Some(Ok(HostReport { standing, .. })) = survey.hosts.get(host)
-            && (standing.is_of(parent) || standing.generation().is_later_than(parent))
+        if let Some(Ok(HostReport { generation_state, .. })) = survey.hosts.get(host)
+            && (generation_state.is_of(parent)
+                || generation_state.generation().is_later_than(parent))
         {
             return Err(ForcedRecoveryError::Answers { host: host.clone() });
         }
@@ -399,12 +406,12 @@ fn find_survivors(
     Ok((parent, survivors.into_keys().collect()))
 }
 
-/// Chooses among the logs of one shard, as an election does (S5). Adds the replicas to `dissenters`
-/// that have commits which the chosen log lacks.
+/// Chooses among the logs of one shard, as an election does (S5). Adds the replicas to
+/// `diverged_replicas` that have commits which the chosen log lacks.
 fn choose_log(
     logs: &[(InstanceId, &FencedLog)],
     rules: Rules,
-    dissenters: &mut Vec<InstanceId>,
+    diverged_replicas: &mut Vec<InstanceId>,
 ) -> Option<Choice> {
     let rank = |history: &History| {
         if !rules.enforces(Rule::S11ByLog) {
@@ -423,7 +430,7 @@ fn choose_log(
     let mut choice = Choice { primary, followers: BTreeSet::new(), log: best.clone() };
     for &(instance, log) in logs.iter().filter(|(instance, _)| *instance != primary) {
         if has_other_commits(&best.history, &log.history) && rules.enforces(Rule::S11KeepCommits) {
-            dissenters.push(instance);
+            diverged_replicas.push(instance);
         }
 
         choice.followers.insert(instance);

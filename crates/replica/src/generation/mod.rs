@@ -6,8 +6,9 @@
 //!
 //! 1. **Name.** [`ForcedRecovery::plan`] checks that every host either answers or was declared
 //!    lost.
-//! 2. **Fence.** Each survivor records the [`Fence`] in its [`Standing`] and stops its replicas.
-//!    Only then does [`fence_log`] give the replicas the new id and read where their logs end.
+//! 2. **Fence.** Each survivor records the [`Fence`] in its [`GenerationState`] and stops its
+//!    replicas. Only then does [`fence_log`] give the replicas the new id and read where their logs
+//!    end.
 //! 3. **Choose.** For each shard, [`ForcedRecovery::choose`] makes the replica with the best log
 //!    the primary. Logs rank by their last epoch, and then by length.
 //! 4. **Create.** One survivor becomes the first voter of the new generation. This step is the
@@ -31,7 +32,7 @@ mod admission;
 mod error;
 mod fenced_log;
 mod forced_recovery;
-mod standing;
+mod generation_state;
 
 pub use admission::{AdmissionError, PrimaryHistory, admit_log, admitted_end};
 pub use error::ForcedRecoveryError;
@@ -39,4 +40,4 @@ pub use fenced_log::{FencedLog, LogFilesError, ReplicaReport, fence_log};
 pub use forced_recovery::{
     Absence, Choice, ForcedRecovery, ForcedRecoveryRequest, HostReport, Placement, Progress, Survey,
 };
-pub use standing::{Fence, FenceError, Meeting, Standing};
+pub use generation_state::{Fence, FenceError, GenerationOutcome, GenerationState};

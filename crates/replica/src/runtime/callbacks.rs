@@ -31,9 +31,9 @@ struct Pending {
 }
 
 /// The right to make the next call.
-struct Turn<'a>(&'a Mutex<Pending>);
+struct CallPermit<'a>(&'a Mutex<Pending>);
 
-impl Drop for Turn<'_> {
+impl Drop for CallPermit<'_> {
     fn drop(&mut self) {
         self.0.lock().is_calling = false;
     }
@@ -63,23 +63,23 @@ impl Callbacks {
 
     /// Makes all pending calls, unless a thread is already doing that.
     pub(super) fn run(&self) {
-        while let Some((turn, action)) = self.next() {
+        while let Some((permit, action)) = self.next() {
             if let Err(text) = panic::catch_panic(|| self.call(action)) {
                 tracing::error!(%text, "the configuration store panicked, so its request is lost \
                                         and commits may wait; correct the program");
             }
-            drop(turn);
+            drop(permit);
         }
     }
 
-    fn next(&self) -> Option<(Turn<'_>, Action)> {
+    fn next(&self) -> Option<(CallPermit<'_>, Action)> {
         let mut pending = self.pending.lock();
         if pending.is_calling {
             return None;
         }
         let action = pending.actions.pop_front()?;
         pending.is_calling = true;
-        Some((Turn(&self.pending), action))
+        Some((CallPermit(&self.pending), action))
     }
 
     fn call(&self, action: Action) {

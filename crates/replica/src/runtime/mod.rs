@@ -46,7 +46,7 @@ use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
 use crate::control::{ControlFile, Identity};
 use crate::core::{
     BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event, FailureCause,
-    Fitness, Holdup, HostFault, Input, RetainReason, Role, StreamStatus,
+    Fitness, HostFault, Input, RetainReason, Role, ServingBlocker, StreamStatus,
 };
 use crate::data_part::{VolumeError, claim_volumes};
 use crate::store::{StateStore, StoreFault, StoreHooks};
@@ -159,7 +159,7 @@ pub struct Status {
     pub has_switched_over: bool,
     /// What it has to wait for before it could serve as primary.
     #[doc(hidden)]
-    pub holdup: Option<Holdup>,
+    pub serving_blocker: Option<ServingBlocker>,
     /// The commit LSN, as far as this replica knows it and holds the log durably.
     pub commit: Lsn,
     /// The LSN up to which the store has applied records.

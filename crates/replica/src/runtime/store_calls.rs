@@ -154,7 +154,7 @@ impl StoreCalls {
 
     pub(super) fn on_success(&self, call: StoreCall) {
         let mut faults = self.faults.lock();
-        if faults.cure(call) {
+        if faults.record_success(call) {
             tracing::info!("the store can {call} again");
             self.publish(faults);
         }

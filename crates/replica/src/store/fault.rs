@@ -119,7 +119,7 @@ impl StoreFaults {
     }
 
     /// Records a success, and returns whether that has cured a fault.
-    pub(crate) fn cure(&mut self, call: StoreCall) -> bool {
+    pub(crate) fn record_success(&mut self, call: StoreCall) -> bool {
         self.by_call.remove(&call).is_some()
     }
 

@@ -16,6 +16,7 @@
 
 mod acceptor;
 mod event;
+mod failover_timing;
 mod file;
 mod invariants;
 mod list;
@@ -27,7 +28,6 @@ mod proposer;
 mod quorum_client;
 mod removals;
 mod round;
-mod succession;
 mod text;
 mod value;
 mod voter;

@@ -22,6 +22,7 @@ use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::event::{Action, Event, Input, QuorumOptions};
+use super::failover_timing::{FailoverTiming, takeover_delay};
 use super::list::{VoterId, VoterList};
 use super::message::{PaxosReply, VoterReply};
 use super::outcome::{
@@ -29,7 +30,6 @@ use super::outcome::{
 };
 use super::position::ReplicaPosition;
 use super::proposer::PaxosProposer;
-use super::succession::{Succession, takeover_delay};
 use super::text;
 use crate::config::register::{DurableReport, Initiator, Register};
 use crate::config::{Denial, DenialReason};
@@ -67,7 +67,7 @@ impl Goal {
 
 /// What a voter has answered to a read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Hearing {
+enum VoterObservation {
     Silence,
     /// It hears a primary or a candidate, and has promised this epoch number.
     Epoch(u64),
@@ -125,13 +125,13 @@ pub struct QuorumClient {
     /// How long the process's own replica has not heard its primary.
     primary_silence: Option<Duration>,
     /// The answers to the current poll.
-    heard: BTreeMap<VoterId, Hearing>,
+    heard: BTreeMap<VoterId, VoterObservation>,
     /// When the voters may be polled again.
     next_poll: Micros,
     /// Until when this process leaves the takeover to others.
     give_way_until: Micros,
     /// How often it was preempted since a primary last began to serve.
-    lost_duels: u32,
+    preemptions: u32,
     /// Whether a takeover was preempted in that time, even in a tie that it has won.
     has_raced: bool,
     /// The last epoch whose succession it has left to better logs for a while.
@@ -139,7 +139,7 @@ pub struct QuorumClient {
     /// The removal of a pair's mirror, while it waits for a majority to answer.
     pending_exit: Option<PendingExit>,
     /// Only in a group.
-    succession: Option<Succession>,
+    failover_timing: Option<FailoverTiming>,
 }
 
 impl QuorumClient {
@@ -179,11 +179,11 @@ impl QuorumClient {
             heard: BTreeMap::new(),
             next_poll: now,
             give_way_until: now,
-            lost_duels: 0,
+            preemptions: 0,
             has_raced: false,
             deferred_epoch: None,
             pending_exit: None,
-            succession: options.is_group.then(Succession::default),
+            failover_timing: options.is_group.then(FailoverTiming::default),
         }
     }
 
@@ -278,7 +278,7 @@ impl QuorumClient {
     /// measured it. It is zero before the first read, and outside groups.
     #[must_use]
     pub fn round_trip(&self) -> Duration {
-        self.succession.as_ref().map_or(Duration::ZERO, Succession::round_trip)
+        self.failover_timing.as_ref().map_or(Duration::ZERO, FailoverTiming::round_trip)
     }
 
     /// Returns the addresses of a voter that a request names.
@@ -295,12 +295,12 @@ impl QuorumClient {
 
     fn on_reply(&mut self, reply: VoterReply, proposer_actions: &mut Vec<ProposerAction>) {
         self.unreachable.remove(&reply.voter);
-        if let Some(succession) = &mut self.succession {
-            succession.on_answer(reply.voter, self.now);
+        if let Some(failover_timing) = &mut self.failover_timing {
+            failover_timing.on_answer(reply.voter, self.now);
 
             let is_majority = |voters: &_| self.proposer.is_majority(voters);
-            if let Some(took) = succession.time_watch(&reply, self.now, is_majority) {
-                succession.on_read(took.min(self.options.quorum_timeout));
+            if let Some(took) = failover_timing.time_watch(&reply, self.now, is_majority) {
+                failover_timing.on_read(took.min(self.options.quorum_timeout));
             }
         }
 
@@ -310,9 +310,9 @@ impl QuorumClient {
         {
             let silence = Duration::from_millis(reply.primary_silence_millis.into());
             let hearing = if self.is_too_long(silence) {
-                Hearing::Silence
+                VoterObservation::Silence
             } else {
-                Hearing::Epoch(promised.number)
+                VoterObservation::Epoch(promised.number)
             };
             self.heard.insert(reply.voter, hearing);
         }
@@ -320,10 +320,10 @@ impl QuorumClient {
         let served_epoch = self.proposer.served_epoch();
         self.proposer.receive(reply, proposer_actions);
         if self.proposer.served_epoch() > served_epoch {
-            self.lost_duels = 0;
+            self.preemptions = 0;
             self.has_raced = false;
-            if let Some(succession) = &mut self.succession {
-                succession.on_primary_served();
+            if let Some(failover_timing) = &mut self.failover_timing {
+                failover_timing.on_primary_served();
             }
         }
 
@@ -370,7 +370,7 @@ impl QuorumClient {
 
         let is_exit = recorded.shrinks_on_failure()
             && recorded.members().any(|member| !new.is_member(member));
-        if new.epoch == recorded.epoch && is_exit && self.succession.is_some() {
+        if new.epoch == recorded.epoch && is_exit && self.failover_timing.is_some() {
             if self.pending_exit.as_ref().is_none_or(|exit| exit.seen != seen) {
                 self.pending_exit = Some(PendingExit { seen, new: new.clone(), since: self.now });
                 self.proposer.watch(self.is_at_work(), proposer_actions);
@@ -414,12 +414,12 @@ impl QuorumClient {
     /// A primary that has lost its mirror may be the one that is cut off. If a minority accepted the
     /// removal, the mirror could find that value, and would have to take itself for removed.
     fn consider_exit(&mut self, proposer_actions: &mut Vec<ProposerAction>, out: &mut Vec<Action>) {
-        let Some(succession) = &self.succession else { return };
+        let Some(failover_timing) = &self.failover_timing else { return };
         let Some(exit) = &self.pending_exit else { return };
 
         let is_current =
             self.proposer.recorded().is_some_and(|recorded| recorded.epoch == exit.new.epoch);
-        let may_propose = self.proposer.is_majority(&succession.answering_after(exit.since));
+        let may_propose = self.proposer.is_majority(&failover_timing.answering_after(exit.since));
         if !is_current {
             self.pending_exit = None;
         } else if may_propose && let Some(exit) = self.pending_exit.take() {
@@ -490,8 +490,8 @@ impl QuorumClient {
                 // A frequent watch must not put off the next attempt of a request.
                 if !self.proposer.is_watch(request.op) {
                     self.requested_at = self.now;
-                } else if let Some(succession) = &mut self.succession {
-                    succession.on_watch(request.op, self.now);
+                } else if let Some(failover_timing) = &mut self.failover_timing {
+                    failover_timing.on_watch(request.op, self.now);
                 }
                 out.push(Action::Send(request));
             }
@@ -520,10 +520,10 @@ impl QuorumClient {
             out.push(Action::Activated { op, config: config.clone(), text });
         }
 
-        if let Some(succession) = &mut self.succession
+        if let Some(failover_timing) = &mut self.failover_timing
             && self.goal != Goal::Idle
         {
-            succession.elected_at = self.now;
+            failover_timing.elected_at = self.now;
         }
 
         self.goal = Goal::Idle;
@@ -552,8 +552,9 @@ impl QuorumClient {
             return;
         }
 
-        if let Some(succession) = &mut self.succession {
-            succession.on_read(self.now.since(self.goal_since).min(self.options.quorum_timeout));
+        if let Some(failover_timing) = &mut self.failover_timing {
+            failover_timing
+                .on_read(self.now.since(self.goal_since).min(self.options.quorum_timeout));
         }
 
         self.goal = Goal::Idle;
@@ -611,7 +612,9 @@ impl QuorumClient {
     }
 
     fn is_holding_off(&self) -> bool {
-        self.succession.as_ref().is_some_and(|succession| succession.is_holding_off(self.now))
+        self.failover_timing
+            .as_ref()
+            .is_some_and(|failover_timing| failover_timing.is_holding_off(self.now))
     }
 
     /// After a switchover, a new epoch of the old primary would outrun that of a distant successor.
@@ -621,7 +624,7 @@ impl QuorumClient {
     }
 
     fn leaves_start_to_rival(&self) -> bool {
-        self.options.is_group && self.lost_duels > 0 && self.is_giving_way()
+        self.options.is_group && self.preemptions > 0 && self.is_giving_way()
     }
 
     fn is_giving_way(&self) -> bool {
@@ -685,7 +688,8 @@ impl QuorumClient {
                 // old epoch, and a coordinator that can record nothing would seem to serve.
                 let own =
                     self.last_notified.as_ref().filter(|it| it.primary == self.identity.instance);
-                if let Some(own) = own.filter(|_| self.has_held_epoch && self.succession.is_none())
+                if let Some(own) =
+                    own.filter(|_| self.has_held_epoch && self.failover_timing.is_none())
                 {
                     out.push(Action::StepDown(own.epoch));
                 }
@@ -751,9 +755,9 @@ impl QuorumClient {
         let takeover = self.options.takeover.unwrap_or_default();
 
         let first_wait = takeover.max(round.saturating_mul(GIVE_WAY_ROUNDS));
-        let wait = first_wait.saturating_mul(1 << self.lost_duels.min(MAX_GIVE_WAY_DOUBLINGS));
+        let wait = first_wait.saturating_mul(1 << self.preemptions.min(MAX_GIVE_WAY_DOUBLINGS));
 
-        self.lost_duels = self.lost_duels.saturating_add(1);
+        self.preemptions = self.preemptions.saturating_add(1);
         self.give_way_until = self.after_random_pause(wait);
     }
 
@@ -841,7 +845,7 @@ impl QuorumClient {
     /// Returns whether the replica acts as primary in the recorded epoch, or still has time to
     /// begin. One whose disk hangs never does, and must not keep the others from taking over.
     fn is_at_work(&self) -> bool {
-        let Some(succession) = &self.succession else {
+        let Some(failover_timing) = &self.failover_timing else {
             return true;
         };
         let Some(position) = self.proposer.position() else {
@@ -849,14 +853,14 @@ impl QuorumClient {
         };
 
         matches!(position.fitness, Fitness::Working(_) | Fitness::Blocked(_))
-            || !self.has_elapsed(succession.elected_at, self.options.quorum_timeout)
+            || !self.has_elapsed(failover_timing.elected_at, self.options.quorum_timeout)
     }
 
     /// Lets go of an epoch in which the replica has stepped down, or in which it needs a change
     /// that no majority is there to record. The latter is Raft's CheckQuorum: without it, the nodes
     /// that still hear this primary would keep a majority from replacing it.
     fn consider_step_down(&mut self, out: &mut Vec<Action>) {
-        let Some(succession) = &mut self.succession else { return };
+        let Some(failover_timing) = &mut self.failover_timing else { return };
         let Some(takeover) = self.options.takeover else { return };
         let Some(position) = self.proposer.position() else { return };
 
@@ -864,15 +868,17 @@ impl QuorumClient {
 
         // Voters that are slow to save a change answer nobody meanwhile, so each step-down allows
         // them more time, until the replica works again.
-        let patience = takeover.saturating_mul(succession.patience_factor(position.fitness));
+        let patience = takeover.saturating_mul(failover_timing.patience_factor(position.fitness));
         let epoch = match position.fitness {
             Fitness::SteppedDown(epoch) if held_epoch == Some(epoch) => {
-                succession.hold_off(self.now, takeover);
+                failover_timing.hold_off(self.now, takeover);
                 epoch
             }
             Fitness::Blocked(epoch)
-                if self.now.since(succession.elected_at) >= patience
-                    && !self.proposer.is_majority(&succession.answering(self.now, patience)) =>
+                if self.now.since(failover_timing.elected_at) >= patience
+                    && !self
+                        .proposer
+                        .is_majority(&failover_timing.answering(self.now, patience)) =>
             {
                 epoch
             }
@@ -880,7 +886,7 @@ impl QuorumClient {
         };
 
         if held_epoch == Some(epoch) {
-            succession.step_downs += 1;
+            failover_timing.step_downs += 1;
             self.proposer.stop();
         }
         out.push(Action::StepDown(epoch));
@@ -891,10 +897,12 @@ impl QuorumClient {
         let Some(limit) = self.options.takeover else { return };
         let is_silent = self.primary_silence.is_some_and(|silence| self.is_too_long(silence));
         let mut pause = limit.min(MAX_POLL_PAUSE);
-        if let (Some(succession), Some(config)) = (&mut self.succession, &self.last_notified) {
+        if let (Some(failover_timing), Some(config)) =
+            (&mut self.failover_timing, &self.last_notified)
+        {
             let unapplied = self.proposer.position().map_or(0, |position| position.unapplied_bytes);
-            let waited = succession.orphaned_for(self.now, is_silent);
-            let round_trip = succession.round_trip();
+            let waited = failover_timing.orphaned_for(self.now, is_silent);
+            let round_trip = failover_timing.round_trip();
             if waited < takeover_delay(config, self.identity.instance, unapplied, round_trip) {
                 return;
             }
@@ -919,8 +927,8 @@ impl QuorumClient {
     fn is_unheard(&self, config: &ShardConfig) -> bool {
         // A voter with an old value may hear a deposed primary, such as that of its own process.
         let silent = self.heard.iter().filter(|(_, hearing)| match hearing {
-            Hearing::Silence => true,
-            Hearing::Epoch(promised) => *promised < config.epoch.number,
+            VoterObservation::Silence => true,
+            VoterObservation::Epoch(promised) => *promised < config.epoch.number,
         });
         config.primary != self.identity.instance
             && self.proposer.is_majority(&silent.map(|(voter, _)| *voter).collect())

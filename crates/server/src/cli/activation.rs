@@ -136,7 +136,7 @@ impl ActivateStandby {
                 && instance.spec.addresses.iter().any(is_named)
             {
                 // Only `start` ends this wait, because it warns of the risk.
-                if survey.awaits_witness(host)
+                if survey.awaits_generation_check(host)
                     && let Some(diagnosis) = survey.diagnosis()
                 {
                     return Err(Error::refused(diagnosis));

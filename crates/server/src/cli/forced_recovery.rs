@@ -112,8 +112,8 @@ async fn check_not_overtaken(
     let answers = ask_agents(client, cluster, survivors.to_vec(), &AgentRequest::ReadVoter).await;
 
     for (host, answer) in survivors.iter().zip(answers) {
-        if let Ok(AgentResponse::Voted { standing, .. }) = answer
-            && let Some(later) = standing.later_than(plan.generation)
+        if let Ok(AgentResponse::Voted { generation_state, .. }) = answer
+            && let Some(later) = generation_state.later_than(plan.generation)
         {
             return Err(Error::Partial(format!(
                 "another forced recovery has overtaken this one: host {} has gone on to \
@@ -169,7 +169,7 @@ async fn check_not_copies(client: &AdminClient, hosts: &[Host]) -> Result<(), Er
         async move {
             let request = MachineRequest::Describe { resolve: None };
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
-            Some(format!("the agent of {name}: {}", report.stays_out?))
+            Some(format!("the agent of {name}: {}", report.quarantine_reason?))
         }
     };
 
@@ -290,7 +290,7 @@ impl<'a> NewCoordinator<'a> {
         let mut page = Page::default();
         let address = self.row.addresses.join(",");
         page.remark("done", format!("generation {} serves at {address}", plan.generation));
-        for dbid in &outcome.dissenters {
+        for dbid in &outcome.diverged_replicas {
             let text = format!(
                 "warning: dbid {dbid} has commits that the chosen log lacks; it stays out, and \
                  keeps its files"
@@ -311,7 +311,7 @@ impl<'a> NewCoordinator<'a> {
             );
         }
         page.print(self.client.json)?;
-        Ok(Verdict::good_if(outcome.dissenters.is_empty()))
+        Ok(Verdict::good_if(outcome.diverged_replicas.is_empty()))
     }
 
     async fn await_service(&self) -> Result<ClusterState, Error> {

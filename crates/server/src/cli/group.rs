@@ -271,7 +271,7 @@ fn problem(
             "does not answer: {cause}; start it, or remove it with `outrigger group remove-node \
              {address}`"
         )),
-        Ok(node) if is_stranger(state, node) && node.is_same_group(&state.newest) => {
+        Ok(node) if is_foreign(state, node) && node.is_same_group(&state.newest) => {
             Some(match is_member {
                 true => format!(
                     "has not entered this generation: {}",
@@ -282,7 +282,7 @@ fn problem(
                 ),
             })
         }
-        Ok(node) if is_stranger(state, node) => Some(format!(
+        Ok(node) if is_foreign(state, node) => Some(format!(
             "belongs to another group, {}, and takes no part in this one; if it should be a \
              member, move its directory away and start it with an empty one",
             node.group().unwrap_or_default()
@@ -307,15 +307,15 @@ fn problem(
     }
 }
 
-fn is_stranger(state: &GroupState, node: &NodeReport) -> bool {
+fn is_foreign(state: &GroupState, node: &NodeReport) -> bool {
     node.group().is_some() && node.group() != state.newest.group()
 }
 
 fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
     let role = report.map_or("down", |node| match node.role {
         _ if node.group().is_none() => "empty",
-        _ if is_stranger(state, node) && node.is_same_group(&state.newest) => "old generation",
-        _ if is_stranger(state, node) => "other group",
+        _ if is_foreign(state, node) && node.is_same_group(&state.newest) => "old generation",
+        _ if is_foreign(state, node) => "other group",
         _ if !state.newest.members.contains(&node.address) => "no member",
         NodeRole::Primary => "primary",
         NodeRole::Mirror => "mirror",
@@ -325,8 +325,8 @@ fn row(state: &GroupState, address: &str, report: Option<&NodeReport>) -> Row {
         _ => "starting",
     });
 
-    let is_ready = report.map(|node| node.readiness.is_ready() && !is_stranger(state, node));
-    let report = report.filter(|node| !is_stranger(state, node));
+    let is_ready = report.map(|node| node.readiness.is_ready() && !is_foreign(state, node));
+    let report = report.filter(|node| !is_foreign(state, node));
     let is_empty = report.is_some_and(|node| node.group().is_none());
     let in_sync = state
         .newest

@@ -77,12 +77,16 @@ pub(super) async fn is_same_cluster(
             let request = MachineRequest::Describe { resolve: None };
             let agent = AgentTarget::at(&cluster, &addresses);
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await;
-            (addresses.join(", "), cluster.id(), report.ok().and_then(|report| report.stays_out))
+            (
+                addresses.join(", "),
+                cluster.id(),
+                report.ok().and_then(|report| report.quarantine_reason),
+            )
         });
     }
 
-    for (address, cluster, stays_out) in asked.join_all().await {
-        if let Some(reason) = stays_out {
+    for (address, cluster, quarantine_reason) in asked.join_all().await {
+        if let Some(reason) = quarantine_reason {
             return Err(other_cluster(client, state, &format!("at {address}, {reason}")));
         }
 

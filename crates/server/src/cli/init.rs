@@ -120,7 +120,7 @@ impl Init {
         };
 
         let restore = request.clone().map(prepare).transpose()?;
-        if let Some(ClusterRestore { plan, forgone: Some(later), .. }) = &restore {
+        if let Some(ClusterRestore { plan, skipped_time: Some(later), .. }) = &restore {
             print_error(format_args!(
                 "warning: this continues an interrupted restore, which ends at {}. The archive has \
                  grown since; for its later commits, give --to {later}",

@@ -203,8 +203,10 @@ impl Page {
 
     fn print_within(&self, width: Option<usize>) -> Result<(), Error> {
         let mut lines = Lines::new();
-        lines
-            .text(format_args!("{}", self.render(Look { colours: Colours::of_stdout(), width })))?;
+        lines.text(format_args!(
+            "{}",
+            self.render(OutputStyle { colours: Colours::of_stdout(), width })
+        ))?;
         lines.finish()
     }
 
@@ -214,10 +216,10 @@ impl Page {
     }
 
     pub(super) fn text_within(&self, width: Option<usize>) -> String {
-        self.render(Look { colours: Colours::Off, width })
+        self.render(OutputStyle { colours: Colours::Off, width })
     }
 
-    fn render(&self, look: Look) -> String {
+    fn render(&self, look: OutputStyle) -> String {
         self.parts.iter().map(|part| look.part(part)).collect::<Vec<_>>().join("\n")
     }
 
@@ -276,13 +278,13 @@ fn style_of(key: &str) -> Style {
 
 /// What an output can show.
 #[derive(Clone, Copy, Debug)]
-struct Look {
+struct OutputStyle {
     colours: Colours,
     /// The number of columns; `None` if lines may have any length.
     width: Option<usize>,
 }
 
-impl Look {
+impl OutputStyle {
     fn part(self, part: &Part) -> String {
         let titled = |title: &str, text: &str| match title {
             UNTITLED => text.to_owned(),

@@ -100,7 +100,7 @@ pub(super) async fn readdress(
     client.cluster.client = client.cluster.for_cluster(cluster);
     client.address.coordinator = coordinators(&new).join(",");
 
-    let takes_part = agents.iter().all(|agent| agent.machine.stays_out.is_none());
+    let takes_part = agents.iter().all(|agent| agent.machine.quarantine_reason.is_none());
     if new.hosts == old.hosts && takes_part && is_recorded(client, &new).await {
         return Ok(());
     }
@@ -263,7 +263,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
             if *renamed.get_or_insert(agent.cluster) != agent.cluster {
                 return Err(agent.misplaced());
             }
-        } else if agent.machine.stays_out.is_none() {
+        } else if agent.machine.quarantine_reason.is_none() {
             return Err(denied(format!(
                 "the agent at {} takes part in cluster {}, so its machine is not a copy; nothing \
                  was changed",
@@ -330,7 +330,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
 
         match ask_agent(&target, &AgentRequest::Inspect, client.timeouts.response()).await {
             Ok(AgentResponse::Inventory {
-                standing,
+                generation_state,
                 host: name,
                 coordinator_epoch,
                 catalog_backup: backup,
@@ -338,7 +338,7 @@ async fn find_agents(client: &AdminClient, hosts: &[Host]) -> Result<Vec<HostAge
                 ..
             }) => {
                 let specs = instances.into_iter().map(|found| (found.dbid, found.spec)).collect();
-                let cluster = standing.generation();
+                let cluster = generation_state.generation();
                 let host = host.clone();
                 let machine = MachineReport::default();
                 let agent =

@@ -165,10 +165,10 @@ async fn existing_or_new_cluster(
     for host in &config.hosts {
         let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
         match ask_agent(&agent, &AgentRequest::Inspect, timeout).await? {
-            AgentResponse::Inventory { standing, catalog_backup, .. }
-                if standing.generation() != ClusterId::default() =>
+            AgentResponse::Inventory { generation_state, catalog_backup, .. }
+                if generation_state.generation() != ClusterId::default() =>
             {
-                let cluster = standing.generation();
+                let cluster = generation_state.generation();
                 found.insert(cluster);
                 let backup = catalog_backup.decode().map_err(|error| {
                     Error::refused(format!(

@@ -9,7 +9,7 @@ use outrigger_cluster::{
     InstanceInventory, ProcessState, ask_agent,
 };
 use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,10 +24,10 @@ pub(crate) struct HostSurvey {
     pub(crate) hosts: Vec<(Host, Option<Vec<InstanceInventory>>)>,
     /// The newest backup of the catalog that an agent has.
     pub(crate) backup: CatalogBackup,
-    /// The standing of each agent that has answered, by its host.
-    standings: BTreeMap<String, Standing>,
+    /// The generation state of each agent that has answered, by its host.
+    generation_states: BTreeMap<String, GenerationState>,
     /// The hosts that have the only vote, and have not heard all others since they booted.
-    awaiting_witness: BTreeSet<String>,
+    awaiting_generation_check: BTreeSet<String>,
     cluster: RpcClient,
 }
 
@@ -42,8 +42,8 @@ impl HostSurvey {
         let mut survey = Self {
             hosts: Vec::new(),
             backup: CatalogBackup::default(),
-            standings: BTreeMap::new(),
-            awaiting_witness: BTreeSet::new(),
+            generation_states: BTreeMap::new(),
+            awaiting_generation_check: BTreeSet::new(),
             cluster: client.for_cluster(outrigger_wal::ClusterId::default()),
         };
         survey.add(hosts, limit).await;
@@ -92,10 +92,10 @@ impl HostSurvey {
         for (answer, host) in asked.join_all().await {
             let Ok(AgentResponse::Inventory {
                 host: name,
-                standing,
+                generation_state,
                 catalog_backup,
                 instances,
-                awaits_witness,
+                awaits_generation_check,
                 ..
             }) = answer
             else {
@@ -111,10 +111,10 @@ impl HostSurvey {
             }
 
             let host = if name.is_empty() { host } else { Host { name, ..host } };
-            if awaits_witness {
-                self.awaiting_witness.insert(host.name.clone());
+            if awaits_generation_check {
+                self.awaiting_generation_check.insert(host.name.clone());
             }
-            self.standings.insert(host.name.clone(), standing);
+            self.generation_states.insert(host.name.clone(), generation_state);
             self.hosts.push((host, Some(instances)));
         }
     }
@@ -147,28 +147,30 @@ impl HostSurvey {
 
     /// Returns whether a later generation than the host's was started.
     fn is_left_out(&self, host: &Host) -> bool {
-        let Some(own) = self.standings.get(&host.name) else { return false };
-        self.standings.values().any(|other| other.latest_started().is_later_than(own.generation()))
+        let Some(own) = self.generation_states.get(&host.name) else { return false };
+        self.generation_states
+            .values()
+            .any(|other| other.latest_started().is_later_than(own.generation()))
     }
 
     /// Returns whether the agent of this host starts nothing, and another one shows that it is right
     /// to wait: a later generation was started, or is being started.
     pub(crate) fn must_keep_waiting(&self, host: &Host) -> bool {
-        let Some(own) = self.standings.get(&host.name) else { return false };
-        let mut fences = self.standings.values().filter_map(Standing::last_fence);
+        let Some(own) = self.generation_states.get(&host.name) else { return false };
+        let mut fences = self.generation_states.values().filter_map(GenerationState::last_fence);
         let is_being_replaced =
             fences.any(|fence| fence.generation.is_later_than(own.generation()));
-        self.awaits_witness(host) && (is_being_replaced || self.is_left_out(host))
+        self.awaits_generation_check(host) && (is_being_replaced || self.is_left_out(host))
     }
 
-    pub(crate) fn awaits_witness(&self, host: &Host) -> bool {
-        self.awaiting_witness.contains(&host.name)
+    pub(crate) fn awaits_generation_check(&self, host: &Host) -> bool {
+        self.awaiting_generation_check.contains(&host.name)
     }
 
     /// Describes the risk of starting a host that has not heard all others since it booted.
     pub(crate) fn lone_start_risk(&self) -> Option<String> {
         let hosts = self.hosts.iter().map(|(host, _)| host);
-        let mut waiting = hosts.clone().filter(|host| self.awaits_witness(host));
+        let mut waiting = hosts.clone().filter(|host| self.awaits_generation_check(host));
         let name = &waiting.find(|host| !self.must_keep_waiting(host))?.name;
 
         // If all hosts answer here, it is unknown which of them the waiting one cannot reach.
@@ -228,7 +230,11 @@ impl HostSurvey {
         let names = silent.iter().map(|host| host.name.as_str()).collect::<Vec<_>>().join(", ");
 
         let command = self.forced_recovery_command();
-        if self.standings.values().any(|standing| standing.last_fence().is_some()) {
+        if self
+            .generation_states
+            .values()
+            .any(|generation_state| generation_state.last_fence().is_some())
+        {
             return Some(format!("a forced recovery has not finished: {command}"));
         }
 

@@ -39,7 +39,7 @@ pub(crate) struct ClusterRestore<'a> {
     /// The state that it restores.
     pub plan: Plan,
     /// The later time that the request would reach, if it did not continue an interrupted restore.
-    pub forgone: Option<Time>,
+    pub skipped_time: Option<Time>,
     map: PartitionMap,
     /// Whether an earlier attempt has restored all instances.
     is_staged: bool,
@@ -128,7 +128,7 @@ impl<'a> ClusterRestore<'a> {
             }
         });
 
-        let (plan, forgone) = planned.await?;
+        let (plan, skipped_time) = planned.await?;
         let map = check_fit(config, layout, &request, &plan).map_err(Error::refused)?;
 
         let mut config = config.clone();
@@ -138,7 +138,7 @@ impl<'a> ClusterRestore<'a> {
                 config.segment_bytes = config.segment_bytes.max(needed);
             }
         }
-        Ok(Self { config, layout, request, plan, forgone, map, is_staged })
+        Ok(Self { config, layout, request, plan, skipped_time, map, is_staged })
     }
 
     /// Restores and starts the cluster, and returns the address of its coordinator.

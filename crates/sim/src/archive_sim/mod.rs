@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_archive::{
-    Archive, ArchiveOptions, Cut, Layout, Maintenance, RestorePoint, Rule, Source, Time, Uploader,
+    Archive, ArchiveOptions, ConsistentCut, Layout, Maintenance, RestorePoint, Rule, Source, Time,
+    Uploader,
 };
 use parking_lot::Mutex;
 
@@ -186,7 +187,8 @@ fn administer(
             drop(archive.delete_point(&point.name));
         }
     } else if let Some(position) = position {
-        let cut = Cut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
+        let cut =
+            ConsistentCut { began: sim.now(), ended: sim.now(), positions: [(0, position)].into() };
         let point =
             RestorePoint { name: format!("p{}", sim.now().0), layout: Layout::default(), cut };
         sim.wait(sim.duration_below(Duration::from_secs(90)));

@@ -25,7 +25,7 @@ pub(super) struct Host {
     pub(super) is_up: bool,
     pub(super) agent: Option<Agent>,
     /// Counts the starts and exits of its agent.
-    pub(super) life: u64,
+    pub(super) process_number: u64,
     pub(super) is_paused: bool,
     /// The requests that arrived while the agent was paused.
     inbox: VecDeque<(Option<Client>, AgentRequest)>,
@@ -82,7 +82,7 @@ pub(super) enum Client {
 pub(super) struct AgentClient {
     coordinator: ProcessId,
     id: u64,
-    agent_life: u64,
+    agent_process_number: u64,
 }
 
 pub(super) struct AgentConnection {
@@ -109,12 +109,12 @@ impl ClusterSim {
         let running = self.nodes_on(host).into_iter().filter(|node| self.is_up(*node));
         let running: Vec<_> =
             running.map(|node| (dbid(node), self.control.instances[node].pid)).collect();
-        let is_left_out = was_left_out(&state.standing, self.latest_generation());
+        let is_left_out = was_left_out(&state.generation_state, self.latest_generation());
         let serves_alone = self.control.has_bug(Bug::ServeAlone);
         let started = &mut self.control.hosts[host];
         let mut actions = Vec::new();
 
-        started.life += 1;
+        started.process_number += 1;
         started.has_booted_too_late = self.host_count == 2 && running.is_empty() && is_left_out;
 
         // An agent whose voter file is lost does not vote.
@@ -125,7 +125,7 @@ impl ClusterSim {
         if let Some(voter) = &started.voter
             && !serves_alone
         {
-            agent.require_witness(voter.acceptor(), |dbid| {
+            agent.require_generation_check(voter.acceptor(), |dbid| {
                 running.iter().any(|(it, _)| *it == dbid)
             });
         }
@@ -144,9 +144,9 @@ impl ClusterSim {
         host: usize,
         event: impl FnOnce(&mut Self) + 'static,
     ) {
-        let life = self.control.hosts[host].life;
+        let process_number = self.control.hosts[host].process_number;
         self.after(delay, move |world| {
-            if world.control.hosts[host].life == life {
+            if world.control.hosts[host].process_number == process_number {
                 event(world);
             }
         });
@@ -162,7 +162,7 @@ impl ClusterSim {
         killed.is_paused = false;
         killed.inbox.clear();
         killed.pending_requests.clear();
-        killed.life += 1;
+        killed.process_number += 1;
 
         if killed.is_up {
             self.stats.killed_agents += 1;
@@ -264,7 +264,9 @@ impl ClusterSim {
                 Some(AgentInput::DataDirsChecked { op, unusable: unusable.collect() })
             }
             AgentAction::InspectDataDirs { op, specs, fenced } => {
-                if let Some(fence) = fenced.as_ref().and_then(|standing| standing.last_fence()) {
+                if let Some(fence) =
+                    fenced.as_ref().and_then(|generation_state| generation_state.last_fence())
+                {
                     self.check_fence(host, fence.generation);
                 }
 
@@ -298,7 +300,7 @@ impl ClusterSim {
     }
 
     fn deliver_agent_request(&mut self, host: usize, client: AgentClient, request: AgentRequest) {
-        if self.control.hosts[host].life != client.agent_life {
+        if self.control.hosts[host].process_number != client.agent_process_number {
             return;
         }
         if self.can_reach_agent(self.nodes[client.coordinator.node].host, host) {
@@ -333,7 +335,7 @@ impl ClusterSim {
         let mut pending = PendingRequest { client, order: None, is_to_lost_host: false };
         if let AgentRequest::SetDesiredStates { cluster, coordinator_epoch, .. } = &mut request {
             pending.order = Some((*cluster, *coordinator_epoch));
-            pending.is_to_lost_host = was_left_out(&agent.state().standing, *cluster);
+            pending.is_to_lost_host = was_left_out(&agent.state().generation_state, *cluster);
             if obeys_lower {
                 *coordinator_epoch = agent.state().coordinator_epoch.max(*coordinator_epoch);
             }
@@ -433,16 +435,18 @@ impl ClusterSim {
     pub(super) fn update_agent_connection(&mut self, node: usize, host: usize) {
         let own_host = self.nodes[node].host;
         let passes = self.can_reach_agent(own_host, host) && self.can_reach(host, own_host);
-        let Host { ref agent, life: agent_life, .. } = self.control.hosts[host];
+        let Host { ref agent, process_number: agent_process_number, .. } = self.control.hosts[host];
         let agent_runs = agent.is_some();
         let coordinator = self.process_id(node);
-        let client = AgentClient { coordinator, id: self.control.new_id(), agent_life };
+        let client = AgentClient { coordinator, id: self.control.new_id(), agent_process_number };
 
         let Some(runtime) = &mut self.control.instances[node].runtime else { return };
         let connected = match runtime.agents.get_mut(&host) {
             Some(connection) => {
                 connection.blocked_checks = if passes { 0 } else { connection.blocked_checks + 1 };
-                if connection.client.agent_life == agent_life && connection.blocked_checks <= 15 {
+                if connection.client.agent_process_number == agent_process_number
+                    && connection.blocked_checks <= 15
+                {
                     return;
                 }
                 runtime.agents.remove(&host);

@@ -26,7 +26,9 @@ impl ClusterSim {
             }
         }
 
-        if let Some(host) = (0..self.host_count).find(|host| !self.standing_of(*host).is_active()) {
+        if let Some(host) =
+            (0..self.host_count).find(|host| !self.generation_state_of(*host).is_active())
+        {
             return Some(format!("h{host} works in no generation"));
         }
 
@@ -46,8 +48,8 @@ impl ClusterSim {
         if votes.voting < votes.voters {
             return Some(votes.to_string());
         }
-        if let Some(caveat) = state.caveats.first() {
-            return Some(caveat.text.clone());
+        if let Some(warning) = state.consistency_warnings.first() {
+            return Some(warning.text.clone());
         }
 
         for instance in &state.instances {

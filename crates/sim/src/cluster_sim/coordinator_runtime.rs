@@ -246,7 +246,9 @@ impl ClusterSim {
             voters::Action::Send(request) => {
                 match self.host_at(runtime.quorum.addresses(request.voter)) {
                     // An agent of another generation refuses the connection.
-                    Some(host) if self.standing_of(host).generation() != request.cluster => {
+                    Some(host)
+                        if self.generation_state_of(host).generation() != request.cluster =>
+                    {
                         let unreachable = voters::Input::Unreachable(request.voter);
                         let delay = Duration::from_millis(1);
                         self.send_to_quorum(delay, self.process_id(node), unreachable);

@@ -264,7 +264,7 @@ impl ClusterSim {
     pub(super) fn advance_stale_standby(&mut self) {
         let Some(began) = self.control.plan.stale_standby_at else { return };
         let elapsed = self.now.since(began);
-        let has_witnesses = self.plan.seed % 2 == 1;
+        let has_informed_peers = self.plan.seed % 2 == 1;
         let coordinator_host = 0;
         let standby_host = 1;
 
@@ -287,7 +287,7 @@ impl ClusterSim {
                 let primary = self.primary(shard);
                 let mirror = self.shards[shard].nodes.clone().find(|node| Some(*node) != primary);
                 if let Some(mirror) = mirror
-                    && has_witnesses
+                    && has_informed_peers
                 {
                     self.kill(mirror);
                 }
@@ -296,14 +296,14 @@ impl ClusterSim {
                 self.control.stale_standby = StaleStandby::CoordinatorLost(shard);
                 self.cut_host_power(coordinator_host, Duration::from_secs(14));
                 for node in CATALOG_NODES.end..self.nodes.len() {
-                    if !has_witnesses && self.nodes[node].host != standby_host {
+                    if !has_informed_peers && self.nodes[node].host != standby_host {
                         self.pause(node, Pause::Process, Duration::from_secs(14));
                     }
                 }
             }
             StaleStandby::CoordinatorLost(shard) if self.stats.generations > 0 => {
                 if let Some(primary) = self.primary(shard)
-                    && has_witnesses
+                    && has_informed_peers
                     && self.faults.chance_per_mille(100)
                 {
                     self.kill(primary);

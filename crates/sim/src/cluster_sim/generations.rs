@@ -14,7 +14,7 @@ use outrigger_cluster::{
     ForcedRecoveryOptions, ForcedRecoveryOutcome, ForcedRecoveryPlan, Host, InstanceSpec,
 };
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_wal::{ClusterId, Micros, ShardId};
 
 use super::agents::{Client, host_name};
@@ -67,10 +67,11 @@ pub(super) struct Question {
 }
 
 /// Returns whether a generation was started without a host, which knows of no later one.
-pub(super) fn was_left_out(standing: &Standing, generation: ClusterId) -> bool {
-    let is_fenced = standing.last_fence().is_some_and(|fence| fence.generation >= generation);
-    generation.is_later_than(standing.generation())
-        && !standing.latest_started().is_later_than(generation)
+pub(super) fn was_left_out(generation_state: &GenerationState, generation: ClusterId) -> bool {
+    let is_fenced =
+        generation_state.last_fence().is_some_and(|fence| fence.generation >= generation);
+    generation.is_later_than(generation_state.generation())
+        && !generation_state.latest_started().is_later_than(generation)
         && !is_fenced
 }
 
@@ -123,8 +124,10 @@ impl ClusterSim {
     fn is_forced_recovery_unfinished(&self) -> bool {
         let latest = self.latest_generation();
         let is_fenced = |host: usize| {
-            let standing = self.standing_of(host);
-            standing.last_fence().is_some_and(|fence| fence.generation.is_later_than(latest))
+            let generation_state = self.generation_state_of(host);
+            generation_state
+                .last_fence()
+                .is_some_and(|fence| fence.generation.is_later_than(latest))
         };
 
         let has_catalog = DATA_SHARDS.into_iter().any(|it| self.shards[it].generation == latest);
@@ -136,7 +139,7 @@ impl ClusterSim {
     }
 
     pub(super) fn latest_generation(&self) -> ClusterId {
-        let entered = (0..self.host_count).map(|host| self.standing_of(host).generation());
+        let entered = (0..self.host_count).map(|host| self.generation_state_of(host).generation());
         entered.max().unwrap_or(CLUSTER)
     }
 
@@ -146,11 +149,11 @@ impl ClusterSim {
         shard.generation == generation && !shard.history.is_empty()
     }
 
-    pub(super) fn standing_of(&self, host: usize) -> Standing {
+    pub(super) fn generation_state_of(&self, host: usize) -> GenerationState {
         let host = &self.control.hosts[host];
         match &host.agent {
-            Some(agent) => agent.state().standing.clone(),
-            None => AgentState::decode(&host.agent_state).unwrap_or_default().standing,
+            Some(agent) => agent.state().generation_state.clone(),
+            None => AgentState::decode(&host.agent_state).unwrap_or_default().generation_state,
         }
     }
 
@@ -162,17 +165,21 @@ impl ClusterSim {
                 && self.can_reach_agent(from, host)
                 && self.can_reach(host, from)
         };
-        let seats = CATALOG_NODES.map(|node| self.nodes[node].host);
-        let seats: Vec<_> = seats.filter(|host| answers(*host, *host)).collect();
+        let coordinator_hosts = CATALOG_NODES.map(|node| self.nodes[node].host);
+        let coordinator_hosts: Vec<_> =
+            coordinator_hosts.filter(|host| answers(*host, *host)).collect();
 
-        let survivors_of = |seat: usize| {
-            let reached: Vec<_> = (0..self.host_count).filter(|it| answers(seat, *it)).collect();
-            let parent = reached.iter().map(|host| self.standing_of(*host).generation()).max();
-            let is_heir = |host: &usize| parent.is_some_and(|it| self.standing_of(*host).is_of(it));
-            let survivors: BTreeSet<_> = reached.into_iter().filter(is_heir).collect();
-            survivors.contains(&seat).then_some((seat, survivors))
+        let survivors_of = |coordinator_host: usize| {
+            let reached: Vec<_> =
+                (0..self.host_count).filter(|it| answers(coordinator_host, *it)).collect();
+            let parent =
+                reached.iter().map(|host| self.generation_state_of(*host).generation()).max();
+            let is_successor =
+                |host: &usize| parent.is_some_and(|it| self.generation_state_of(*host).is_of(it));
+            let survivors: BTreeSet<_> = reached.into_iter().filter(is_successor).collect();
+            survivors.contains(&coordinator_host).then_some((coordinator_host, survivors))
         };
-        let choices: Vec<_> = seats.into_iter().filter_map(survivors_of).collect();
+        let choices: Vec<_> = coordinator_hosts.into_iter().filter_map(survivors_of).collect();
         let Some((host, survivors)) = self.faults.pick(&choices).cloned() else {
             self.control.recovery_admin.is_impossible = true;
             return;
@@ -257,7 +264,7 @@ impl ClusterSim {
             Ok(action) => self.perform_forced_recovery_action(id, action),
             Err(ClusterRecoveryError::NeedsConsent(plan)) => self.consent_to(id, &plan),
             Err(error) => {
-                self.control.recovery_admin.is_impossible = self.is_hopeless(id, &error);
+                self.control.recovery_admin.is_impossible = self.is_unrecoverable(id, &error);
                 self.control.recovery_admin.names_all_agents |=
                     matches!(error, ClusterRecoveryError::NoBackup { .. });
                 self.end_forced_recovery(id, &error.to_string());
@@ -266,7 +273,7 @@ impl ClusterSim {
     }
 
     /// Returns whether a refusal is right, because no survivor has the files of some shard.
-    fn is_hopeless(&self, id: u64, error: &ClusterRecoveryError) -> bool {
+    fn is_unrecoverable(&self, id: u64, error: &ClusterRecoveryError) -> bool {
         let lost = &self.control.recovery_admin.commands[&id].lost;
         let is_gone = |shard: ShardId| {
             let mut nodes = (0..self.nodes.len()).filter(|node| self.shard_of(*node).id == shard);
@@ -309,7 +316,7 @@ impl ClusterSim {
                 let mut replicas = plan.empty_replicas.iter();
                 if let Some(row) = replicas.find(|row| self.node_of(row.instance).is_none()) {
                     let error = ClusterRecoveryError::NoPlace { shard: row.shard };
-                    self.control.recovery_admin.is_impossible = self.is_hopeless(id, &error);
+                    self.control.recovery_admin.is_impossible = self.is_unrecoverable(id, &error);
                     return self.end_forced_recovery(id, &error.to_string());
                 }
 
@@ -490,19 +497,20 @@ impl ClusterSim {
         true
     }
 
-    /// Reads the directories of a host as its agent does, and fences them if a standing says so.
+    /// Reads the directories of a host as its agent does, and fences them if its generation state
+    /// says so.
     pub(super) fn inspect_data_dirs(
         &mut self,
         host: usize,
         specs: &[(Dbid, InstanceSpec)],
-        fenced: Option<&Standing>,
+        fenced: Option<&GenerationState>,
     ) -> Vec<(Dbid, DataDirState)> {
         let mut nodes = self.nodes_on(host);
         nodes.retain(|node| specs.iter().any(|(wanted, _)| *wanted == dbid(*node)));
         nodes.into_iter().map(|node| (dbid(node), self.inspect_data_dir(node, fenced))).collect()
     }
 
-    fn inspect_data_dir(&mut self, node: usize, fenced: Option<&Standing>) -> DataDirState {
+    fn inspect_data_dir(&mut self, node: usize, fenced: Option<&GenerationState>) -> DataDirState {
         if self.control.instances[node].is_partly_rebuilt {
             return DataDirState::Unreadable { reason: "it is only partly rebuilt".to_owned() };
         }
@@ -529,9 +537,9 @@ impl ClusterSim {
             (Some(_), _) if self.is_up(node) => {
                 return DataDirState::Unreadable { reason: "it is locked".to_owned() };
             }
-            (Some(standing), None) => match self.fence_files(node, standing) {
+            (Some(generation_state), None) => match self.fence_files(node, generation_state) {
                 Ok(report) => {
-                    self.move_to_parent(node, standing, report.generation);
+                    self.move_to_parent(node, generation_state, report.generation);
                     state.identity.cluster = report.generation;
                     state.log = report.log;
                 }
@@ -543,8 +551,13 @@ impl ClusterSim {
 
     /// Lets the parent of a forced recovery judge a replica that it has inherited, but never
     /// started. `label` is the id that the fence has left in its control file.
-    fn move_to_parent(&mut self, node: usize, standing: &Standing, label: ClusterId) {
-        let Some(fence) = standing.last_fence() else { return };
+    fn move_to_parent(
+        &mut self,
+        node: usize,
+        generation_state: &GenerationState,
+        label: ClusterId,
+    ) {
+        let Some(fence) = generation_state.last_fence() else { return };
         let is_of_parent =
             label == fence.generation && !fence.adopted.contains_key(&instance(node));
 

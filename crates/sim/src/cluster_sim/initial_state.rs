@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use outrigger_cluster::{AgentState, CATALOG, DesiredState, InstanceSpec};
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
 use outrigger_wal::ShardId;
 
@@ -103,7 +103,7 @@ impl ClusterSim {
 
             let nodes = CATALOG_NODES.filter(|node| self.nodes[*node].host == number);
             let state = AgentState {
-                standing: Standing::new(CLUSTER),
+                generation_state: GenerationState::new(CLUSTER),
                 host: host_name(number),
                 specs: nodes.map(|node| (dbid(node), spec(node))).collect(),
                 ..AgentState::default()

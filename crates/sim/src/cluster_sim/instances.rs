@@ -94,7 +94,7 @@ impl ClusterSim {
         }
 
         let pid = u32::try_from(self.control.new_id()).unwrap_or(u32::MAX);
-        let generation = self.standing_of(self.nodes[node].host).generation();
+        let generation = self.generation_state_of(self.nodes[node].host).generation();
         let sets_files_aside = order.desired_state == DesiredState::New
             && self.nodes[node].read_control().is_some_and(|it| it.identity.cluster != generation);
 
@@ -214,7 +214,7 @@ impl ClusterSim {
     fn start_rebuild(&mut self, node: usize, order: &InstanceSpec) -> bool {
         let run = order.run;
         let generation = self.control.instances[node].generation;
-        let agent = self.control.hosts[self.nodes[node].host].life;
+        let agent = self.control.hosts[self.nodes[node].host].process_number;
         if self.control.instances[node].executed_rebuilds.insert((generation, run), agent)
             == Some(agent)
         {

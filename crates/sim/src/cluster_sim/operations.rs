@@ -83,8 +83,10 @@ impl ClusterSim {
     /// Checks that a replica is deleted only when no commit relies on it, and a moved one only
     /// after its replacement was in sync.
     pub(super) fn on_data_removed(&mut self, node: usize) {
-        let shard = self
-            .shard_in(self.nodes[node].shard, self.standing_of(self.nodes[node].host).generation());
+        let shard = self.shard_in(
+            self.nodes[node].shard,
+            self.generation_state_of(self.nodes[node].host).generation(),
+        );
         let mut configs = shard.history.iter();
         let is_replaced = configs.any(|recorded| recorded.config.is_member(instance(SPARE_NODE)));
 

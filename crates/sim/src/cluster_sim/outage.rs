@@ -50,11 +50,11 @@ impl ClusterSim {
                 self.slow_down_voter(slow, save_time, Duration::from_secs(5));
             }
 
-            self.demand_progress();
+            self.expect_progress();
             if let Some(mirror) = self.pick_node(Self::is_member_mirror) {
                 self.dead.insert(mirror);
                 self.kill(mirror);
-                self.demand_progress();
+                self.expect_progress();
             }
         }
 
@@ -105,7 +105,7 @@ impl ClusterSim {
         let rules = self.plan.rules;
         let recorded = config_order(&self.shards[0].config);
         let hosts = (0..self.host_count).filter(|host| {
-            Some(*host) != self.control.dead_host && self.standing_of(*host).is_active()
+            Some(*host) != self.control.dead_host && self.generation_state_of(*host).is_active()
         });
         let files = hosts.filter_map(|host| {
             VoterFile::open(Box::new(self.control.hosts[host].voter_slots.clone()), rules).ok()

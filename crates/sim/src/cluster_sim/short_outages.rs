@@ -14,7 +14,7 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(30);
 impl ClusterSim {
     pub(super) fn survive_short_outages(&mut self) {
         self.start_clients();
-        self.demand_redundancy();
+        self.expect_redundancy();
 
         for _ in 0..OUTAGES {
             let calm = self.faults.micros(500_000..2_000_000);
@@ -26,7 +26,7 @@ impl ClusterSim {
 
             // What the outage has set in motion may be recorded only after its end.
             self.run_for(duration + Duration::from_secs(1));
-            self.demand_redundancy();
+            self.expect_redundancy();
         }
     }
 
@@ -67,7 +67,7 @@ impl ClusterSim {
         }
     }
 
-    fn demand_redundancy(&mut self) {
+    fn expect_redundancy(&mut self) {
         let missing = |world: &Self| {
             (0..world.nodes.len()).find(|node| {
                 let primary = world.primary(world.nodes[*node].shard);

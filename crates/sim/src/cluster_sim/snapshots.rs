@@ -107,8 +107,9 @@ impl ClusterSim {
         };
 
         // An agent that forgets a fence counts as a lost host, which is another fault.
-        let standing = self.standing_of(*host);
-        let is_same_generation = standing.is_active() && standing.generation() == vote.cluster();
+        let generation_state = self.generation_state_of(*host);
+        let is_same_generation =
+            generation_state.is_active() && generation_state.generation() == vote.cluster();
         is_same_generation
             && !is_current(vote)
             && self.answering_voters(*host, vote).iter().any(is_current)

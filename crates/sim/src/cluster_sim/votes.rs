@@ -53,8 +53,8 @@ impl ClusterSim {
         match request {
             AgentRequest::ReadVoter => {
                 let body = voter.as_ref().and_then(|voter| voter.acceptor().encode().ok());
-                let standing = state.standing.clone();
-                Some(AgentResponse::Voted { body: body.unwrap_or_default(), standing })
+                let generation_state = state.generation_state.clone();
+                Some(AgentResponse::Voted { body: body.unwrap_or_default(), generation_state })
             }
             AgentRequest::CreateVoter { body } => {
                 let vote = Acceptor::decode(body).ok()?;
@@ -80,7 +80,7 @@ impl ClusterSim {
             return;
         }
 
-        self.ask_witnesses(host);
+        self.ask_peer_generations(host);
         if !self.control.has_bug(Bug::TrustImage)
             && let Some(others) = self.vote_of(host).map(|own| self.answering_voters(host, own))
             && let Some(voter) = &mut self.control.hosts[host].voter
@@ -91,22 +91,22 @@ impl ClusterSim {
     }
 
     /// Lets a started agent with a vote find out whether a generation was started without it.
-    fn ask_witnesses(&mut self, host: usize) {
+    fn ask_peer_generations(&mut self, host: usize) {
         let Host { agent: Some(agent), voter: Some(voter), .. } = &self.control.hosts[host] else {
             return;
         };
 
-        let witnesses = agent.state().witnesses(voter.acceptor());
-        let witnesses = witnesses.iter().filter_map(|addresses| self.host_at(addresses));
-        let answering = witnesses.filter(|other| self.does_agent_answer(host, *other));
-        let standings = answering.map(|other| self.standing_of(other)).collect();
-        if !self.control.hosts[host].is_paused || !agent.awaits_witness() {
-            self.step_agent(host, AgentInput::Witnesses(standings));
+        let peers_to_ask = agent.state().peers_to_ask(voter.acceptor());
+        let peers_to_ask = peers_to_ask.iter().filter_map(|addresses| self.host_at(addresses));
+        let answering = peers_to_ask.filter(|other| self.does_agent_answer(host, *other));
+        let generation_states = answering.map(|other| self.generation_state_of(other)).collect();
+        if !self.control.hosts[host].is_paused || !agent.awaits_generation_check() {
+            self.step_agent(host, AgentInput::PeerGenerations(generation_states));
         }
 
-        if self.control.hosts[host].agent.as_ref().is_some_and(Agent::awaits_witness) {
+        if self.control.hosts[host].agent.as_ref().is_some_and(Agent::awaits_generation_check) {
             let pause = Duration::from_millis(200);
-            self.after_if_agent_runs(pause, host, move |world| world.ask_witnesses(host));
+            self.after_if_agent_runs(pause, host, move |world| world.ask_peer_generations(host));
         }
     }
 

@@ -93,7 +93,7 @@ impl GroupSim {
     /// ready, not even a new one.
     fn work_with_corrupt_stores(&mut self) {
         self.stats.corrupt_groups += 1;
-        self.demand_commits_and_advice();
+        self.expect_commits_and_advice();
 
         let plan = self.control.plan;
         let has_spare = self.control.nodes.len() < plan.initial_members + plan.spares;
@@ -117,11 +117,11 @@ impl GroupSim {
 
             // If the primary has its whole log, the node replays that, and its store is sound.
             self.run_while(HEALING_TIME, |sim| !sim.is_intact_member(node));
-            self.demand_commits_and_advice();
+            self.expect_commits_and_advice();
         }
     }
 
-    fn demand_commits_and_advice(&mut self) {
+    fn expect_commits_and_advice(&mut self) {
         let commits = self.shards[0].commits;
         let gives_advice = |sim: &Self, node: usize| {
             let status = sim.node_core(node).map(|core| core.status());

@@ -14,7 +14,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 impl GroupSim {
     /// Kills the primary of a group that has converged, and lets the group converge again.
     pub(super) fn survive_distant_failover(&mut self) {
-        let is_distant = self.plan.terrain.remote_hosts != 0;
+        let is_distant = self.plan.topology.remote_hosts != 0;
         let Some(primary) = self.primary(0).filter(|_| is_distant) else { return };
 
         self.dead.insert(primary);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outrigger_node::node_core::{FileJob, Input};
 use outrigger_node::{Error, ErrorKind};
-use outrigger_replica::generation::{AdmissionError, Standing};
+use outrigger_replica::generation::{AdmissionError, GenerationState};
 use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
 
 use super::damage::Damage;
@@ -45,7 +45,7 @@ impl GroupSim {
         };
 
         let result = match job {
-            FileJob::StageFirstState | FileJob::UpholdState { .. } => fault,
+            FileJob::StageFirstState | FileJob::ConfirmState { .. } => fault,
             // The error may come before or after the vote is durable.
             FileJob::CreateVote(_) if fault.is_err() && self.faults.chance_per_mille(500) => fault,
             FileJob::CreateVote(vote) => self.create_vote(node, *vote).and(fault),
@@ -59,7 +59,9 @@ impl GroupSim {
                 }
                 fault
             }
-            FileJob::StandDown(standing) => fault.map(|()| self.stand_down(node, standing)),
+            FileJob::StandDown(generation_state) => {
+                fault.map(|()| self.stand_down(node, generation_state))
+            }
             FileJob::Admit { from } => fault.and_then(|()| self.admit(node, &from)),
             FileJob::FetchState { .. } if fault.is_err() => fault,
             FileJob::FetchState { from, is_log_intact, .. } => {
@@ -92,7 +94,7 @@ impl GroupSim {
         self.on_vote_created(node, &vote);
         self.on_joiner_vote(node, &vote);
         self.control.nodes[node].voter = Some(Voter::new(file, self.now));
-        self.control.nodes[node].standing = None;
+        self.control.nodes[node].generation_state = None;
 
         if self.shards[0].history.is_empty() {
             self.stats.bootstraps += 1;
@@ -102,22 +104,24 @@ impl GroupSim {
         Ok(())
     }
 
-    fn stand_down(&mut self, node: usize, standing: Standing) {
-        self.control.nodes[node].standing = Some(standing.clone());
+    fn stand_down(&mut self, node: usize, generation_state: GenerationState) {
+        self.control.nodes[node].generation_state = Some(generation_state.clone());
         if self.core(node).is_some() {
             self.exit(node, Exit::Completed);
         }
 
         let report = match self.control.nodes[node].damage {
             Some(Damage::Unreadable(kind)) => Err(Error::new(kind, "simulated damage")),
-            _ => self.fence_files(node, &standing).map_err(Error::from),
+            _ => self.fence_files(node, &generation_state).map_err(Error::from),
         };
 
         // A log that the forced recovery has read once stays promised, even if a second fence
         // excludes it.
         let read = &self.nodes[node].fenced_logs;
         let is_read = report.is_ok()
-            && standing.last_fence().is_some_and(|fence| read.contains_key(&fence.generation));
+            && generation_state
+                .last_fence()
+                .is_some_and(|fence| read.contains_key(&fence.generation));
         let fenced = &mut self.control.recovery_admin.fenced;
         fenced.remove(&node);
         fenced.extend(is_read.then_some(node));

@@ -168,13 +168,16 @@ impl GroupSim {
         let own = self.generation_of(node);
         let survives = |address: &String| {
             self.node_at(std::slice::from_ref(address)).is_some_and(|other| {
-                let is_heir = |it: &outrigger_replica::generation::Standing| {
+                let is_successor = |it: &outrigger_replica::generation::GenerationState| {
                     own.is_some_and(|own| it.is_of(own))
                 };
                 self.running(other).is_some()
                     && self.reaches(node, other)
                     && (self.generation_of(other) >= own
-                        || self.control.nodes[other].standing.as_ref().is_some_and(is_heir))
+                        || self.control.nodes[other]
+                            .generation_state
+                            .as_ref()
+                            .is_some_and(is_successor))
             })
         };
 
@@ -232,8 +235,8 @@ impl GroupSim {
         }
 
         let was_fenced = |node: &usize| {
-            let standing = self.control.nodes[*node].standing.as_ref();
-            standing.is_some_and(|standing| standing.is_of(generation))
+            let generation_state = self.control.nodes[*node].generation_state.as_ref();
+            generation_state.is_some_and(|generation_state| generation_state.is_of(generation))
         };
         let survivors = self.present_nodes().filter(was_fenced);
         let survivors: Vec<_> =

@@ -35,7 +35,7 @@ pub(super) struct Growth {
     has_removals: bool,
     /// The next node to reach this stage dies for good.
     fatal_stage: Option<Stage>,
-    casualty: Option<usize>,
+    victim: Option<usize>,
     joiners: BTreeMap<usize, Joiner>,
     /// The removed nodes, each with the order of a recorded value that lacks it.
     removed: BTreeMap<usize, (u64, ConfigVersion)>,
@@ -95,18 +95,18 @@ pub(crate) fn run_growth(plan: GroupPlan) -> Outcome {
     world.finish_bootstrap();
     world.heal();
     world.start_joiners(world.control.growth.later_nodes);
-    world.demand_joins("the faults");
+    world.expect_joins("the faults");
 
     world.control.growth.fatal_stage = None;
     world.restart_primary_and_removed_nodes();
-    world.demand_joins("a restart");
+    world.expect_joins("a restart");
 
-    if let Some(node) = world.control.growth.casualty {
+    if let Some(node) = world.control.growth.victim {
         world.control.change = Some(MemberChange::Remove { node });
-        world.demand_joins("the removal of a dead node");
+        world.expect_joins("the removal of a dead node");
     }
     world.replace_disks();
-    world.demand_joins("the replacement of disks");
+    world.expect_joins("the replacement of disks");
 
     world.dismiss_outsiders();
     world.converge();
@@ -251,7 +251,7 @@ impl GroupSim {
 
         let delay = self.faults.micros(0..5_000);
         if growth.fatal_stage.take_if(|fatal| *fatal == stage).is_some() {
-            growth.casualty = Some(node);
+            growth.victim = Some(node);
             self.stats.dead_joiners += 1;
             self.hold_down(node, delay);
         } else if self.happens(300) {
@@ -310,7 +310,7 @@ impl GroupSim {
             self.stats.emptied_seeds += u64::from(old < seeds);
             let new = self.replace_disk(old);
             self.control.nodes[new].join = self.control.nodes[old].join;
-            self.demand_joins("the replacement of a disk");
+            self.expect_joins("the replacement of a disk");
         }
     }
 
@@ -326,7 +326,7 @@ impl GroupSim {
     }
 
     /// Runs until every join has gone as far as it can, and a new write has committed.
-    fn demand_joins(&mut self, after: &str) {
+    fn expect_joins(&mut self, after: &str) {
         // The nodes may not have noticed an event yet, and a removed one needs time for its attempt.
         self.run_for(Duration::from_secs(1));
 
@@ -359,7 +359,7 @@ impl GroupSim {
 
         let mut unpaired = 0;
         for node in self.present_nodes() {
-            if growth.removed.contains_key(&node) || growth.casualty == Some(node) {
+            if growth.removed.contains_key(&node) || growth.victim == Some(node) {
                 continue;
             }
 
@@ -372,7 +372,7 @@ impl GroupSim {
             }
             let waits_for_partner = kind == Some(MemberKind::Witness) && stage == Stage::Unlisted;
             if !waits_for_partner && !self.is_ready(node) {
-                return self.complaint(node);
+                return self.problem(node);
             }
         }
 

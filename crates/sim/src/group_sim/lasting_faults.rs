@@ -36,7 +36,7 @@ impl GroupSim {
                 "reaches no majority"
             }
             1 => {
-                self.control.nodes[primary].is_deaf = true;
+                self.control.nodes[primary].is_inbound_blocked = true;
                 "cannot be reached"
             }
             _ => {

@@ -18,7 +18,7 @@ impl GroupSim {
     /// Empties a mirror of a group of nearby nodes, and loses the primary during its rebuild.
     pub(super) fn survive_lost_source(&mut self) {
         let Some(mirror) = self.pick_node(Self::is_member_mirror) else { return };
-        if self.plan.replicas < 3 || self.plan.terrain.remote_hosts != 0 {
+        if self.plan.replicas < 3 || self.plan.topology.remote_hosts != 0 {
             return;
         }
 

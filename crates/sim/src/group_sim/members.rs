@@ -167,7 +167,7 @@ impl GroupSim {
     /// Returns whether a change is complete; `None` if no primary can tell.
     fn is_recorded(&self, change: MemberChange) -> Option<bool> {
         let config = &self.shards[0].config;
-        let value = self.node_core(self.primary(0)?)?.outlook().newest_value?;
+        let value = self.node_core(self.primary(0)?)?.routing_state().newest_value?;
         // A request that is still under way could undo the next change.
         let mut callers = self.control.nodes.iter().flat_map(|node| &node.process);
         let is_asked = callers.any(|it| it.callers.values().any(|it| *it == Caller::Administrator));

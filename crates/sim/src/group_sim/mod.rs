@@ -110,7 +110,7 @@ impl GroupPlan {
 
         let initial_members = [3, 3, 3, 4, 5][rng.index(5)];
         let takeover = Duration::from_millis([150, 300, 1_000][rng.index(3)]);
-        let takeover = if world.terrain.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
+        let takeover = if world.topology.remote_hosts == 0 { takeover } else { DEFAULT_TAKEOVER };
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
 
         world.replicas = world.replicas.min(initial_members);
@@ -176,7 +176,7 @@ pub(crate) fn run_group(plan: GroupPlan) -> Outcome {
     let has_slow_stores = world.plan.faults.store_slow > 0;
     if has_slow_stores && world.violation.is_none() && Group::must_converge(&world) {
         world.start_clients();
-        world.meet_slow_store();
+        world.survive_slow_store();
         world.converge();
     }
     if has_corruption && world.violation.is_none() && Group::must_converge(&world) {
@@ -238,7 +238,7 @@ impl ControlPlane for Group {
         if let Some(change) = world.control.change.or_else(|| world.next_return()) {
             return Some(format!("{change:?} does not end"));
         }
-        world.present_nodes().find_map(|node| world.complaint(node))
+        world.present_nodes().find_map(|node| world.problem(node))
     }
 
     fn may_lag(world: &GroupSim, node: usize) -> bool {
@@ -296,9 +296,12 @@ impl Voters for Group {
 
     fn availability(world: &GroupSim, from: usize, host: usize) -> Availability {
         let voter = &world.control.nodes[host];
-        if world.is_blocked(from, host) || (voter.is_deaf && from != host) {
+        if world.is_blocked(from, host) || (voter.is_inbound_blocked && from != host) {
             Availability::Unreachable
-        } else if voter.process.is_none() || voter.voter.is_none() || voter.standing.is_some() {
+        } else if voter.process.is_none()
+            || voter.voter.is_none()
+            || voter.generation_state.is_some()
+        {
             Availability::Down
         } else if world.is_paused(host) {
             Availability::Busy
@@ -366,7 +369,7 @@ impl GroupSim {
     /// Begins a switchover: at a replica, at the node that is to take over, or by a shutdown.
     fn switch_over(&mut self) {
         let (node, request, caller) = match self.faults.below(4) {
-            0 => (self.pick_node(Self::is_member_mirror), Request::TakeOver, Caller::Bystander),
+            0 => (self.pick_node(Self::is_member_mirror), Request::TakeOver, Caller::Detached),
             1 => (self.primary(0), Request::Leave, Caller::Embedder),
             _ => {
                 self.request_random_switchover(self.shards[0].config.epoch.number);
@@ -401,7 +404,7 @@ impl GroupSim {
     }
 
     /// Returns what is wrong with a node of a group that should be whole, in its own eyes too.
-    fn complaint(&self, node: usize) -> Option<String> {
+    fn problem(&self, node: usize) -> Option<String> {
         let Some(core) = self.node_core(node) else { return Some(format!("n{node} is down")) };
         if self.must_heal(node) || self.control.nodes[node].is_store_corrupt {
             return Some(format!("n{node} does not heal"));

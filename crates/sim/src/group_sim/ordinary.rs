@@ -72,8 +72,8 @@ impl GroupPlan {
         world.think_micros = 500..rng.range(50_000..300_000);
 
         let mut takeover = DEFAULT_TAKEOVER;
-        if world.terrain.remote_hosts != 0 && rng.chance_per_mille(250) {
-            world.terrain.distance = FAR_ROUND_TRIP / 2;
+        if world.topology.remote_hosts != 0 && rng.chance_per_mille(250) {
+            world.topology.distance = FAR_ROUND_TRIP / 2;
             takeover = FAR_ROUND_TRIP * 5;
         }
         set_group_times(&mut world.core, takeover, DISK_PROBE_TIMEOUT);
@@ -106,23 +106,23 @@ pub(crate) fn run_ordinary(plan: GroupPlan) -> Outcome {
         let node = world.start_empty_node(first_address(world.control.nodes.len()));
         world.control.change = Some(MemberChange::Add { node, kind: MemberKind::ReadReplica });
     }
-    world.demand_full_redundancy("its first start");
+    world.expect_full_redundancy("its first start");
 
     for event in OrdinaryEvent::of_seed(world.plan.seed) {
         world.trace(|| format!("the group meets {event:?}"));
-        world.meet(event);
-        world.demand_full_redundancy(&format!("{event:?}"));
+        world.run_event(event);
+        world.expect_full_redundancy(&format!("{event:?}"));
     }
 
     world.survive_lost_source();
-    world.demand_full_redundancy("the replacement of a disk");
+    world.expect_full_redundancy("the replacement of a disk");
     world.converge();
     world.finish()
 }
 
 impl GroupSim {
     /// Runs until the event is over.
-    fn meet(&mut self, event: OrdinaryEvent) {
+    fn run_event(&mut self, event: OrdinaryEvent) {
         let mut nodes: Vec<_> = self.present_nodes().collect();
         match event {
             OrdinaryEvent::RollingRestart(disks) => {
@@ -136,8 +136,8 @@ impl GroupSim {
                 self.interrupt_network(&[node]);
             }
             OrdinaryEvent::NetworkOutage => self.interrupt_network(&nodes),
-            OrdinaryEvent::SlowStore => self.meet_slow_store(),
-            OrdinaryEvent::FaultyStores => self.meet_faulty_stores(),
+            OrdinaryEvent::SlowStore => self.survive_slow_store(),
+            OrdinaryEvent::FaultyStores => self.survive_faulty_stores(),
         }
     }
 
@@ -171,8 +171,8 @@ impl GroupSim {
         if self.run_while(RECOVERY_TIMEOUT, |sim| !sim.is_ready(node)) {
             self.check_ready(node, committed);
         } else {
-            let complaint = self.complaint(node).unwrap_or_default();
-            self.record_violation(format!("a rolling restart is stuck: {complaint}"));
+            let problem = self.problem(node).unwrap_or_default();
+            self.record_violation(format!("a rolling restart is stuck: {problem}"));
         }
     }
 
@@ -216,7 +216,7 @@ impl GroupSim {
     }
 
     /// Runs until every node is ready, every replica is a member, and a new write has committed.
-    fn demand_full_redundancy(&mut self, after: &str) {
+    fn expect_full_redundancy(&mut self, after: &str) {
         // The nodes may not have noticed a short event yet.
         self.run_for(self.control.plan.takeover * 2);
 
@@ -228,8 +228,8 @@ impl GroupSim {
                 && sim.present_nodes().all(|node| sim.is_ready(node))
         };
         if !self.run_while(RECOVERY_TIMEOUT, |sim| !has_recovered(sim)) {
-            let complaint = self.present_nodes().find_map(|node| self.complaint(node));
-            let reason = complaint.as_deref().unwrap_or("it lacks a member, or commits nothing");
+            let problem = self.present_nodes().find_map(|node| self.problem(node));
+            let reason = problem.as_deref().unwrap_or("it lacks a member, or commits nothing");
             self.record_violation(format!("the group does not recover from {after}: {reason}"));
         }
     }

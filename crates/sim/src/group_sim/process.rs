@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use outrigger_node::node_core::{
-    Action, BootstrapTerms, Draws, FileJob, Input, JoinOptions, NodeCore, NodeOptions, QuestionId,
-    RebuildNeed, ReplicaOrder, ReplicaView, RequestId, standing_at_start,
+    Action, BootstrapTerms, FileJob, Input, JoinOptions, NodeCore, NodeOptions, QuestionId,
+    RandomValues, RebuildNeed, ReplicaOrder, ReplicaView, RequestId, generation_state_at_start,
 };
 use outrigger_node::{Error, ErrorKind, Failure};
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{
     self, Acceptor, MemberKind, Voter, VoterFile, VoterId, VoterRequest,
 };
@@ -37,7 +37,7 @@ pub(super) struct GroupNode {
     /// The vote as its latest process had it; `None` while the node is empty.
     pub(super) voter: Option<Voter>,
     /// What it has saved when it left its generation, until it enters another one.
-    pub(super) standing: Option<Standing>,
+    pub(super) generation_state: Option<GenerationState>,
     pub(super) damage: Option<Damage>,
     /// Whether its store is marked as corrupt. Unlike a damaged one, it opens and works.
     pub(super) is_store_corrupt: bool,
@@ -46,9 +46,9 @@ pub(super) struct GroupNode {
     /// Whether the hash of its state is unlike any other, even after a rebuild.
     pub(super) has_faulty_apply: bool,
     /// Whether nobody can connect to it, although it reaches the others.
-    pub(super) is_deaf: bool,
+    pub(super) is_inbound_blocked: bool,
     /// Counts its starts.
-    life: u64,
+    process_number: u64,
     /// That of its latest process.
     pub(super) command_version: u32,
     pub(super) process: Option<NodeProcess>,
@@ -81,7 +81,7 @@ type Event = Box<dyn FnOnce(&mut GroupSim)>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NodeId {
     pub(super) node: usize,
-    life: u64,
+    process_number: u64,
 }
 
 impl GroupNode {
@@ -92,13 +92,13 @@ impl GroupNode {
             join: None,
             slots: MemorySlots::default(),
             voter: None,
-            standing: None,
+            generation_state: None,
             damage: None,
             is_store_corrupt: false,
             is_new_beside_corrupt_stores: false,
             has_faulty_apply: false,
-            is_deaf: false,
-            life: 0,
+            is_inbound_blocked: false,
+            process_number: 0,
             command_version: 0,
             process: None,
         }
@@ -119,12 +119,13 @@ impl GroupSim {
         let starting = &mut self.control.nodes[node];
         let vote = starting.acceptor().cloned();
         let group = vote.as_ref().map(Acceptor::cluster);
-        let standing = standing_at_start(group, vote.is_some(), starting.standing.clone());
-        let opens_replica = vote.is_some() && standing.is_active();
-        starting.standing.take_if(|_| standing.is_active());
-        starting.life += 1;
+        let generation_state =
+            generation_state_at_start(group, vote.is_some(), starting.generation_state.clone());
+        let opens_replica = vote.is_some() && generation_state.is_active();
+        starting.generation_state.take_if(|_| generation_state.is_active());
+        starting.process_number += 1;
         starting.process = Some(NodeProcess {
-            core: NodeCore::new(options, vote.clone(), standing, now),
+            core: NodeCore::new(options, vote.clone(), generation_state, now),
             tick_at: None,
             asked_at: self.now,
             told_vote: vote,
@@ -188,12 +189,12 @@ impl GroupSim {
     ) {
         self.after(delay, move |world| {
             let is_paused = world.is_paused(id.node);
-            let GroupNode { life, process, .. } = &mut world.control.nodes[id.node];
+            let GroupNode { process_number, process, .. } = &mut world.control.nodes[id.node];
             match process {
-                Some(process) if *life == id.life && is_paused => {
+                Some(process) if *process_number == id.process_number && is_paused => {
                     process.deferred.push(Box::new(event));
                 }
-                Some(_) if *life == id.life => event(world),
+                Some(_) if *process_number == id.process_number => event(world),
                 _ => {}
             }
         });
@@ -267,8 +268,8 @@ impl GroupSim {
 
     /// Returns the process of a node, if it runs.
     pub(super) fn running(&self, node: usize) -> Option<NodeId> {
-        let GroupNode { life, process, .. } = self.control.nodes.get(node)?;
-        process.as_ref().map(|_| NodeId { node, life: *life })
+        let GroupNode { process_number, process, .. } = self.control.nodes.get(node)?;
+        process.as_ref().map(|_| NodeId { node, process_number: *process_number })
     }
 
     pub(super) fn node_core(&self, node: usize) -> Option<&NodeCore> {
@@ -288,8 +289,11 @@ impl GroupSim {
     }
 
     fn node_options(&mut self, node: usize) -> NodeOptions {
-        let draws =
-            Draws { process: self.rng.u128(), group: CLUSTER, voter: VoterId(self.rng.next_u64()) };
+        let random_values = RandomValues {
+            process: self.rng.u128(),
+            group: CLUSTER,
+            voter: VoterId(self.rng.next_u64()),
+        };
 
         if self.control.plan.has_upgrades {
             self.control.nodes[node].command_version = [0, 1, 2, 2][self.rng.index(4)];
@@ -325,7 +329,7 @@ impl GroupSim {
             takeover: self.control.plan.takeover,
             write_timeout: WRITE_TIMEOUT,
             disk_probe_timeout: DISK_PROBE_TIMEOUT,
-            draws,
+            random_values,
             rules: self.plan.rules,
         }
     }
@@ -351,7 +355,7 @@ impl GroupSim {
             rebuild_need: core.base_backup_need().cloned().map(RebuildNeed::from),
             paused: None,
             store_fault: corruption.or_else(|| process.store_fault.clone()),
-            holdup: core.holdup(),
+            serving_blocker: core.serving_blocker(),
             probe_delay: Duration::ZERO,
             asked_ago: self.now.since(process.asked_at),
             is_store_busy: self.is_store_busy(node),
@@ -388,7 +392,9 @@ impl GroupSim {
                     self.check_recorded(node, config);
                 }
                 let replica = self.process_id(node);
-                self.after_if_alive(THREAD_HOP, replica, move |world| world.obey(node, order));
+                self.after_if_alive(THREAD_HOP, replica, move |world| {
+                    world.execute_order(node, order)
+                });
             }
             Action::Files(job) => self.queue_job(node, job),
             Action::CancelFetch => {
@@ -399,7 +405,7 @@ impl GroupSim {
         }
     }
 
-    fn obey(&mut self, node: usize, order: ReplicaOrder) {
+    fn execute_order(&mut self, node: usize, order: ReplicaOrder) {
         use outrigger_replica::Input as ReplicaInput;
 
         match order {
@@ -439,9 +445,9 @@ impl GroupSim {
 
     fn ask_voter(&mut self, node: usize, addresses: &[String], request: &VoterRequest) {
         // A node of another generation refuses the connection.
-        let is_stranger =
+        let is_foreign =
             |host: &usize| self.generation_of(*host).is_some_and(|it| it != request.cluster);
-        match self.node_at(addresses).filter(|host| !is_stranger(host)) {
+        match self.node_at(addresses).filter(|host| !is_foreign(host)) {
             Some(host) => self.send_to_voter(node, host, request),
             None => {
                 let unreachable = voters::Input::Unreachable(request.voter);
@@ -451,7 +457,8 @@ impl GroupSim {
     }
 
     fn catch_up_vote(&mut self, node: usize, others: &[Acceptor]) {
-        if let GroupNode { voter: Some(voter), standing: None, .. } = &mut self.control.nodes[node]
+        if let GroupNode { voter: Some(voter), generation_state: None, .. } =
+            &mut self.control.nodes[node]
         {
             let result = voter.catch_up(others);
             self.stats.caught_up_voters += u64::from(result == Ok(true));

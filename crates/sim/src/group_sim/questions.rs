@@ -27,7 +27,7 @@ pub(super) enum Caller {
     /// The administrator, who forces a recovery with a request of this nonce.
     RecoveryAdmin(u128),
     /// Somebody who does not care about the response.
-    Bystander,
+    Detached,
     /// The embedder, who shuts the node down after this request.
     Embedder,
 }
@@ -84,10 +84,10 @@ impl GroupSim {
             Caller::Embedder => {
                 let Some(id) = self.running(node) else { return };
                 self.after_in_node(Duration::ZERO, id, move |world| {
-                    world.request(node, Request::Close, Caller::Bystander);
+                    world.request(node, Request::Close, Caller::Detached);
                 });
             }
-            Caller::Peer { .. } | Caller::Bystander => {}
+            Caller::Peer { .. } | Caller::Detached => {}
         }
     }
 
@@ -100,7 +100,7 @@ impl GroupSim {
 
     /// Returns whether one node can open a connection to another.
     pub(super) fn reaches(&self, from: usize, to: usize) -> bool {
-        from == to || (self.can_connect(from, to) && !self.control.nodes[to].is_deaf)
+        from == to || (self.can_connect(from, to) && !self.control.nodes[to].is_inbound_blocked)
     }
 
     /// Returns the node at the first of these addresses at which one runs, or else at any.
@@ -112,7 +112,7 @@ impl GroupSim {
     }
 
     fn travel_time(&self, from: usize, to: usize) -> Duration {
-        self.plan.terrain.travel_time(self.nodes[from].host, self.nodes[to].host)
+        self.plan.topology.travel_time(self.nodes[from].host, self.nodes[to].host)
     }
 
     /// Answers a question after a delay, unless it has an answer by then.

@@ -20,7 +20,7 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl GroupSim {
     /// Slows down the store of the primary, while clients write.
-    pub(super) fn meet_slow_store(&mut self) {
+    pub(super) fn survive_slow_store(&mut self) {
         let Some(primary) = self.replaceable_primary() else { return };
         match self.faults.below(4) {
             _ if !self.plan.core.store_runs_ahead => self.replace_hung_store(primary),
@@ -31,7 +31,7 @@ impl GroupSim {
     }
 
     /// Lets all stores fail to supply snapshots, and then cures that of one mirror.
-    pub(super) fn meet_faulty_stores(&mut self) {
+    pub(super) fn survive_faulty_stores(&mut self) {
         let Some(primary) = self.replaceable_primary() else { return };
         let Some(mirror) = self.pick_node(Self::is_member_mirror) else { return };
         let nodes: Vec<_> = self.present_nodes().collect();

@@ -25,7 +25,7 @@ impl<C: ControlPlane> World<C> {
                 }
 
                 let distance =
-                    self.plan.terrain.travel_time(self.nodes[node].host, self.nodes[to].host);
+                    self.plan.topology.travel_time(self.nodes[node].host, self.nodes[to].host);
                 let round_trip = self.network.delay() + self.network.delay() + 2 * distance;
                 self.after_if_alive(round_trip, self.process_id(node), move |world| {
                     let is_open = resolves && world.accept(node, link, to);

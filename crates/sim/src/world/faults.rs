@@ -264,7 +264,7 @@ impl<C: ControlPlane> World<C> {
         let latency = Latency { sync_micros, slow_per_mille: 50, ..Latency::default() };
         self.nodes[node].disk.set_latency(latency);
 
-        let usual = self.plan.terrain.disk_latency(self.nodes[node].host);
+        let usual = self.plan.topology.disk_latency(self.nodes[node].host);
         self.end_disk_fault(node, duration, move |disk| disk.set_latency(usual));
     }
 
@@ -316,7 +316,7 @@ impl<C: ControlPlane> World<C> {
         node.shadow = shadow;
     }
 
-    /// Ends all faults, and brings back the nodes that are not to stay dead. The terrain stays.
+    /// Ends all faults, and brings back the nodes that are not to stay dead. The topology stays.
     pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.trace(|| "all faults end".to_owned());
@@ -345,7 +345,7 @@ impl<C: ControlPlane> World<C> {
 
     pub(super) fn heal_disk(&self, disk: &SimDisk, host: usize) {
         disk.set_faults(FaultRates::default());
-        disk.set_latency(self.plan.terrain.disk_latency(host));
+        disk.set_latency(self.plan.topology.disk_latency(host));
         disk.set_capacity(None);
         disk.set_refusals(0);
     }

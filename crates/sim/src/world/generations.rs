@@ -10,7 +10,8 @@ use std::ops::Range;
 use outrigger_net::ShardConfig;
 use outrigger_replica::Identity;
 use outrigger_replica::generation::{
-    AdmissionError, LogFilesError, PrimaryHistory, ReplicaReport, Standing, admit_log, fence_log,
+    AdmissionError, GenerationState, LogFilesError, PrimaryHistory, ReplicaReport, admit_log,
+    fence_log,
 };
 use outrigger_wal::disk::FileId;
 use outrigger_wal::{ClusterId, Lsn, PAGE_BYTES};
@@ -24,7 +25,7 @@ use crate::disk::SimDisk;
 /// What a later generation has taken over, and what one of its survivors held at that time.
 #[derive(Clone)]
 pub(super) struct Inheritance {
-    heir: ClusterId,
+    successor: ClusterId,
     chosen: Shadow,
     survivor: usize,
     held: Shadow,
@@ -32,10 +33,10 @@ pub(super) struct Inheritance {
 
 impl Node {
     /// Returns the generation and the log that this survivor brings into a forced recovery.
-    fn log_before(&self, heir: ClusterId) -> (ClusterId, &Shadow) {
-        match self.fenced_logs.get(&heir) {
+    fn log_before(&self, successor: ClusterId) -> (ClusterId, &Shadow) {
+        match self.fenced_logs.get(&successor) {
             // A later forced recovery has overtaken this one, and keeps what was committed since.
-            Some((parent, log)) if self.identity.cluster.is_later_than(heir) => (*parent, log),
+            Some((parent, log)) if self.identity.cluster.is_later_than(successor) => (*parent, log),
             _ => (self.identity.cluster, &self.shadow),
         }
     }
@@ -68,18 +69,18 @@ impl<C: ControlPlane> World<C> {
     pub(crate) fn fence_files(
         &mut self,
         node: usize,
-        standing: &Standing,
+        generation_state: &GenerationState,
     ) -> Result<ReplicaReport, LogFilesError> {
         self.stats.fences += 1;
         let rules = self.plan.rules;
-        let report = self.with_files(node, |disk| fence_log(disk, standing, rules));
+        let report = self.with_files(node, |disk| fence_log(disk, generation_state, rules));
         self.trace(|| format!("n{node} is fenced: {report:?}"));
 
         // As at a start, the log may end in a write that the process never saw completed.
         if let Ok(ReplicaReport { generation, log: Some(log), .. }) = &report {
             let fenced = &mut self.nodes[node];
             fenced.shadow.add_boundary(log.history.end, log.history.hash);
-            let parent = standing.last_fence().map_or(*generation, |fence| fence.parent);
+            let parent = generation_state.last_fence().map_or(*generation, |fence| fence.parent);
             fenced.fenced_logs.insert(*generation, (parent, fenced.shadow.clone()));
         }
         report
@@ -219,7 +220,7 @@ impl<C: ControlPlane> World<C> {
             // given up then.
             if own >= parent && !held.holds_lost_commits {
                 let chosen = chosen.clone();
-                let inheritance = Inheritance { heir: generation, chosen, survivor, held };
+                let inheritance = Inheritance { successor: generation, chosen, survivor, held };
                 self.shard_in_mut(shard, own).inheritances.push(inheritance);
                 self.check_inheritances(survivor);
                 self.check_inheritances(primary);
@@ -275,15 +276,15 @@ impl<C: ControlPlane> World<C> {
     pub(super) fn check_inheritances(&mut self, node: usize) {
         let Shard { checker, inheritances, .. } = self.shard_of(node);
         let broken =
-            inheritances.iter().find_map(|Inheritance { heir, chosen, survivor, held }| {
+            inheritances.iter().find_map(|Inheritance { successor, chosen, survivor, held }| {
                 let kept = checker.committed_prefix(chosen, chosen.durable);
                 let acknowledged = checker.committed_prefix(held, held.durable);
                 (kept < acknowledged).then(|| {
-                format!(
-                    "generation {heir} has the commits up to {kept}, but its survivor n{survivor} \
-                     had those up to {acknowledged}"
-                )
-            })
+                    format!(
+                        "generation {successor} has the commits up to {kept}, but its survivor \
+                     n{survivor} had those up to {acknowledged}"
+                    )
+                })
             });
 
         if let Some(violation) = broken {

@@ -31,7 +31,7 @@ mod slow_store;
 mod stale_frames;
 mod store;
 mod supervisor;
-mod terrain;
+mod topology;
 mod trace_format;
 mod voting;
 
@@ -58,7 +58,7 @@ use self::shard::Shard;
 pub(crate) use self::shard::{RecordedConfig, config_order, first_config};
 pub(crate) use self::slow_store::Slowness;
 pub(crate) use self::store::{Store, UserState};
-pub use self::terrain::Terrain;
+pub use self::topology::Topology;
 use self::voting::VoteDisk;
 pub(crate) use self::voting::{Availability, Voters, quorum_input};
 use crate::checker::Verdict;

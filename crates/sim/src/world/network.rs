@@ -125,7 +125,7 @@ pub(super) struct Direction {
     in_flight: VecDeque<Packet>,
     /// When the last packet in flight arrives.
     last_arrival: Micros,
-    /// When the last packet has left the sender, at the bandwidth of the terrain.
+    /// When the last packet has left the sender, at the bandwidth of the topology.
     busy_until: Micros,
     stalled_until: Micros,
     is_cut: bool,
@@ -329,13 +329,13 @@ impl<C: ControlPlane> World<C> {
         let (from, to) = self.network.nodes(direction);
         let from = self.nodes[from].host;
         let to = self.nodes[to].host;
-        let delay = self.network.delay() + self.plan.terrain.travel_time(from, to);
+        let delay = self.network.delay() + self.plan.topology.travel_time(from, to);
         let sending = &mut self.network.directions[direction];
         if sending.is_cut {
             return self.keep_stale(direction, packet);
         }
 
-        let sending_time = self.plan.terrain.sending_time(from, to, packet.body.len());
+        let sending_time = self.plan.topology.sending_time(from, to, packet.body.len());
         sending.busy_until = sending.busy_until.max(self.now).plus(sending_time);
         let arrival = sending.busy_until.plus(delay);
 

@@ -42,7 +42,7 @@ pub(crate) const fn instance(node: usize) -> InstanceId {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ProcessId {
     pub(crate) node: usize,
-    pub(crate) life: u64,
+    pub(crate) process_number: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -118,7 +118,7 @@ pub(crate) struct Node {
     /// Whether its disk has ever gone back to an earlier state.
     pub(super) was_rolled_back: bool,
     /// Counts the exits of its process.
-    pub(super) life: u64,
+    pub(super) process_number: u64,
     pub(crate) state: NodeState,
     pub(crate) process: Option<Process>,
     pub(super) is_start_scheduled: bool,
@@ -166,7 +166,7 @@ impl Node {
             shadow: Shadow::default(),
             fenced_logs: BTreeMap::new(),
             was_rolled_back: false,
-            life: 0,
+            process_number: 0,
             state: NodeState::Down,
             process: None,
             is_start_scheduled: false,

@@ -46,11 +46,11 @@ impl<C: ControlPlane> World<C> {
             self.slow_down_voter(node, save_time, 2 * PROGRESS_TIMEOUT);
         }
 
-        self.demand_progress();
+        self.expect_progress();
         if let Some(mirror) = self.pick_node(Self::is_member_mirror)
             && self.kill_for_good(mirror, has_quorum)
         {
-            self.demand_progress();
+            self.expect_progress();
         }
         self.dead.clear();
     }
@@ -76,7 +76,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Runs until every shard has failed over and then committed a write, as far as it must.
-    pub(crate) fn demand_progress(&mut self) {
+    pub(crate) fn expect_progress(&mut self) {
         let deadline = self.now.plus(PROGRESS_TIMEOUT);
 
         // By shard: the number of its commits when its failover was seen to be finished.

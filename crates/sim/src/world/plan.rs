@@ -11,7 +11,7 @@ use outrigger_net::MinInSync;
 use outrigger_replica::{CoreOptions, Rules};
 
 use super::network::NetworkConditions;
-use super::terrain::Terrain;
+use super::topology::Topology;
 use crate::rng::Rng;
 
 /// Fault rates in a thousand, for each tick unless a field names another occasion.
@@ -99,7 +99,7 @@ pub struct Plan {
     /// address.
     pub networks: usize,
     /// What stays slow when the faults have ended.
-    pub terrain: Terrain,
+    pub topology: Topology,
     /// How long faults are injected; zero in a scripted run.
     pub fault_phase: Duration,
     /// The mean time between two draws of faults, in microseconds.
@@ -142,7 +142,7 @@ impl Plan {
             replicas,
             min_in_sync: MinInSync::One,
             networks: 1,
-            terrain: Terrain::default(),
+            topology: Topology::default(),
             fault_phase: Duration::ZERO,
             tick_micros: 50_000,
             faults: Faults::default(),
@@ -172,7 +172,7 @@ impl Plan {
     pub fn swarm(seed: u64) -> Self {
         let rng = &mut Rng::new(seed).fork("plan");
         let mut plan = Self::quiet(seed, [2, 2, 2, 2, 2, 3, 3, 3, 4, 5][rng.index(10)]);
-        plan.terrain = Terrain::draw(&mut rng.fork("terrain"), plan.replicas);
+        plan.topology = Topology::draw(&mut rng.fork("terrain"), plan.replicas);
         plan.fault_phase = rng.micros(4_000_000..12_000_000);
         plan.clients = 1 + rng.index(4);
         plan.think_micros = 500..rng.range(4_000..60_000);

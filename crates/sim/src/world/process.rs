@@ -56,7 +56,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     pub(crate) fn process_id(&self, node: usize) -> ProcessId {
-        ProcessId { node, life: self.nodes[node].life }
+        ProcessId { node, process_number: self.nodes[node].process_number }
     }
 
     /// Returns whether a process has opened its log and has not exited.
@@ -401,7 +401,7 @@ impl<C: ControlPlane> World<C> {
             }
         }
 
-        exited.life += 1;
+        exited.process_number += 1;
         if exited.clock.is_paused() {
             exited.clock.resume(self.now);
         }

@@ -115,7 +115,7 @@ impl<C: ControlPlane> World<C> {
             };
             let disk_seed = self.rng.fork("disk").next_u64() ^ (node as u64 + 1);
             let node = Node::new(identity, self.shards.len(), host, disk_seed);
-            node.disk.set_latency(self.plan.terrain.disk_latency(host));
+            node.disk.set_latency(self.plan.topology.disk_latency(host));
             self.nodes.push(node);
         }
 

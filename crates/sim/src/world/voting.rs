@@ -114,7 +114,7 @@ impl<C: Voters> World<C> {
     }
 
     pub(crate) fn send_to_voter(&mut self, node: usize, host: usize, request: &VoterRequest) {
-        let distance = self.plan.terrain.travel_time(self.nodes[node].host, host);
+        let distance = self.plan.topology.travel_time(self.nodes[node].host, host);
         for delay in self.network.datagram_arrivals() {
             let delay = delay + distance;
             let from = self.process_id(node);
@@ -183,7 +183,7 @@ impl<C: Voters> World<C> {
             return self.send_to_quorum(timeout.since(now), from, unreachable);
         }
 
-        let earliest = finished.since(now) + self.plan.terrain.travel_time(host, from_host);
+        let earliest = finished.since(now) + self.plan.topology.travel_time(host, from_host);
         for delay in self.network.datagram_arrivals() {
             self.send_to_quorum(earliest + delay, from, Input::Reply(reply.clone()));
         }

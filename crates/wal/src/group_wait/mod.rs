@@ -14,7 +14,7 @@ use std::time::Duration;
 use self::parking::{block_for, unparker};
 use crate::append::Appender;
 use crate::error::Error;
-use crate::group_commit::{Successor, Turn};
+use crate::group_commit::{Successor, WriterRole};
 use crate::lsn::{Lsn, Micros};
 use crate::watermark::Wait;
 
@@ -63,11 +63,11 @@ impl<D: Deref<Target: LogDriver> + Unpin> GroupWait<D> {
     pub fn blocking(self) -> Result<Lsn, Error> {
         let Self { mut wait, mut writer } = self;
         while !wait.is_over() {
-            let turn = writer.turn(unparker);
-            if turn.must_poll {
+            let writer_role = writer.writer_role(unparker);
+            if writer_role.must_poll {
                 writer.driver.drive_and_write();
             }
-            if !turn.is_leader {
+            if !writer_role.is_leader {
                 break;
             }
 
@@ -93,7 +93,7 @@ impl<D: Deref<Target: LogDriver> + Unpin> Future for GroupWait<D> {
         let polled = Pin::new(&mut self.wait).poll(context);
         if polled.is_ready() {
             self.writer.leave();
-        } else if self.writer.turn(|| context.waker().clone()).must_poll {
+        } else if self.writer.writer_role(|| context.waker().clone()).must_poll {
             self.writer.driver.drive();
         }
         polled
@@ -101,13 +101,13 @@ impl<D: Deref<Target: LogDriver> + Unpin> Future for GroupWait<D> {
 }
 
 impl<D: Deref<Target: LogDriver>> Writer<D> {
-    fn turn(&mut self, waker: impl FnOnce() -> Waker) -> Turn {
+    fn writer_role(&mut self, waker: impl FnOnce() -> Waker) -> WriterRole {
         let now = self.driver.now();
-        self.driver.appender().take_turn(|group| {
+        self.driver.appender().take_writer_role(|group| {
             if !std::mem::replace(&mut self.has_joined, true) {
                 group.join(self.end);
             }
-            group.turn(now, self.end, waker)
+            group.writer_role(now, self.end, waker)
         })
     }
 
@@ -119,10 +119,10 @@ impl<D: Deref<Target: LogDriver>> Writer<D> {
         let appender = self.driver.appender();
         match appender.leave_group(self.end) {
             Successor::Leader(leader) => leader.wake(),
-            Successor::Leaver if appender.has_pending() && appender.claim_flush() => {
+            Successor::LeavingWriter if appender.has_pending() && appender.claim_flush() => {
                 self.driver.drive()
             }
-            Successor::Leaver | Successor::Nobody => {}
+            Successor::LeavingWriter | Successor::Nobody => {}
         }
     }
 }

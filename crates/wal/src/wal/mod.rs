@@ -400,7 +400,7 @@ impl Wal {
 
         // Callers that still wait for a higher LSN wait for records that are being truncated.
         self.shared().durable.fail(Error::Closed);
-        let flushed = match outwait_refusal(|| core.flush(self.shared().timer())) {
+        let flushed = match wait_out_refusal(|| core.flush(self.shared().timer())) {
             // The blocks that wait for space lie after the truncation point.
             Err(_) if core.log.is_out_of_space() => Ok(()),
             flushed => flushed,
@@ -409,7 +409,7 @@ impl Wal {
         // An interrupted truncation has removed only a suffix, so it can be repeated.
         let options = open::recover_options(&self.handle.options, Some(boundary));
         let truncated =
-            flushed.and_then(|()| outwait_refusal(|| recover(&mut core.disk, &options)));
+            flushed.and_then(|()| wait_out_refusal(|| recover(&mut core.disk, &options)));
 
         match truncated {
             Ok(Some(recovered)) => {
@@ -484,7 +484,7 @@ impl Wal {
 }
 
 /// Repeats `work` until the operating system no longer refuses it.
-fn outwait_refusal<T>(mut work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+fn wait_out_refusal<T>(mut work: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     loop {
         match work() {
             Err(Error::Io(DiskError::Refused { .. })) => std::thread::sleep(Shortage::RETRY_DELAY),

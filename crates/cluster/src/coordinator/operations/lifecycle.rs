@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outrigger_replica::{Denial, DenialReason};
 
-use super::Turn;
+use super::StepContext;
 use super::start_check::StartCheck;
 use crate::admin::Wait;
 use crate::agent::ProcessState;
@@ -20,29 +20,29 @@ const AGENTS_TIMEOUT: Duration = Duration::from_secs(50);
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
-    pub(super) fn stop_cluster(&self, turn: &mut Turn<'_>) {
-        let state = turn.state;
+    pub(super) fn stop_cluster(&self, context: &mut StepContext<'_>) {
+        let state = context.state;
         if state.run_state != ClusterRunState::Stopped {
-            turn.changes.push(Change::SetRunState(ClusterRunState::Stopped));
-            return turn.wait("the stop is not recorded yet");
+            context.changes.push(Change::SetRunState(ClusterRunState::Stopped));
+            return context.wait("the stop is not recorded yet");
         }
 
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard != CATALOG) {
             if self.agents.may_have_process(*dbid, row, self.now) {
-                turn.wait(format!("{}: it is still running", row.label(*dbid)));
+                context.wait(format!("{}: it is still running", row.label(*dbid)));
             }
         }
     }
 
     /// Starts the cluster if every shard has a replica that can start, or else the instances that
     /// should run and do not.
-    pub(super) fn start_cluster(&mut self, turn: &mut Turn<'_>) -> Result<(), String> {
-        let state = turn.state;
+    pub(super) fn start_cluster(&mut self, context: &mut StepContext<'_>) -> Result<(), String> {
+        let state = context.state;
         if state.run_state.is_running() {
             for (dbid, row) in &state.instances {
                 let process = self.wanted_process(*dbid, row);
                 if matches!(process, Some(ProcessState::Exited { .. } | ProcessState::Stopped)) {
-                    turn.changes.push(self.order(*dbid, row, row.desired_state));
+                    context.changes.push(self.order(*dbid, row, row.desired_state));
                 }
             }
             return Ok(());
@@ -51,36 +51,36 @@ impl Coordinator {
         // A process that is still stopping would report a failure, and the cluster would shut down
         // again.
         if self.agents.has_data_process(state) {
-            turn.wait("the cluster is still going down");
+            context.wait("the cluster is still going down");
             return Ok(());
         }
 
-        let is_early = self.now.since(turn.since) < AGENTS_TIMEOUT;
+        let is_early = self.now.since(context.since) < AGENTS_TIMEOUT;
         let check = self.operations.start_check.get_or_insert_with(StartCheck::default);
-        match check.advance(state, &self.agents, turn.out) {
-            Err(Denial { reason: DenialReason::NotReady, text }) if is_early => turn.wait(text),
+        match check.advance(state, &self.agents, context.out) {
+            Err(Denial { reason: DenialReason::NotReady, text }) if is_early => context.wait(text),
             result => {
                 self.operations.start_check = None;
-                turn.changes = result.map_err(|denial| denial.text)?;
-                turn.changes.push(Change::SetRunState(ClusterRunState::Running));
+                context.changes = result.map_err(|denial| denial.text)?;
+                context.changes.push(Change::SetRunState(ClusterRunState::Running));
             }
         }
         Ok(())
     }
 
     /// Waits until all replicas that commits wait for are up. One that was excluded stays so.
-    pub(super) fn await_started(&self, turn: &mut Turn<'_>) -> Result<(), String> {
-        let state = turn.state;
+    pub(super) fn await_started(&self, context: &mut StepContext<'_>) -> Result<(), String> {
+        let state = context.state;
         match &state.run_state {
             ClusterRunState::Running => {}
             ClusterRunState::ShutDown { reason } => return Err(format!("it shut down: {reason}")),
             _ => return Err("the cluster was stopped again".to_owned()),
         }
 
-        turn.waits = self.replicas_to_await(turn);
+        context.waits = self.replicas_to_await(context);
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.shard == CATALOG) {
             if self.wanted_process(*dbid, row) == Some(&ProcessState::Stopped) {
-                turn.changes.push(self.order(*dbid, row, row.desired_state));
+                context.changes.push(self.order(*dbid, row, row.desired_state));
             }
         }
         Ok(())
@@ -88,12 +88,12 @@ impl Coordinator {
 
     /// Returns the replicas that a new coordinator must hear before it can call the cluster
     /// healthy.
-    pub(super) fn replicas_to_await(&self, turn: &Turn<'_>) -> Vec<Wait> {
-        let state = turn.state;
-        let is_early = self.now.since(turn.since) < STANDBY_TIMEOUT;
+    pub(super) fn replicas_to_await(&self, context: &StepContext<'_>) -> Vec<Wait> {
+        let state = context.state;
+        let is_early = self.now.since(context.since) < STANDBY_TIMEOUT;
         let missing = state.instances.iter().filter(|(_, row)| {
             let is_expected = self.is_member(state, row) || (row.shard == CATALOG && is_early);
-            is_expected && row.desired_state.should_run() && !self.has_joined(row, turn)
+            is_expected && row.desired_state.should_run() && !self.has_joined(row, context)
         });
         missing.map(|(dbid, row)| self.replica_wait(state, *dbid, row)).collect()
     }

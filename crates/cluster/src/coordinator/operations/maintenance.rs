@@ -7,7 +7,7 @@ use std::time::Duration;
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
-use super::Turn;
+use super::StepContext;
 use super::planning::{check_host, row_of};
 use crate::agent::AgentRequest;
 use crate::catalog::CatalogState;
@@ -30,17 +30,17 @@ impl Coordinator {
         &mut self,
         to: InstanceId,
         is_optional: bool,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), String> {
-        let row = row_of(turn.state, to)?;
+        let row = row_of(context.state, to)?;
         let shard = row.shard;
-        let is_late = self.now.since(turn.since) >= STEP_TIMEOUT;
+        let is_late = self.now.since(context.since) >= STEP_TIMEOUT;
         let Some(config) = self.catalog.config(shard) else {
-            turn.wait(format!("content {shard} has no configuration yet"));
+            context.wait(format!("content {shard} has no configuration yet"));
             return Ok(());
         };
         if config.primary == to {
-            return self.await_redundancy(row, &config, turn);
+            return self.await_redundancy(row, &config, context);
         }
 
         let is_switching = self.primary_changes.pending(shard, config.epoch).is_some()
@@ -55,15 +55,15 @@ impl Coordinator {
         } else if let Some(reason) = self.detection.why_unready(to, config.epoch) {
             self.cannot_serve_text(row, reason)
         } else {
-            if turn.may_ask && !is_switching && !is_late {
-                self.request_switchover(shard, to, config.primary, turn.out);
+            if context.may_ask && !is_switching && !is_late {
+                self.request_switchover(shard, to, config.primary, context.out);
             }
             "the primary has not stepped down".to_owned()
         };
 
         let may_succeed = is_eligible && !self.is_held_by_old_store(row);
         if is_switching || (may_succeed && !is_late) {
-            turn.wait(format!("content {shard}: {reason}"));
+            context.wait(format!("content {shard}: {reason}"));
             return Ok(());
         }
 
@@ -71,7 +71,7 @@ impl Coordinator {
         if !is_optional {
             return Err(failure);
         }
-        turn.fail(failure);
+        context.fail(failure);
         Ok(())
     }
 
@@ -97,29 +97,29 @@ impl Coordinator {
         &self,
         primary: &Instance,
         config: &ShardConfig,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), String> {
         let shard = primary.shard;
-        let elapsed = self.now.since(turn.since);
+        let elapsed = self.now.since(context.since);
         if shard != CATALOG && config.members().count() == 1 {
-            self.readmit_old_primary(shard, config, turn);
+            self.readmit_old_primary(shard, config, context);
         }
 
         // The in-sync set does not change with the primary, so only reports from the new epoch show
         // that the shard is redundant again.
         let is_settled = match shard {
-            CATALOG => self.replicas_to_await(turn).is_empty() || elapsed >= STEP_TIMEOUT,
+            CATALOG => self.replicas_to_await(context).is_empty() || elapsed >= STEP_TIMEOUT,
             _ => {
-                let mut rows = config.members().filter_map(|member| turn.state.row_of(member));
+                let mut rows = config.members().filter_map(|member| context.state.row_of(member));
                 self.reports.is_settled(shard, config)
-                    && rows.all(|(_, row)| self.has_joined(row, turn))
+                    && rows.all(|(_, row)| self.has_joined(row, context))
             }
         };
         if is_settled {
             // The new primary may already have asked to remove a mirror that was late. A new
             // version of the configuration makes that request fail, and the primary decides again.
             if shard != CATALOG {
-                turn.changes.push(set_replicas(shard, config, config.replicas.clone()));
+                context.changes.push(set_replicas(shard, config, config.replicas.clone()));
             }
             return Ok(());
         }
@@ -128,25 +128,36 @@ impl Coordinator {
         if elapsed >= 2 * STEP_TIMEOUT {
             return Err(text);
         }
-        turn.wait(text);
+        context.wait(text);
         Ok(())
     }
 
     /// A new primary goes on alone if the old one does not connect within the grace period. The old
     /// one has not failed, so it need not wait for an administrator.
-    fn readmit_old_primary(&self, shard: ShardId, config: &ShardConfig, turn: &mut Turn<'_>) {
+    fn readmit_old_primary(
+        &self,
+        shard: ShardId,
+        config: &ShardConfig,
+        context: &mut StepContext<'_>,
+    ) {
         let left_out = config
             .replicas
             .iter()
             .find(|replica| replica.excluded && self.detection.is_up(replica.instance));
 
         if let Some(replica) = left_out
-            && let Ok(row) = row_of(turn.state, replica.instance)
-            && !self.may_have_lost_commits(turn.state, row)
+            && let Ok(row) = row_of(context.state, replica.instance)
+            && !self.may_have_lost_commits(context.state, row)
         {
             let readmission =
                 Readmission { instance: Some(row.instance), ..Readmission::default() };
-            self.readmission_changes(turn.state, shard, config, readmission, &mut turn.changes);
+            self.readmission_changes(
+                context.state,
+                shard,
+                config,
+                readmission,
+                &mut context.changes,
+            );
         }
     }
 
@@ -182,9 +193,9 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn restart(&self, instance: InstanceId, pid: u32, turn: &mut Turn<'_>) {
-        let Some((dbid, row)) = turn.state.row_of(instance) else { return };
-        let config = self.catalog.config_in(turn.state, row.shard);
+    pub(super) fn restart(&self, instance: InstanceId, pid: u32, context: &mut StepContext<'_>) {
+        let Some((dbid, row)) = context.state.row_of(instance) else { return };
+        let config = self.catalog.config_in(context.state, row.shard);
         let is_redundant = config.is_some_and(|config| {
             config.primary != instance && self.detection.is_up(config.primary)
         });
@@ -196,20 +207,20 @@ impl Coordinator {
         } else if row.shard != CATALOG && !is_redundant {
             "it is not the mirror of a running primary"
         } else {
-            self.ask_to_restart(row, pid, turn);
+            self.ask_to_restart(row, pid, context);
             "its old process has not exited yet"
         };
 
         let has_failed_over = row.shard != CATALOG && self.is_primary(row);
-        if self.now.since(turn.since) < RESTART_TIMEOUT && !has_failed_over {
-            turn.wait(format!("{}: {obstacle}", row.label(dbid)));
+        if self.now.since(context.since) < RESTART_TIMEOUT && !has_failed_over {
+            context.wait(format!("{}: {obstacle}", row.label(dbid)));
         } else {
-            turn.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));
+            context.fail(format!("{} was not restarted: {obstacle}", row.label(dbid)));
         }
     }
 
-    pub(super) fn ask_to_restart(&self, row: &Instance, pid: u32, turn: &mut Turn<'_>) {
-        if !turn.may_ask {
+    pub(super) fn ask_to_restart(&self, row: &Instance, pid: u32, context: &mut StepContext<'_>) {
+        if !context.may_ask {
             return;
         }
 
@@ -219,26 +230,34 @@ impl Coordinator {
             dbid: self.catalog.dbid_of(row.instance),
             pid,
         };
-        turn.out.push(Action::AskAgent { host: row.host.clone(), request });
+        context.out.push(Action::AskAgent { host: row.host.clone(), request });
     }
 
-    pub(super) fn stop_host(&self, host: &str, turn: &mut Turn<'_>) -> Result<(), String> {
+    pub(super) fn stop_host(
+        &self,
+        host: &str,
+        context: &mut StepContext<'_>,
+    ) -> Result<(), String> {
         // The cluster may have changed since the plan.
-        if let Some(shard) = self.primaries_to_move(turn.state, host)?.first() {
+        if let Some(shard) = self.primaries_to_move(context.state, host)?.first() {
             return Err(format!("the primary of content {shard} is on host {host} again"));
         }
 
-        for (dbid, row) in &turn.state.instances {
+        for (dbid, row) in &context.state.instances {
             if row.host == host && row.desired_state.should_run() {
-                turn.changes.push(self.order(*dbid, row, DesiredState::Down));
+                context.changes.push(self.order(*dbid, row, DesiredState::Down));
             }
         }
         Ok(())
     }
 
     /// Waits until the host can be switched off: nothing runs there, and no commit waits for it.
-    pub(super) fn await_host_stopped(&self, host: &str, turn: &mut Turn<'_>) -> Result<(), String> {
-        let state = turn.state;
+    pub(super) fn await_host_stopped(
+        &self,
+        host: &str,
+        context: &mut StepContext<'_>,
+    ) -> Result<(), String> {
+        let state = context.state;
         for (dbid, row) in state.instances.iter().filter(|(_, row)| row.host == host) {
             let name = row.label(*dbid);
             if row.desired_state.should_run() {
@@ -247,16 +266,16 @@ impl Coordinator {
 
             let is_last_copy = self.is_member(state, row) && self.other_copies(state, row) == 0;
             if is_last_copy || self.is_primary(row) {
-                turn.changes.push(self.order(*dbid, row, DesiredState::Up));
+                context.changes.push(self.order(*dbid, row, DesiredState::Up));
                 return Err(format!("{name} keeps running, because its content needs it by now"));
             }
 
             if !self.agents.is_connected(host) && self.is_reachable(row.shard, row.instance) {
-                turn.waits.push(self.replica_wait(state, *dbid, row));
+                context.waits.push(self.replica_wait(state, *dbid, row));
             } else if self.agents.may_have_process(*dbid, row, self.now) {
-                turn.wait(format!("{name}: it is still running"));
+                context.wait(format!("{name}: it is still running"));
             } else if self.is_member(state, row) {
-                turn.wait(format!("{name}: commits still wait for it"));
+                context.wait(format!("{name}: commits still wait for it"));
             }
         }
 

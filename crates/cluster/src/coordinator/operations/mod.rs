@@ -73,7 +73,7 @@ struct Attempt {
 }
 
 /// One evaluation of a step. The step is complete if it adds nothing to wait for.
-struct Turn<'a> {
+struct StepContext<'a> {
     state: &'a CatalogState,
     /// The operation, with its present step taken out.
     operation: Operation,
@@ -86,7 +86,7 @@ struct Turn<'a> {
     out: &'a mut Vec<Action>,
 }
 
-impl Turn<'_> {
+impl StepContext<'_> {
     fn wait(&mut self, text: impl Into<String>) {
         self.waits.push(Wait { text: text.into(), ..Wait::default() });
     }
@@ -202,25 +202,25 @@ impl Coordinator {
         };
         let changes = Vec::new();
         let waits = Vec::new();
-        let mut turn = Turn { state, operation, since, may_ask, changes, waits, out };
+        let mut context = StepContext { state, operation, since, may_ask, changes, waits, out };
 
         let utc_micros = self.utc_micros();
         let result = if row.is_stale(utc_micros) {
             Err(format!("no progress for {STALE_MINUTES} minutes while {}", self.describe(&step)))
         } else {
-            self.take_step(&mut step, &mut turn)
+            self.take_step(&mut step, &mut context)
         };
 
         match result {
-            Ok(()) if !turn.waits.is_empty() => turn.operation.steps.push_front(step),
-            Ok(()) => turn.operation.completed_steps = row.completed_steps.saturating_add(1),
+            Ok(()) if !context.waits.is_empty() => context.operation.steps.push_front(step),
+            Ok(()) => context.operation.completed_steps = row.completed_steps.saturating_add(1),
             Err(reason) => {
-                turn.fail(reason);
-                turn.operation.steps.clear();
+                context.fail(reason);
+                context.operation.steps.clear();
             }
         }
 
-        let Turn { mut operation, mut changes, waits, out, .. } = turn;
+        let StepContext { mut operation, mut changes, waits, out, .. } = context;
         let has_moved =
             waits.iter().zip(&attempt.waits).any(|(new, old)| new.position > old.position);
         let is_due = row.stalled_for(utc_micros) >= PROGRESS_INTERVAL;
@@ -247,27 +247,27 @@ impl Coordinator {
     }
 
     /// Evaluates a step once. An error ends the whole operation.
-    fn take_step(&mut self, step: &mut Step, turn: &mut Turn<'_>) -> Result<(), String> {
-        let state = turn.state;
+    fn take_step(&mut self, step: &mut Step, context: &mut StepContext<'_>) -> Result<(), String> {
+        let state = context.state;
         match step {
-            Step::AddReplicas(spec) => turn.changes = self.replica_additions(state, spec)?,
-            Step::Recover(recoveries) => self.recover(recoveries, turn),
-            Step::Remove(instances) => self.remove(instances, turn)?,
-            Step::AddShards(spec) => self.add_shards(spec, turn)?,
-            Step::RemoveShards => self.remove_shards(turn),
-            Step::AwaitRows => turn.waits.extend(super::expansion::remaining(state)),
+            Step::AddReplicas(spec) => context.changes = self.replica_additions(state, spec)?,
+            Step::Recover(recoveries) => self.recover(recoveries, context),
+            Step::Remove(instances) => self.remove(instances, context)?,
+            Step::AddShards(spec) => self.add_shards(spec, context)?,
+            Step::RemoveShards => self.remove_shards(context),
+            Step::AwaitRows => context.waits.extend(super::expansion::remaining(state)),
             Step::AwaitVotes => match self.pending_vote_change() {
-                Some(text) if self.now.since(turn.since) < VOTES_TIMEOUT => turn.wait(text),
-                Some(text) => turn.warn(format!("{text}; see `outrigger votes`")),
+                Some(text) if self.now.since(context.since) < VOTES_TIMEOUT => context.wait(text),
+                Some(text) => context.warn(format!("{text}; see `outrigger votes`")),
                 None => {}
             },
-            Step::Switchover { to, is_optional } => self.switch_over(*to, *is_optional, turn)?,
-            Step::Restart { instance, pid } => self.restart(*instance, *pid, turn),
-            Step::StopHost(host) => self.stop_host(host, turn)?,
-            Step::AwaitHostStopped(host) => self.await_host_stopped(host, turn)?,
-            Step::StopCluster => self.stop_cluster(turn),
-            Step::StartCluster => self.start_cluster(turn)?,
-            Step::AwaitStarted => self.await_started(turn)?,
+            Step::Switchover { to, is_optional } => self.switch_over(*to, *is_optional, context)?,
+            Step::Restart { instance, pid } => self.restart(*instance, *pid, context),
+            Step::StopHost(host) => self.stop_host(host, context)?,
+            Step::AwaitHostStopped(host) => self.await_host_stopped(host, context)?,
+            Step::StopCluster => self.stop_cluster(context),
+            Step::StartCluster => self.start_cluster(context)?,
+            Step::AwaitStarted => self.await_started(context)?,
         }
 
         Ok(())

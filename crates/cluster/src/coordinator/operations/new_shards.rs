@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use outrigger_replica::Rule;
 
-use super::Turn;
+use super::StepContext;
 use crate::admin::{ClusterSpec, Outcome, Wait};
 use crate::agent::ProcessState;
 use crate::catalog::tables::DesiredState;
@@ -21,18 +21,18 @@ impl Coordinator {
     pub(super) fn add_shards(
         &mut self,
         spec: &ClusterSpec,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), String> {
-        let state = turn.state;
+        let state = context.state;
         let mut changes = self.shard_additions(state, spec)?;
         if changes.is_empty() || !self.catalog.rules().enforces(Rule::S11LayoutFirst) {
-            turn.changes = changes;
+            context.changes = changes;
             return Ok(());
         }
 
         // A start would need the primary of a new shard, whose host may have failed meanwhile.
         if !state.run_state.is_running() {
-            turn.wait("the cluster is not up");
+            context.wait("the cluster is not up");
             return Ok(());
         }
 
@@ -42,39 +42,39 @@ impl Coordinator {
             if !self.agents.has_stored_layout(host, state) {
                 let text = format!("the agent of {host} has not stored the new layout yet");
                 let is_blocked = !self.agents.is_cooperating(host);
-                turn.waits.push(Wait { text, is_blocked, ..Wait::default() });
+                context.waits.push(Wait { text, is_blocked, ..Wait::default() });
             }
         }
-        if !turn.waits.is_empty() {
+        if !context.waits.is_empty() {
             return Ok(());
         }
 
         if spec.rows.iter().any(|(dbid, _)| !state.instances.contains_key(dbid)) {
             changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
-            turn.wait("the new instances are not recorded yet");
+            context.wait("the new instances are not recorded yet");
         }
-        turn.changes = changes;
+        context.changes = changes;
         Ok(())
     }
 
-    pub(super) fn remove_shards(&self, turn: &mut Turn<'_>) {
-        let state = turn.state;
+    pub(super) fn remove_shards(&self, context: &mut StepContext<'_>) {
+        let state = context.state;
         if state.move_progress().is_some() {
-            return turn.wait("the buckets have not returned to their contents yet");
+            return context.wait("the buckets have not returned to their contents yet");
         }
 
         let unused = state.unused_shards();
         if unused.is_empty() {
-            turn.operation.outcome = Some(Outcome::Cancelled);
+            context.operation.outcome = Some(Outcome::Cancelled);
         }
 
         for shard in unused {
-            turn.wait(format!("content {shard} is being removed"));
+            context.wait(format!("content {shard} is being removed"));
             let rows = state.instances.iter().filter(|(_, row)| row.shard == shard);
             let is_ordered =
                 rows.clone().all(|(_, row)| row.desired_state == DesiredState::Removed);
             if !is_ordered || state.shards.contains_key(&shard) {
-                turn.changes.push(Change::RemoveShard { shard });
+                context.changes.push(Change::RemoveShard { shard });
                 continue;
             }
 
@@ -85,7 +85,7 @@ impl Coordinator {
 
                 // A host that is down keeps its files, and its instances are refused if it returns.
                 if is_removed || !self.agents.is_cooperating(&row.host) {
-                    turn.changes.push(Change::RemoveInstance { dbid });
+                    context.changes.push(Change::RemoveInstance { dbid });
                 }
             }
         }

@@ -127,7 +127,7 @@ impl Coordinator {
         }
 
         for (dbid, row) in removed.iter().filter_map(|instance| state.row_of(*instance)) {
-            self.check_dispensable(state, dbid, row)?;
+            self.check_replica_is_redundant(state, dbid, row)?;
         }
 
         // A removal makes room, so an addition after it can be checked only then.

@@ -4,8 +4,8 @@
 use outrigger_net::ReplicaKind;
 use outrigger_wal::InstanceId;
 
-use super::Turn;
-use crate::admin::{Caveat, CaveatKind, RecoverMode, ReplicaResult, Wait};
+use super::StepContext;
+use crate::admin::{ConsistencyWarning, ConsistencyWarningKind, RecoverMode, ReplicaResult, Wait};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
@@ -16,22 +16,27 @@ use crate::coordinator::{CATALOG, Coordinator};
 use crate::failover::readiness::Readiness;
 
 impl Coordinator {
-    pub(super) fn recover(&mut self, recoveries: &mut Vec<Recovery>, turn: &mut Turn<'_>) {
-        if !turn.state.run_state.is_running() {
-            return turn.wait("the cluster is not up");
+    pub(super) fn recover(
+        &mut self,
+        recoveries: &mut Vec<Recovery>,
+        context: &mut StepContext<'_>,
+    ) {
+        if !context.state.run_state.is_running() {
+            return context.wait("the cluster is not up");
         }
 
-        recoveries.retain_mut(|recovery| match self.recover_one(recovery, turn) {
+        recoveries.retain_mut(|recovery| match self.recover_one(recovery, context) {
             Ok(None) => false,
             Ok(Some(wait)) => {
-                turn.waits.push(wait);
+                context.waits.push(wait);
                 true
             }
             Err(reason) => {
                 let name = self.catalog.name_of(recovery.instance);
-                turn.fail(format!("{name} is not recovered: {reason}"));
+                context.fail(format!("{name} is not recovered: {reason}"));
                 // A rolling restart must not carry a bad release to the next replica.
-                turn.operation
+                context
+                    .operation
                     .steps
                     .retain(|step| matches!(step, Step::Remove(_) | Step::AwaitVotes));
                 false
@@ -43,9 +48,9 @@ impl Coordinator {
     fn recover_one(
         &mut self,
         recovery: &mut Recovery,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<Option<Wait>, &'static str> {
-        let state = turn.state;
+        let state = context.state;
         let instance = recovery.instance;
         let (dbid, row) = match state.row_of(instance) {
             Some((dbid, row)) if row.desired_state != DesiredState::Removed => (dbid, row),
@@ -58,7 +63,7 @@ impl Coordinator {
 
         let rebuilds = recovery.mode != RecoverMode::Auto && row.shard != CATALOG;
         let must_stop = rebuilds && is_excluded && self.may_run(dbid, row);
-        let has_pending_swap = turn.changes.iter().any(
+        let has_pending_swap = context.changes.iter().any(
             |change| matches!(change, Change::SwapConfig { shard, .. } if *shard == row.shard),
         );
         let has_new_loss = self.loss_epoch(row) != recovery.loss_epoch;
@@ -70,7 +75,7 @@ impl Coordinator {
             RecoveryStage::Hung { pid }
                 if self.pid_of(row) == Some(pid) && !self.readiness(row).is_serving =>
             {
-                self.ask_to_restart(row, pid, turn);
+                self.ask_to_restart(row, pid, context);
                 let text = format!("{}: its old process has not exited yet", row.label(dbid));
                 return Ok(Some(Wait { text, ..Wait::default() }));
             }
@@ -79,18 +84,18 @@ impl Coordinator {
             }
             // An interrupted move has got as far as replacing it, so there is no place to return to.
             _ if config.is_some_and(|config| config.is_replaced(instance)) => {
-                self.retire(Some(instance), turn);
+                self.retire(Some(instance), context);
                 return Ok(None);
             }
-            RecoveryStage::Unsound => self.replace_unsound(recovery, dbid, row, turn)?,
+            RecoveryStage::Unsound => self.replace_unsound(recovery, dbid, row, context)?,
             // ORDER: a process that still ran when it was readmitted would join with its old data.
             RecoveryStage::Hung { .. } | RecoveryStage::Planned if must_stop => {
                 if row.desired_state.should_run() {
-                    turn.changes.push(self.order(dbid, row, DesiredState::Down));
+                    context.changes.push(self.order(dbid, row, DesiredState::Down));
                 }
             }
             RecoveryStage::Hung { .. } | RecoveryStage::Planned => {
-                self.readmit(recovery, dbid, row, turn);
+                self.readmit(recovery, dbid, row, context);
             }
             _ if !row.desired_state.should_run() => {
                 return Err("it was stopped, or could not be rebuilt; see `outrigger state -e`");
@@ -103,26 +108,26 @@ impl Coordinator {
             _ if config.is_some_and(|config| self.has_lost_source(row, config)) => {
                 return Err("its primary has failed during the rebuild; see `outrigger state -e`");
             }
-            RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, turn),
+            RecoveryStage::Started if !in_sync => self.readmit(recovery, dbid, row, context),
             _ if is_excluded => return Err("it has failed again; see `outrigger state -e`"),
             _ if config
                 .is_some_and(|config| config.displaced_by(instance) == Some(config.primary)) =>
             {
-                self.redirect_replacement(recovery, row, turn)?;
+                self.redirect_replacement(recovery, row, context)?;
             }
             // Its primary may still be asking to remove it for its earlier absence. A new version
             // of the configuration makes that request fail, and the primary decides again.
             RecoveryStage::Started if row.shard != CATALOG => {
                 if let Some(config) = config
-                    && self.has_joined(row, turn)
+                    && self.has_joined(row, context)
                 {
-                    turn.changes.push(set_replicas(row.shard, config, config.replicas.clone()));
+                    context.changes.push(set_replicas(row.shard, config, config.replicas.clone()));
                     recovery.stage = RecoveryStage::Readmitted;
                 }
             }
-            _ if self.has_joined(row, turn) && self.objection(state, dbid).is_none() => {
-                turn.operation.replicas.push(ReplicaResult { instance, mode: recovery.mode });
-                self.retire(recovery.replaces, turn);
+            _ if self.has_joined(row, context) && self.blocking_warning(state, dbid).is_none() => {
+                context.operation.replicas.push(ReplicaResult { instance, mode: recovery.mode });
+                self.retire(recovery.replaces, context);
                 return Ok(None);
             }
             _ => {
@@ -151,7 +156,7 @@ impl Coordinator {
         recovery: &mut Recovery,
         dbid: Dbid,
         row: &Instance,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), &'static str> {
         let Some(config) = self.catalog.config(row.shard) else { return Ok(()) };
 
@@ -160,7 +165,7 @@ impl Coordinator {
             self.detection.is_dead(config.primary) || self.detection.is_unsound(config.primary);
         if self.is_primary(row) || is_source_unusable {
             if !row.desired_state.should_run() {
-                turn.changes.push(self.order(dbid, row, DesiredState::Up));
+                context.changes.push(self.order(dbid, row, DesiredState::Up));
             }
             return Err("its primary has failed or is unsound too, so its files are kept");
         }
@@ -169,9 +174,9 @@ impl Coordinator {
         }
 
         if row.desired_state.should_run() {
-            turn.changes.push(self.order(dbid, row, DesiredState::Down));
+            context.changes.push(self.order(dbid, row, DesiredState::Down));
         } else if !self.may_run(dbid, row) && config.may_rebuild(row.instance) {
-            self.readmit(recovery, dbid, row, turn);
+            self.readmit(recovery, dbid, row, context);
         }
         Ok(())
     }
@@ -191,16 +196,16 @@ impl Coordinator {
         recovery: &mut Recovery,
         dbid: Dbid,
         row: &Instance,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) {
-        let in_sync = self.is_member(turn.state, row);
+        let in_sync = self.is_member(context.state, row);
         recovery.stage = if in_sync { RecoveryStage::Started } else { RecoveryStage::Readmitted };
 
         if row.shard == CATALOG {
             // A standby whose directory is empty, as on a replaced machine, is created again.
             let wanted = if in_sync { DesiredState::Up } else { DesiredState::New };
             if !self.is_alive(row) {
-                turn.changes.push(self.order(dbid, row, wanted));
+                context.changes.push(self.order(dbid, row, wanted));
             }
         } else if let Some(config) = self.catalog.config(row.shard) {
             // A replica that has every commit now must not be rebuilt unasked much later. The
@@ -221,11 +226,11 @@ impl Coordinator {
             let Recovery { instance, mode, max_rate_bytes, .. } = *recovery;
             let readmission = Readmission { instance: Some(instance), mode, max_rate_bytes };
             self.readmission_changes(
-                turn.state,
+                context.state,
                 row.shard,
                 &config,
                 readmission,
-                &mut turn.changes,
+                &mut context.changes,
             );
         }
     }
@@ -237,9 +242,9 @@ impl Coordinator {
         &self,
         recovery: &Recovery,
         row: &Instance,
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), &'static str> {
-        let Some(config) = self.catalog.config_in(turn.state, row.shard) else { return Ok(()) };
+        let Some(config) = self.catalog.config_in(context.state, row.shard) else { return Ok(()) };
         let mut instances = config.replicas.iter().map(|replica| replica.instance);
         let former = instances.find(|other| *other != config.primary && *other != row.instance);
         let Some(former) = former else { return Ok(()) };
@@ -252,36 +257,36 @@ impl Coordinator {
             }
         } else {
             let new = config.with_kind(row.instance, ReplicaKind::Replacement { of: former });
-            turn.changes.push(set_replicas(row.shard, config, new.replicas));
+            context.changes.push(set_replicas(row.shard, config, new.replicas));
         }
         Ok(())
     }
 
     /// Removes a replica whose replacement is in sync at this moment.
-    fn retire(&self, old: Option<InstanceId>, turn: &mut Turn<'_>) {
-        let Some((dbid, row)) = old.and_then(|old| turn.state.row_of(old)) else { return };
+    fn retire(&self, old: Option<InstanceId>, context: &mut StepContext<'_>) {
+        let Some((dbid, row)) = old.and_then(|old| context.state.row_of(old)) else { return };
         if let Err(reason) = self.check_removable(row) {
-            return turn.fail(reason);
+            return context.fail(reason);
         }
 
-        // The administrator saw older caveats in the plan, and chose to go on.
-        if let Some(caveat) = self.objection(turn.state, dbid)
-            && caveat.since_micros > turn.operation.submitted_at
+        // The administrator saw older warnings in the plan, and chose to go on.
+        if let Some(warning) = self.blocking_warning(context.state, dbid)
+            && warning.since_micros > context.operation.submitted_at
         {
-            return turn.fail(format!("dbid {dbid} is not removed: {}", caveat.text));
+            return context.fail(format!("dbid {dbid} is not removed: {}", warning.text));
         }
 
         if row.desired_state != DesiredState::Removed {
             // S13: the replacement was empty, so it was allowed to copy a corrupt primary.
             if self.has_unsound_peer(row) {
-                return turn.fail(format!(
+                return context.fail(format!(
                     "dbid {dbid} is not removed: the store that replaces it is unsound, so it may \
                      have the only good copy of some rows"
                 ));
             }
-            turn.changes.push(self.order(dbid, row, DesiredState::Removed));
+            context.changes.push(self.order(dbid, row, DesiredState::Removed));
         }
-        turn.operation.steps.push_front(Step::Remove(vec![row.instance]));
+        context.operation.steps.push_front(Step::Remove(vec![row.instance]));
     }
 
     /// Returns whether another replica of the same shard reports an unsound store.
@@ -295,28 +300,29 @@ impl Coordinator {
     pub(super) fn remove(
         &self,
         replicas: &[InstanceId],
-        turn: &mut Turn<'_>,
+        context: &mut StepContext<'_>,
     ) -> Result<(), String> {
-        let state = turn.state;
+        let state = context.state;
         let mut unreachable = Vec::new();
         for (dbid, row) in replicas.iter().filter_map(|instance| state.row_of(*instance)) {
             self.check_removable(row)?;
             let config = self.catalog.config_in(state, row.shard);
             if row.desired_state != DesiredState::Removed {
-                self.check_dispensable(state, dbid, row)?;
-                turn.changes.extend(self.removal(state, dbid, row));
+                self.check_replica_is_redundant(state, dbid, row)?;
+                context.changes.extend(self.removal(state, dbid, row));
             } else if config.is_none_or(|config| config.replica(row.instance).is_none())
                 && !self.agents.is_connected(&row.host)
             {
                 unreachable.push(row.label(dbid));
                 continue;
             }
-            turn.wait(format!("{}: it is being removed", row.label(dbid)));
+            context.wait(format!("{}: it is being removed", row.label(dbid)));
         }
 
-        if turn.waits.is_empty() {
+        if context.waits.is_empty() {
             for name in unreachable {
-                turn.warn(format!("{name}: its data will be removed when its agent is connected"));
+                context
+                    .warn(format!("{name}: its data will be removed when its agent is connected"));
             }
         }
         Ok(())
@@ -343,7 +349,7 @@ impl Coordinator {
     }
 
     /// A replacement that was given up in a plan may have caught up since.
-    pub(super) fn check_dispensable(
+    pub(super) fn check_replica_is_redundant(
         &self,
         state: &CatalogState,
         dbid: Dbid,
@@ -366,17 +372,17 @@ impl Coordinator {
 
     /// Returns whether the present process of a replica takes part in commits. The configuration
     /// alone may still speak of a process that has just exited.
-    pub(super) fn has_joined(&self, row: &Instance, turn: &Turn<'_>) -> bool {
+    pub(super) fn has_joined(&self, row: &Instance, context: &StepContext<'_>) -> bool {
         let is_heard = self.detection.observation(row.instance).is_some_and(|observation| {
             let has_stream = observation
                 .last_heartbeat
                 .is_some_and(|heartbeat| heartbeat.stream_age_micros.is_some());
-            observation.last_heard >= Some(turn.since) && (has_stream || self.is_primary(row))
+            observation.last_heard >= Some(context.since) && (has_stream || self.is_primary(row))
         });
         let is_built =
             !row.may_be_rebuilding && !matches!(row.desired_state, DesiredState::Rebuild(_));
 
-        self.is_member(turn.state, row)
+        self.is_member(context.state, row)
             && is_built
             && !self.detection.is_lost(row.instance)
             && self.is_alive(row)
@@ -402,9 +408,11 @@ impl Coordinator {
     }
 
     /// Returns why a replica cannot be trusted, even if it counts as in sync.
-    fn objection(&self, state: &CatalogState, dbid: Dbid) -> Option<Caveat> {
-        let mut caveats = self.caveats.list(state).into_iter();
-        caveats.find(|caveat| caveat.dbid == dbid && caveat.kind != CaveatKind::NotCompared)
+    fn blocking_warning(&self, state: &CatalogState, dbid: Dbid) -> Option<ConsistencyWarning> {
+        let mut consistency_warnings = self.consistency_warnings.list(state).into_iter();
+        consistency_warnings.find(|warning| {
+            warning.dbid == dbid && warning.kind != ConsistencyWarningKind::NotCompared
+        })
     }
 
     /// Describes how far a replica is on its way into the in-sync set.
@@ -421,14 +429,15 @@ impl Coordinator {
         let mut wait = Wait { position, ..Wait::default() };
 
         let status = self.agents.status(dbid, row);
-        let text = match (status.map(|status| &status.process), self.objection(state, dbid)) {
+        let text = match (status.map(|status| &status.process), self.blocking_warning(state, dbid))
+        {
             (Some(&ProcessState::Rebuilding { done_bytes: done, total_bytes: total }), _) => {
                 wait = Wait { done, total, position: done, ..wait };
                 format!("{}/{} kB copied", done / 1024, total / 1024)
             }
-            (_, Some(objection)) => {
+            (_, Some(warning)) => {
                 wait.is_blocked = true;
-                objection.text
+                warning.text
             }
             _ if self.is_alive(row) && self.is_primary(row) => {
                 match self.readiness(row).waits_for {
@@ -467,10 +476,10 @@ impl Coordinator {
         let floor =
             state.shards.get(&row.shard).map(|entry| entry.register.durable_floor(row.instance));
         let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);
-        let objection = self.objection(state, self.catalog.dbid_of(row.instance));
+        let warning = self.blocking_warning(state, self.catalog.dbid_of(row.instance));
         let config = self.catalog.config_in(state, row.shard);
         config.is_none_or(|config| config.may_rebuild(row.instance))
-            && (predates_loss || objection.is_some())
+            && (predates_loss || warning.is_some())
     }
 
     pub(super) fn loss_epoch(&self, row: &Instance) -> Option<u64> {

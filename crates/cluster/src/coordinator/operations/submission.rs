@@ -109,7 +109,7 @@ impl Coordinator {
                 ));
             }
 
-            if let Some(outcome) = displacement(old, &new) {
+            if let Some(outcome) = outcome_if_superseded(old, &new) {
                 rows.push(old.clone().finished(outcome));
             }
         }
@@ -187,7 +187,7 @@ fn readdress(
 }
 
 /// Returns how a running operation ends because of a new one, if it does.
-fn displacement(old: &Operation, new: &Operation) -> Option<Outcome> {
+fn outcome_if_superseded(old: &Operation, new: &Operation) -> Option<Outcome> {
     use OperationKind::{Maintenance, Replicas, Start, Stop};
 
     let stops_cluster = new.steps.contains(&Step::StopCluster);

@@ -21,25 +21,25 @@ pub(crate) struct Evidence {
     pub(super) only_lacks_a_network: bool,
     /// One entry for each other host. If the machine is expected elsewhere, they are asked only
     /// from its addresses in the catalog, so that an answer proves that those lead here.
-    pub(super) witnesses: Vec<Witness>,
+    pub(super) peer_verdicts: Vec<PeerVerdict>,
 }
 
 /// Where the addresses of this host lead on another host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Witness {
+pub(super) enum PeerVerdict {
     /// Its agent does not answer.
     Silent,
     /// Its own machine is known to be a copy.
     Copy,
     /// They lead to another machine.
     Denies,
-    /// They lead to this machine. An agent that stays out itself may be a copy as well.
-    Confirms { stays_out: bool },
+    /// They lead to this machine. An agent that is quarantined itself may be a copy as well.
+    Confirms { is_quarantined: bool },
 }
 
-/// Returns why the machine must stay out, if it must.
-pub(super) fn objection(evidence: &Evidence) -> Option<String> {
-    let Evidence { witnesses, .. } = evidence;
+/// Returns why the machine must be quarantined, if it must.
+pub(super) fn quarantine_reason(evidence: &Evidence) -> Option<String> {
+    let Evidence { peer_verdicts, .. } = evidence;
     if let Some(address) = &evidence.original {
         return Some(format!("another machine has answered as this host at {address}"));
     }
@@ -47,18 +47,18 @@ pub(super) fn objection(evidence: &Evidence) -> Option<String> {
         return None;
     }
 
-    let has_member = witnesses.contains(&Witness::Confirms { stays_out: false });
+    let has_member = peer_verdicts.contains(&PeerVerdict::Confirms { is_quarantined: false });
     let reason = if !evidence.has_catalog_address {
         "the addresses in the catalog lead elsewhere"
-    } else if witnesses.contains(&Witness::Denies) {
+    } else if peer_verdicts.contains(&PeerVerdict::Denies) {
         "its name leads elsewhere on other hosts"
     } else if has_member {
         return None;
-    } else if witnesses.contains(&Witness::Copy) {
+    } else if peer_verdicts.contains(&PeerVerdict::Copy) {
         "the machines around it are copies"
     } else if evidence.is_expected_elsewhere {
         "no host that takes part answers in the network that it still has"
-    } else if witnesses.contains(&Witness::Silent) {
+    } else if peer_verdicts.contains(&PeerVerdict::Silent) {
         "too few hosts confirm that its name leads here"
     } else {
         // All hosts have moved with their names, as after a power failure under DHCP.
@@ -80,38 +80,42 @@ pub(super) fn is_in_lost_network(ip: IpAddr, kept: &[IpAddr], missing: &[IpAddr]
 
 #[cfg(test)]
 mod tests {
-    use super::Witness::{Confirms, Copy, Denies, Silent};
+    use super::PeerVerdict::{Confirms, Copy, Denies, Silent};
     use super::*;
 
-    const MEMBER: Witness = Confirms { stays_out: false };
-    const MOVED: Witness = Confirms { stays_out: true };
+    const MEMBER: PeerVerdict = Confirms { is_quarantined: false };
+    const MOVED: PeerVerdict = Confirms { is_quarantined: true };
 
-    fn renamed(witnesses: &[Witness]) -> Evidence {
-        Evidence { has_catalog_address: true, witnesses: witnesses.to_vec(), ..Evidence::default() }
+    fn renamed(peer_verdicts: &[PeerVerdict]) -> Evidence {
+        Evidence {
+            has_catalog_address: true,
+            peer_verdicts: peer_verdicts.to_vec(),
+            ..Evidence::default()
+        }
     }
 
     /// The machine has its address in one network, and a new one that leads into the other.
-    fn half_moved(witnesses: &[Witness]) -> Evidence {
-        Evidence { is_expected_elsewhere: true, ..renamed(witnesses) }
+    fn half_moved(peer_verdicts: &[PeerVerdict]) -> Evidence {
+        Evidence { is_expected_elsewhere: true, ..renamed(peer_verdicts) }
     }
 
     #[test]
-    fn a_copy_stays_out_whatever_its_names_mean() {
-        assert!(objection(&Evidence::default()).is_some());
+    fn a_copy_is_quarantined_whatever_its_names_mean() {
+        assert!(quarantine_reason(&Evidence::default()).is_some());
         let around = [[Denies, MEMBER], [Silent, Silent], [MOVED, Silent], [MOVED, Denies]];
-        for witnesses in around.into_iter().chain([[MOVED, Copy]]) {
-            assert!(objection(&renamed(&witnesses)).is_some(), "{witnesses:?}");
+        for peer_verdicts in around.into_iter().chain([[MOVED, Copy]]) {
+            assert!(quarantine_reason(&renamed(&peer_verdicts)).is_some(), "{peer_verdicts:?}");
         }
 
         let original = Some("10.0.0.1:7070".to_owned());
         let beside = Evidence { original, only_lacks_a_network: true, ..renamed(&[MEMBER]) };
-        assert!(objection(&beside).is_some());
+        assert!(quarantine_reason(&beside).is_some());
     }
 
     #[test]
-    fn copies_that_keep_the_addresses_of_one_network_stay_out_while_their_originals_are_silent() {
-        for witnesses in [&[MOVED, MOVED][..], &[Silent, Silent], &[]] {
-            assert!(objection(&half_moved(witnesses)).is_some(), "{witnesses:?}");
+    fn copies_that_keep_one_network_are_quarantined_while_their_originals_are_silent() {
+        for peer_verdicts in [&[MOVED, MOVED][..], &[Silent, Silent], &[]] {
+            assert!(quarantine_reason(&half_moved(peer_verdicts)).is_some(), "{peer_verdicts:?}");
         }
     }
 
@@ -125,11 +129,11 @@ mod tests {
 
     #[test]
     fn a_host_that_has_moved_or_lacks_one_network_takes_part() {
-        for witnesses in [&[MEMBER, Silent][..], &[MOVED, MOVED], &[]] {
-            assert_eq!(objection(&renamed(witnesses)), None, "{witnesses:?}");
+        for peer_verdicts in [&[MEMBER, Silent][..], &[MOVED, MOVED], &[]] {
+            assert_eq!(quarantine_reason(&renamed(peer_verdicts)), None, "{peer_verdicts:?}");
         }
-        assert_eq!(objection(&half_moved(&[MEMBER, Silent])), None);
+        assert_eq!(quarantine_reason(&half_moved(&[MEMBER, Silent])), None);
         let one_network = Evidence { only_lacks_a_network: true, ..Evidence::default() };
-        assert_eq!(objection(&one_network), None);
+        assert_eq!(quarantine_reason(&one_network), None);
     }
 }

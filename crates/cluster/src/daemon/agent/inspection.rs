@@ -10,7 +10,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_node::{Error, ReplicaDir, directory_entries, is_without_data};
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::{ControlFile, DataPart, Identity, Replica, check_volumes};
 use outrigger_wal::disk::{Dir, FileId};
 use outrigger_wal::format::{Block, BlockError};
@@ -36,14 +36,14 @@ pub(super) fn inspect(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, DataDirState
 /// S11: fences the replicas of data, and reads their logs.
 pub(super) fn fence(
     specs: &[(Dbid, InstanceSpec)],
-    standing: &Standing,
+    generation_state: &GenerationState,
 ) -> Vec<(Dbid, DataDirState)> {
     let mut data = inspect(specs);
     for ((_, spec), (_, state)) in specs.iter().zip(&mut data) {
         if let DataDirState::Replica(control) = state
             && control.identity.instance == spec.instance
             && control.identity.shard != CATALOG
-            && let Err(error) = fence_dir(Path::new(&spec.data_dir), standing, control)
+            && let Err(error) = fence_dir(Path::new(&spec.data_dir), generation_state, control)
         {
             *state = DataDirState::Unreadable { reason: error.to_string() };
         }
@@ -51,8 +51,12 @@ pub(super) fn fence(
     data
 }
 
-fn fence_dir(dir: &Path, standing: &Standing, control: &mut ControlState) -> Result<(), Error> {
-    let report = ReplicaDir::lock_any_release(dir)?.fence(standing)?;
+fn fence_dir(
+    dir: &Path,
+    generation_state: &GenerationState,
+    control: &mut ControlState,
+) -> Result<(), Error> {
+    let report = ReplicaDir::lock_any_release(dir)?.fence(generation_state)?;
     control.identity.cluster = report.generation;
     control.log = report.log;
     Ok(())

@@ -1,7 +1,7 @@
 //! The machine of an agent: the IP addresses at which it has served, and whether it still has them.
 //!
-//! An agent that starts without them stays out of its cluster until [`super::admission`] has no
-//! objection, or an administrator says that the cluster has moved. Meanwhile it answers questions,
+//! An agent that starts without them is quarantined from its cluster until [`super::admission`]
+//! admits it, or an administrator says that the cluster has moved. Meanwhile it answers questions,
 //! but starts no process and does not vote.
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::admission::{Evidence, Witness, is_in_lost_network, objection};
+use super::admission::{Evidence, PeerVerdict, is_in_lost_network, quarantine_reason};
 use crate::agent::AgentState;
 use crate::archive::InstanceArchive;
 use crate::catalog::CatalogState;
@@ -67,7 +67,7 @@ pub(super) struct Machine {
     listen: Vec<IpAddr>,
     incarnation: u128,
     recorded: Record,
-    stays_out: Option<String>,
+    quarantine_reason: Option<String>,
     cluster: ClusterId,
     host: String,
     /// The agent's catalog backup, and its rows.
@@ -90,7 +90,7 @@ impl Machine {
             listen: listen.flatten().map(|address| address.ip()).collect(),
             incarnation: outrigger_node::random()?,
             recorded: load(&dir.join(FILE_NAME))?.unwrap_or_default(),
-            stays_out: None,
+            quarantine_reason: None,
             cluster: state.cluster(),
             host: state.host.clone(),
             rows: backed_up_rows(dir, state)?,
@@ -98,17 +98,17 @@ impl Machine {
         })
     }
 
-    /// Returns why the machine stays out of its cluster, if it does.
-    pub(super) fn stays_out(&self) -> Option<&str> {
-        self.stays_out.as_deref()
+    /// Returns why the machine is quarantined as a possible copy, if it is.
+    pub(super) fn quarantine_reason(&self) -> Option<&str> {
+        self.quarantine_reason.as_deref()
     }
 
     /// Takes the result of [`Self::examine`].
     pub(super) fn judge(&mut self, evidence: Option<&Evidence>) {
         let original = evidence.and_then(|evidence| evidence.original.clone());
-        let objection = evidence.and_then(objection);
+        let cause = evidence.and_then(quarantine_reason);
         let is_unproven =
-            objection.is_none() && evidence.is_some_and(|evidence| evidence.only_lacks_a_network);
+            cause.is_none() && evidence.is_some_and(|evidence| evidence.only_lacks_a_network);
 
         let saved = self.set_record(Record { original, ..self.recorded.clone() });
         let saved = saved.and_then(|()| {
@@ -121,7 +121,7 @@ impl Machine {
         if let Err(error) = saved {
             tracing::warn!(%error, "what is known of this machine is not saved; check the disk");
         }
-        self.set_objection(objection);
+        self.set_quarantine(cause);
     }
 
     /// Returns whether addresses are withheld although every recorded address is back.
@@ -171,24 +171,24 @@ impl Machine {
         Ok(())
     }
 
-    fn set_objection(&mut self, objection: Option<String>) {
+    fn set_quarantine(&mut self, cause: Option<String>) {
         let recorded: Vec<_> = self.recorded.addresses.iter().map(IpAddr::to_string).collect();
-        let reason = objection.map(|objection| {
+        let reason = cause.map(|cause| {
             format!(
-                "this machine stays out of the cluster: host {} was at {}, and {objection}. If it \
-                 is a copy, use `outrigger start --cluster COPY.toml --new-id`; if the host has \
-                 moved, use `--readdress` instead",
+                "this machine is quarantined from the cluster: host {} was at {}, and {cause}. \
+                 If it is a copy, use `outrigger start --cluster COPY.toml --new-id`; if the host \
+                 has moved, use `--readdress` instead",
                 self.host,
                 recorded.join(", ")
             )
         });
 
         match &reason {
-            _ if reason == self.stays_out => {}
+            _ if reason == self.quarantine_reason => {}
             Some(reason) => tracing::error!("{reason}"),
             None => tracing::info!("this machine takes part in the cluster"),
         }
-        self.stays_out = reason;
+        self.quarantine_reason = reason;
     }
 
     /// Looks into why the machine lacks a recorded address; `None` if it has them all. It asks
@@ -210,13 +210,13 @@ impl Machine {
             has_catalog_address: !claimed.is_empty(),
             is_expected_elsewhere: missing.iter().any(|ip| in_catalog.contains(ip)),
             only_lacks_a_network: !kept.is_empty() && !missing.iter().any(has_new_route),
-            witnesses: Vec::new(),
+            peer_verdicts: Vec::new(),
         };
 
         if evidence.original.is_none() && (evidence.has_catalog_address || !kept.is_empty()) {
             let sources = evidence.is_expected_elsewhere.then_some(claimed.as_slice());
-            (evidence.original, evidence.witnesses) =
-                tokio::join!(self.find_original(host, &missing), self.ask_witnesses(sources));
+            (evidence.original, evidence.peer_verdicts) =
+                tokio::join!(self.find_original(host, &missing), self.ask_peer_verdicts(sources));
         }
         Some(evidence)
     }
@@ -239,7 +239,7 @@ impl Machine {
 
     /// Asks the other hosts about this one. With `sources`, they are asked only where this machine
     /// reaches them from one of those addresses, and have to know them all as this host's.
-    async fn ask_witnesses(&self, sources: Option<&[IpAddr]>) -> Vec<Witness> {
+    async fn ask_peer_verdicts(&self, sources: Option<&[IpAddr]>) -> Vec<PeerVerdict> {
         let cluster = self.client.for_cluster(self.cluster);
         let ask = |other: &Host| {
             let mut addresses = other.agent_addresses.clone();
@@ -270,15 +270,15 @@ impl Machine {
             resolved.iter().any(|ip| self.has(*ip)) && knows_sources
         };
 
-        let witness = |answer: Result<MachineReport, Error>| match answer {
-            Ok(report) if report.is_copy => Witness::Copy,
+        let verdict = |answer: Result<MachineReport, Error>| match answer {
+            Ok(report) if report.is_copy => PeerVerdict::Copy,
             Ok(report) if leads_here(&report.resolved) => {
-                Witness::Confirms { stays_out: report.stays_out.is_some() }
+                PeerVerdict::Confirms { is_quarantined: report.quarantine_reason.is_some() }
             }
-            Ok(report) if !report.resolved.is_empty() => Witness::Denies,
-            _ => Witness::Silent,
+            Ok(report) if !report.resolved.is_empty() => PeerVerdict::Denies,
+            _ => PeerVerdict::Silent,
         };
-        requests.join_all().await.into_iter().map(witness).collect()
+        requests.join_all().await.into_iter().map(verdict).collect()
     }
 
     /// Returns the agents that answer wherever this one has known an agent.
@@ -295,7 +295,7 @@ impl Machine {
         let is_claimed = self.cluster != ClusterId::default();
         MachineReport {
             incarnation: if is_claimed { self.incarnation } else { 0 },
-            stays_out: self.stays_out.clone(),
+            quarantine_reason: self.quarantine_reason.clone(),
             is_copy: self.recorded.original.is_some(),
             resolved: host.map(resolve).unwrap_or_default().into_iter().collect(),
             neighbours: Vec::new(),
@@ -325,7 +325,7 @@ impl Machine {
             Some((host.addresses.clone(), host.agent_addresses.clone()))
         };
 
-        if self.stays_out.is_some() && place(&rows) != place(&self.rows) {
+        if self.quarantine_reason.is_some() && place(&rows) != place(&self.rows) {
             // This agent was down during the move, and the coordinator has found it here.
             self.relocate(old, &new)?;
         } else {
@@ -339,7 +339,7 @@ impl Machine {
     }
 
     fn record(&mut self) -> Result<(), Error> {
-        if self.stays_out.is_some() {
+        if self.quarantine_reason.is_some() {
             return Ok(());
         }
         let mut ips = self.rows.hosts.get(&self.host).map(resolve).unwrap_or_default();
@@ -371,13 +371,13 @@ impl Machine {
         // ORDER: the old addresses are out of reach before any process can start.
         known_addresses::retire(&self.dir, old, new)?;
         self.set_record(Record::default())?;
-        self.set_objection(None);
+        self.set_quarantine(None);
         Ok(())
     }
 
     /// Assigns the data directories of a copy to another cluster, which has no archive.
     pub(super) fn rename_data(&self, state: &AgentState, cluster: ClusterId) -> Result<(), Error> {
-        if self.stays_out.is_none() {
+        if self.quarantine_reason.is_none() {
             let text = "this machine has its recorded addresses, so it is not a copy".to_owned();
             return Err(Error::refused(text));
         }

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_net::rpc::{Encoding, Reply, RpcClient};
 use outrigger_node::{Certificates, Error, ProcessKind, check_exposure, create_dir};
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::VoterRequest;
 use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
 use outrigger_wal::disk::DirLock;
@@ -53,8 +53,8 @@ use crate::service::application::OnListening;
 
 /// A watch request is answered after this time even if nothing has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before an agent that awaits a witness asks the other hosts again.
-const WITNESS_PAUSE: Duration = Duration::from_millis(200);
+/// The pause before an agent that awaits the generation check asks the other hosts again.
+const GENERATION_CHECK_PAUSE: Duration = Duration::from_millis(200);
 /// The variable that names systemd's socket. No child gets it, because an embedder's program might
 /// report its own readiness or exit there as if it were the service.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
@@ -197,9 +197,9 @@ impl AgentLoop {
             }
         }
 
-        match self.machine.stays_out() {
+        match self.machine.quarantine_reason() {
             Some(_) => self.examine_later(),
-            None => self.seek_witnesses(),
+            None => self.begin_generation_check(),
         }
 
         let mut out = Vec::new();
@@ -208,20 +208,20 @@ impl AgentLoop {
     }
 
     /// Begins to find out what has happened while this agent was away.
-    fn seek_witnesses(&mut self) {
+    fn begin_generation_check(&mut self) {
         if let Some(vote) = self.voter.acceptor() {
-            self.agent.require_witness(vote, |dbid| self.children.has_live_process(dbid));
+            self.agent.require_generation_check(vote, |dbid| self.children.has_live_process(dbid));
         }
-        if self.agent.awaits_witness() {
+        if self.agent.awaits_generation_check() {
             tracing::info!(
                 "this host has the only vote, so it starts nothing until all others answer or \
                  an administrator runs `outrigger start`"
             );
         }
-        self.ask_witnesses(Duration::ZERO);
+        self.ask_peer_generations(Duration::ZERO);
     }
 
-    fn ask_witnesses(&self, delay: Duration) {
+    fn ask_peer_generations(&self, delay: Duration) {
         self.voter.ask_others(self.agent.state(), &self.client, self.events.clone(), delay);
     }
 
@@ -237,7 +237,7 @@ impl AgentLoop {
             .inspect_err(|error| tracing::warn!(%error, "the agent cannot handle SIGHUP"))
             .ok();
         let mut last_watch = Instant::now();
-        let mut stays_out = self.machine.stays_out().is_some();
+        let mut is_quarantined = self.machine.quarantine_reason().is_some();
         let restarts = metrics::counter!("outrigger_agent_restarts_total");
 
         loop {
@@ -271,9 +271,9 @@ impl AgentLoop {
             }
 
             self.perform(out)?;
-            if stays_out && self.machine.stays_out().is_none() {
-                stays_out = false;
-                self.take_part()?;
+            if is_quarantined && self.machine.quarantine_reason().is_none() {
+                is_quarantined = false;
+                self.leave_quarantine()?;
             }
         }
     }
@@ -290,10 +290,11 @@ impl AgentLoop {
             AgentEvent::Vote(request, reply) => self.vote(request, reply),
             AgentEvent::OtherVoters(answers) => {
                 // ORDER: a host that was left out of a generation learns that before it votes.
-                let standings = answers.iter().map(|answer| answer.standing.clone()).collect();
-                self.agent.step(AgentInput::Witnesses(standings), out);
-                if self.agent.awaits_witness() {
-                    self.ask_witnesses(WITNESS_PAUSE);
+                let generation_states =
+                    answers.iter().map(|answer| answer.generation_state.clone()).collect();
+                self.agent.step(AgentInput::PeerGenerations(generation_states), out);
+                if self.agent.awaits_generation_check() {
+                    self.ask_peer_generations(GENERATION_CHECK_PAUSE);
                 }
 
                 let others: Vec<_> = answers.into_iter().filter_map(|answer| answer.vote).collect();
@@ -303,10 +304,10 @@ impl AgentLoop {
             }
             AgentEvent::Machine(request, reply) => self.ask_machine(request, reply),
             // An administrator may have moved the machine during the examination.
-            AgentEvent::Examined(_) if self.machine.stays_out().is_none() => {}
+            AgentEvent::Examined(_) if self.machine.quarantine_reason().is_none() => {}
             AgentEvent::Examined(evidence) => {
                 self.machine.judge(evidence.as_ref());
-                if self.machine.stays_out().is_some() {
+                if self.machine.quarantine_reason().is_some() {
                     self.examine_later();
                 }
             }
@@ -321,9 +322,9 @@ impl AgentLoop {
                 self.wipe().unwrap_or_else(|error| AgentResponse::Denied(error.to_string().into()))
             }
             AgentRequest::Fence(_) | AgentRequest::Readmit { .. }
-                if self.machine.stays_out().is_some() =>
+                if self.machine.quarantine_reason().is_some() =>
             {
-                AgentResponse::Denied(self.machine.stays_out().unwrap_or_default().into())
+                AgentResponse::Denied(self.machine.quarantine_reason().unwrap_or_default().into())
             }
             request if AgentVoter::handles(&request) => self.ask_voter(&request),
             request => return self.agent.step(AgentInput::Request { op, request }, out),
@@ -341,9 +342,9 @@ impl AgentLoop {
         });
     }
 
-    /// Does what the agent has left undone while its machine stayed out.
-    fn take_part(&mut self) -> Result<(), Error> {
-        self.seek_witnesses();
+    /// Does what the agent has left undone while its machine was quarantined.
+    fn leave_quarantine(&mut self) -> Result<(), Error> {
+        self.begin_generation_check();
         let mut out = Vec::new();
         for dbid in self.agent.state().specs.keys().copied().collect::<Vec<_>>() {
             self.agent.step(AgentInput::StartAgain { dbid }, &mut out);
@@ -379,7 +380,10 @@ impl AgentLoop {
         let dir = self.state_file.location();
         self.voter.set_cluster(cluster).map_err(|error| Error::at(dir, error))?;
         // ORDER: the agent's own state is saved last, because it shows that the rest is done.
-        self.save(&AgentState { standing: Standing::new(cluster), ..self.agent.state().clone() })?;
+        self.save(&AgentState {
+            generation_state: GenerationState::new(cluster),
+            ..self.agent.state().clone()
+        })?;
         self.agent.set_cluster(cluster);
         Ok(())
     }
@@ -402,7 +406,7 @@ impl AgentLoop {
                     self.agent.step(AgentInput::Saved { number }, &mut next_actions);
                 }
                 AgentAction::Start { dbid, spec } => {
-                    let event = match self.machine.stays_out().map(str::to_owned) {
+                    let event = match self.machine.quarantine_reason().map(str::to_owned) {
                         Some(text) => {
                             AgentInput::Exited { dbid, cause: ExitCause::Interrupted, text }
                         }
@@ -421,11 +425,11 @@ impl AgentLoop {
                     self.agent
                         .step(AgentInput::DataDirsChecked { op, unusable }, &mut next_actions);
                 }
-                AgentAction::InspectDataDirs { op, specs, fenced: Some(standing) } => {
+                AgentAction::InspectDataDirs { op, specs, fenced: Some(generation_state) } => {
                     // Recovering the logs may take long, and the agent must answer meanwhile.
                     let events = self.events.clone();
                     tokio::task::spawn_blocking(move || {
-                        let data = inspection::fence(&specs, &standing);
+                        let data = inspection::fence(&specs, &generation_state);
                         let fenced = AgentInput::DataDirsInspected { op, data };
                         drop(events.send(AgentEvent::Agent(fenced)));
                     });
@@ -455,7 +459,7 @@ impl AgentLoop {
     }
 
     fn ask_voter(&mut self, request: &AgentRequest) -> AgentResponse {
-        match self.machine.stays_out() {
+        match self.machine.quarantine_reason() {
             Some(reason) if *request != AgentRequest::ReadVoter => {
                 AgentResponse::Denied(reason.into())
             }
@@ -464,7 +468,7 @@ impl AgentLoop {
     }
 
     fn vote(&mut self, request: VoterRequest, reply: Reply<VoterRequest>) {
-        match self.machine.stays_out() {
+        match self.machine.quarantine_reason() {
             Some(reason) => reply.send(&Err(reason.into())),
             None => self.voter.answer(request, reply, self.agent.state()),
         }

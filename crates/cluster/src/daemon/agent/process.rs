@@ -86,19 +86,19 @@ impl Process {
 
 /// Returns the contents of the PID file for a process. Scripts read the id, which comes first.
 pub(super) fn pid_file(pid: Pid) -> String {
-    format!("{} {}\n", pid.as_raw_nonzero(), birth(pid).unwrap_or_default())
+    format!("{} {}\n", pid.as_raw_nonzero(), start_time(pid).unwrap_or_default())
 }
 
 /// Returns the process that a PID file names, if it still exists.
 pub(super) fn named_in(pid_file: &str) -> Option<Pid> {
     let (pid, recorded) = pid_file.trim().split_once(' ')?;
     let pid = Pid::from_raw(pid.parse().ok().filter(|pid| *pid > 0)?)?;
-    if birth(pid)? == recorded { Some(pid) } else { None }
+    if start_time(pid)? == recorded { Some(pid) } else { None }
 }
 
 /// Returns when a process started. The kernel counts ticks since the boot, so both the process id
 /// and that time can repeat after a reboot.
-fn birth(pid: Pid) -> Option<String> {
+fn start_time(pid: Pid) -> Option<String> {
     let ticks = stat_field(pid, 22)?;
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(format!("{ticks} {}", boot.trim()))

@@ -59,7 +59,7 @@ impl AgentVoter {
     ) {
         let Some(own) = self.acceptor() else { return };
         let cluster = client.for_cluster(own.cluster().any_generation());
-        let others = agent.witnesses(own);
+        let others = agent.peers_to_ask(own);
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             let others = read_voters(&cluster, others, CATCH_UP_TIMEOUT).await;
@@ -166,7 +166,7 @@ impl AgentVoter {
             Some(voter) if !voter.has_failed() => voter.acceptor().encode()?,
             _ => Bytes::new(),
         };
-        Ok(AgentResponse::Voted { body, standing: agent.standing.clone() })
+        Ok(AgentResponse::Voted { body, generation_state: agent.generation_state.clone() })
     }
 }
 

@@ -129,7 +129,7 @@ impl ConnectionTask {
 
                     let reason = tokio::select! {
                         error = self.serve(&connection, &mut requests) => error,
-                        Err(error) = self.inform(&connection, &mut lines) => error,
+                        Err(error) = self.forward_events(&connection, &mut lines) => error,
                     };
                     tracing::info!(host = %self.host, why = %reason, "lost the connection to an \
                                                                       agent; reconnecting");
@@ -148,7 +148,7 @@ impl ConnectionTask {
     }
 
     /// Sends events to the agent, and asks for its certificate in between.
-    async fn inform(
+    async fn forward_events(
         &self,
         connection: &RpcConnection,
         lines: &mut Receiver<String>,

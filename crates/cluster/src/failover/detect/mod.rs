@@ -190,7 +190,7 @@ impl Detector {
         if delay >= self.options.disk_timeout() / 2 {
             let now = self.awake();
             for monitor in self.monitors.values_mut() {
-                monitor.excuse_disk(now, &self.options);
+                monitor.restart_disk_timeout(now, &self.options);
             }
         }
     }

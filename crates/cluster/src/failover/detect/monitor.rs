@@ -183,7 +183,7 @@ impl InstanceMonitor {
             None => now.since(self.watched_since) > options.interval(),
         };
         if was_silent {
-            self.excuse_disk(now, options);
+            self.restart_disk_timeout(now, options);
         }
 
         self.outstanding.retain(|(counter, _)| *counter > heartbeat.counter);
@@ -210,7 +210,7 @@ impl InstanceMonitor {
 
     /// Gives the disk its whole timeout again, unless it has failed already. A machine that was
     /// paused reports writes as old as the pause, although its disk has had no time for them.
-    pub(super) fn excuse_disk(&mut self, now: Micros, options: &DetectOptions) {
+    pub(super) fn restart_disk_timeout(&mut self, now: Micros, options: &DetectOptions) {
         if self.failed_write(options).is_none() {
             self.disk_judged_from = now.plus(options.disk_timeout());
         }

@@ -45,13 +45,13 @@ pub struct MemberStatus {
 }
 
 /// Returns a message for each address at which a node of another group than `own` has answered.
-fn strangers(nodes: &Reports, own: Option<ClusterId>) -> BTreeMap<String, String> {
-    let strangers = nodes.iter().filter_map(|(address, node)| {
+fn foreign_nodes(nodes: &Reports, own: Option<ClusterId>) -> BTreeMap<String, String> {
+    let foreign_nodes = nodes.iter().filter_map(|(address, node)| {
         let group = ClusterId(node.as_ref().ok()?.group?);
         let message = format!("a node of another group, {group}, answers at this address");
         (!group.is_same_cluster(own?)).then(|| (address.clone(), message))
     });
-    strangers.collect()
+    foreign_nodes.collect()
 }
 
 impl<S: ReplicatedState> Node<S> {
@@ -66,7 +66,7 @@ impl<S: ReplicatedState> Node<S> {
         // A node of another group may have taken over a member's address.
         let asked = pin!(reports(local.tls(), members.clone()));
         let mut nodes = on_runtime(self.shared.runtime(), asked).await;
-        let strangers = strangers(&nodes, local.group());
+        let foreign_nodes = foreign_nodes(&nodes, local.group());
         nodes.retain(|_, node| node.as_ref().is_ok_and(|node| node.group == group));
 
         let newest = nodes.values().flatten().max_by_key(|node| node.recency());
@@ -87,7 +87,7 @@ impl<S: ReplicatedState> Node<S> {
                 command_version: at_address.map(|replica| replica.command_version).min(),
                 trouble: match node {
                     Some(node) => node.trouble.clone().or(node.waiting.clone()),
-                    None => strangers.get(&address).cloned(),
+                    None => foreign_nodes.get(&address).cloned(),
                 },
                 address,
             });

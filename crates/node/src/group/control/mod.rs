@@ -109,11 +109,11 @@ impl Control {
 
     fn publish(&self) {
         // ORDER: a task that is woken by a new primary in the status must find that primary in the
-        // outlook.
-        let outlook = self.core.outlook();
-        let is_new_outlook = *self.local.outlook.read() != outlook;
-        if is_new_outlook {
-            *self.local.outlook.write() = outlook;
+        // routing state.
+        let routing_state = self.core.routing_state();
+        let is_new_routing_state = *self.local.routing_state.read() != routing_state;
+        if is_new_routing_state {
+            *self.local.routing_state.write() = routing_state;
         }
 
         let status = self.core.status();
@@ -153,7 +153,7 @@ impl Control {
             Action::LogVoters(event) => log_voters_event(&event),
             Action::Replica(order) => {
                 if let Some(member) = self.local.member() {
-                    member.obey(order);
+                    member.execute_order(order);
                 }
             }
             Action::CancelFetch => {

@@ -12,7 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use outrigger_net::TransportConfig;
-use outrigger_replica::generation::{ReplicaReport, Standing};
+use outrigger_replica::generation::{GenerationState, ReplicaReport};
 use outrigger_replica::voters::{Acceptor, VoterId};
 use outrigger_replica::{RequestPort, Rules, StateStore, StoreError, SyncLevel};
 use outrigger_wal::disk::Shortage;
@@ -31,7 +31,7 @@ use crate::group::{Shared, blocking_task};
 use crate::host::rebuild::{OpenStore, RebuildOptions, RebuildProgress};
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, generation};
-use crate::node_core::{Draws, FileJob, Input, JoinOptions, NodeCore, NodeOptions};
+use crate::node_core::{FileJob, Input, JoinOptions, NodeCore, NodeOptions, RandomValues};
 use crate::process::{build_runtime, random, release};
 use crate::state_machine::ReplicatedState;
 
@@ -44,19 +44,19 @@ impl<S: ReplicatedState> Shared<S> {
     /// caller sees any error. Must be called within the node's runtime.
     pub(crate) fn start(
         self: &Arc<Self>,
-        standing: Standing,
+        generation_state: GenerationState,
         inbox: UnboundedReceiver<Message>,
     ) -> Result<(), Error> {
         let local = &self.local;
         let vote = local.vote.acceptor();
 
         // A node that has left its generation must not vote in it again.
-        let is_active = standing.is_active();
+        let is_active = generation_state.is_active();
         if !is_active {
             local.vote.close();
         }
 
-        let core = NodeCore::new(self.core_options()?, vote.clone(), standing, Micros(0));
+        let core = NodeCore::new(self.core_options()?, vote.clone(), generation_state, Micros(0));
         let (jobs, queued_jobs) = unbounded_channel();
         let mut control = Control::new(core, Arc::clone(local), jobs);
 
@@ -97,7 +97,7 @@ impl<S: ReplicatedState> Shared<S> {
 
     fn core_options(&self) -> Result<NodeOptions, Error> {
         let config = &self.local.config;
-        let draws = Draws {
+        let random_values = RandomValues {
             process: random()?,
             group: ClusterId::first(random()?),
             voter: VoterId(u64::try_from(random()? >> 64).unwrap_or_default()),
@@ -117,14 +117,14 @@ impl<S: ReplicatedState> Shared<S> {
             takeover: config.takeover,
             write_timeout: config.write_timeout,
             disk_probe_timeout: config.settings.disk_probe_timeout,
-            draws,
+            random_values,
             rules: Rules::all(),
         })
     }
 
     /// Carries out a job, and repeats it while the operating system refuses it. Later jobs keep
     /// waiting, so to the core the job is only slow.
-    async fn execute_patiently(self: Arc<Self>, job: &FileJob) -> Option<Result<(), Error>> {
+    async fn execute_with_retries(self: Arc<Self>, job: &FileJob) -> Option<Result<(), Error>> {
         let weak = Arc::downgrade(&self);
         let mut shared = self;
         loop {
@@ -159,7 +159,7 @@ impl<S: ReplicatedState> Shared<S> {
             FileJob::StageFirstState => self.unless_closed(self.stage_first_state()).await?,
             FileJob::CreateVote(vote) => blocking_task(move || shared.create_vote(*vote)).await,
             FileJob::OpenReplica => blocking_task(move || shared.open_replica()).await,
-            FileJob::StandDown(standing) => self.stand_down(standing).await,
+            FileJob::StandDown(generation_state) => self.stand_down(generation_state).await,
             FileJob::Admit { from } => self.unless_closed(shared.admit(from)).await?,
             FileJob::FetchState { from, is_log_intact, keep_old } => {
                 let fetched =
@@ -168,9 +168,9 @@ impl<S: ReplicatedState> Shared<S> {
                     tracing::warn!(%error, "the replica could not be replaced; trying again later");
                 })
             }
-            FileJob::UpholdState { at } => {
+            FileJob::ConfirmState { at } => {
                 let state_mismatch = Arc::clone(&self.running()?.member.state_mismatch);
-                blocking_task(move || state_mismatch.update(|findings| findings.uphold(at))).await;
+                blocking_task(move || state_mismatch.update(|findings| findings.confirm(at))).await;
                 self.local.inbox.send(Input::ReplicaChanged);
                 Ok(())
             }
@@ -249,12 +249,12 @@ impl<S: ReplicatedState> Shared<S> {
 
     /// Leaves the current generation: stops voting, fences the replica, and reports its log to the
     /// core.
-    async fn stand_down(self: Arc<Self>, standing: Standing) -> Result<(), Error> {
+    async fn stand_down(self: Arc<Self>, generation_state: GenerationState) -> Result<(), Error> {
         let shared = Arc::clone(&self);
-        let saved = standing.clone();
+        let saved = generation_state.clone();
         blocking_task(move || {
             shared.local.vote.close();
-            directory::save_standing(&shared.local.config.data_dir, &saved)
+            directory::save_generation_state(&shared.local.config.data_dir, &saved)
         })
         .await?;
 
@@ -262,7 +262,7 @@ impl<S: ReplicatedState> Shared<S> {
         // a restart. Otherwise the report could miss a commit.
         self.close_replica(None).await;
         let inbox = self.local.inbox.clone();
-        let report = blocking_task(move || self.fence_replica(&standing)).await;
+        let report = blocking_task(move || self.fence_replica(&generation_state)).await;
         match report {
             // The replica would be left out of the forced recovery, although its log is sound.
             Err(error) if error.is_refusal() => return Err(error),
@@ -271,12 +271,12 @@ impl<S: ReplicatedState> Shared<S> {
         Ok(())
     }
 
-    fn fence_replica(&self, standing: &Standing) -> Result<ReplicaReport, Error> {
+    fn fence_replica(&self, generation_state: &GenerationState) -> Result<ReplicaReport, Error> {
         let mut dir = self.lock_and_settle()?;
 
         // A replica whose store does not open must not become the primary, however good its log.
         drop(Running::<S>::open_store(&dir.store_dir(), &self.options)?);
-        dir.fence(standing)
+        dir.fence(generation_state)
     }
 
     /// Moves the closed replica into the generation of the primary at these addresses.
@@ -420,7 +420,7 @@ async fn run_jobs<S: ReplicatedState>(weak: Weak<Shared<S>>, mut jobs: Unbounded
         let inbox = shared.local.inbox.clone();
 
         // Jobs call the embedder's store. A panic there must fail the job and not this task.
-        let mut work = Box::pin(shared.execute_patiently(&job));
+        let mut work = Box::pin(shared.execute_with_retries(&job));
         let outcome = std::future::poll_fn(move |context| {
             match StoreError::catch(|| Ok(work.as_mut().poll(context))) {
                 Ok(polled) => polled,

@@ -98,7 +98,7 @@ impl Member {
             rebuild_need: status.needs_base_backup.map(RebuildNeed::from),
             paused: paused.map(|fault| Error::caused_by(ErrorKind::System, fault)),
             store_fault: status.store_fault,
-            holdup: status.holdup,
+            serving_blocker: status.serving_blocker,
             probe_delay: self.host.probe_delay(),
             asked_ago: self.local.asked_at.lock().elapsed(),
             is_store_busy: self.is_store_busy(),
@@ -112,7 +112,7 @@ impl Member {
     }
 
     /// Passes an order of the core on to the replica, without waiting for it.
-    pub(crate) fn obey(&self, order: ReplicaOrder) {
+    pub(crate) fn execute_order(&self, order: ReplicaOrder) {
         let replica = self.replica();
         let Some(sink) = self.config_store.sink.lock().clone() else { return };
 

@@ -89,7 +89,7 @@ pub(crate) struct Findings {
     /// Whether a majority has a different state at `differs_at`. No later round clears this.
     is_outvoted: bool,
     /// The latest round in which a majority agreed with this state, even if the primary did not.
-    upheld_at: Option<Lsn>,
+    confirmed_at: Option<Lsn>,
 }
 
 impl Findings {
@@ -106,8 +106,8 @@ impl Findings {
     }
 
     /// Records that a majority had this state at this LSN.
-    pub(crate) fn uphold(&mut self, at: Lsn) {
-        self.upheld_at = Some(at);
+    pub(crate) fn confirm(&mut self, at: Lsn) {
+        self.confirmed_at = Some(at);
         self.judge();
     }
 
@@ -133,7 +133,7 @@ impl Findings {
 
         // Agreement with a majority clears an earlier mismatch, even if the primary runs another
         // build.
-        self.differs_at.take_if(|at| Some(*at) <= self.upheld_at);
+        self.differs_at.take_if(|at| Some(*at) <= self.confirmed_at);
     }
 
     /// Returns the LSN at which a majority outvoted this state. Such a state must not be used
@@ -157,7 +157,7 @@ mod tests {
     fn a_majority_settles_an_earlier_difference_without_the_primary() {
         let after_upholding = |text, at| {
             let mut findings = Findings::parse(text);
-            findings.uphold(Lsn(at));
+            findings.confirm(Lsn(at));
             findings.differs_at
         };
 

@@ -150,7 +150,7 @@ pub(crate) fn open_host(
 
     let host = locked.open(parts)?;
     if let Some((archive, options)) = archive {
-        host.start_archiver(archive, options, outrigger_archive::Claimant::Replica)?;
+        host.start_archiver(archive, options, outrigger_archive::ArchiveInitializer::Replica)?;
     }
     Ok(host)
 }
@@ -171,7 +171,7 @@ impl<S: ReplicatedState> Node<S> {
     pub fn archive_status(&self) -> Option<ArchiveStatus> {
         let local = &self.shared.local;
         let archiver = local.member()?.host.archiver()?;
-        let holds_data = local.outlook.read().holds_data;
+        let holds_data = local.routing_state.read().holds_data;
         holds_data.then(|| archiver.status())
     }
 

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::Standing;
+use outrigger_replica::generation::GenerationState;
 use outrigger_replica::voters::{Acceptor, VoterFile};
 use outrigger_replica::{DataPart, DualSlotFile, FileKind, FileSlots, Identity, Rules};
 use outrigger_wal::disk::{DirLock, LOCK_NAME, Shortage, replace, write_private};
@@ -21,7 +21,7 @@ use crate::group::config::NodeConfig;
 use crate::host::rebuild::OpenStore;
 use crate::host::replica_dir::read_identity;
 use crate::host::{ReplicaDir, data_dir, ownership};
-use crate::node_core::{SHARD, standing_at_start};
+use crate::node_core::{SHARD, generation_state_at_start};
 use crate::process::random;
 use crate::state_machine::external::markers::Markers;
 use crate::voter_host::{VoterHost, vote_slots};
@@ -43,7 +43,7 @@ pub(crate) struct NodeFiles {
     /// The group of the replica, if there is a replica.
     pub(crate) replica_group: Option<ClusterId>,
     pub(crate) vote: Option<VoterHost>,
-    pub(crate) standing: Standing,
+    pub(crate) generation_state: GenerationState,
 }
 
 /// Locks and reads the directory of a node, and creates it if it is missing.
@@ -102,11 +102,12 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
         return Err(Error::config(dir, Error::NO_LINE, cause).with_advice(advice));
     }
 
-    let standing = standing_at_start(group, vote.is_some(), read_standing(dir)?);
-    if standing.is_active() {
-        remove_standing(dir)?;
+    let generation_state =
+        generation_state_at_start(group, vote.is_some(), read_generation_state(dir)?);
+    if generation_state.is_active() {
+        remove_generation_state(dir)?;
     }
-    Ok(NodeFiles { lock, instance, replica_group, vote, standing })
+    Ok(NodeFiles { lock, instance, replica_group, vote, generation_state })
 }
 
 /// Opens the vote of a node, or returns `None` if it has none.
@@ -125,37 +126,42 @@ pub(crate) fn bootstrap_dir(dir: &Path) -> PathBuf {
     DataPart::store(dir).work_dir().join(BOOTSTRAP_DIR)
 }
 
-fn standing_slots(dir: &Path) -> Box<FileSlots> {
-    Box::new(FileSlots::new(dir.join(VOTE_DIR), "standing"))
+fn generation_state_slots(dir: &Path) -> Box<FileSlots> {
+    Box::new(FileSlots::new(dir.join(VOTE_DIR), "generation_state"))
 }
 
-fn open_standing(dir: &Path) -> Result<(DualSlotFile, Option<bytes::Bytes>), Error> {
-    DualSlotFile::open(standing_slots(dir), FileKind::Standing)
+fn open_generation_state(dir: &Path) -> Result<(DualSlotFile, Option<bytes::Bytes>), Error> {
+    DualSlotFile::open(generation_state_slots(dir), FileKind::GenerationState)
         .map_err(|error| Error::slots(dir, error, "move the directory away; the node joins again"))
 }
 
-fn read_standing(dir: &Path) -> Result<Option<Standing>, Error> {
-    let (_, body) = open_standing(dir)?;
+fn read_generation_state(dir: &Path) -> Result<Option<GenerationState>, Error> {
+    let (_, body) = open_generation_state(dir)?;
     body.map(|body| {
-        Standing::decode(&body).map_err(|error| Error::path(dir, error, "").with_inner(error))
+        GenerationState::decode(&body)
+            .map_err(|error| Error::path(dir, error, "").with_inner(error))
     })
     .transpose()
 }
 
-/// Saves the standing of a node that leaves its generation.
+/// Saves the generation state of a node that leaves its generation.
 ///
 /// # Durability
-/// The standing is durable when this returns.
-pub(crate) fn save_standing(dir: &Path, standing: &Standing) -> Result<(), Error> {
-    let body = standing.encode().map_err(|error| Error::path(dir, error, "").with_inner(error))?;
-    let (mut file, _) = open_standing(dir)?;
+/// The generation state is durable when this returns.
+pub(crate) fn save_generation_state(
+    dir: &Path,
+    generation_state: &GenerationState,
+) -> Result<(), Error> {
+    let body =
+        generation_state.encode().map_err(|error| Error::path(dir, error, "").with_inner(error))?;
+    let (mut file, _) = open_generation_state(dir)?;
     file.save(&body).map_err(|error| Error::at(dir, error))
 }
 
-/// Removes a standing that a new vote has superseded, because it would take effect again if that
-/// vote were lost.
-fn remove_standing(dir: &Path) -> Result<(), Error> {
-    standing_slots(dir).files().iter().try_for_each(|file| data_dir::remove_entry(file))
+/// Removes a generation state that a new vote has superseded, because it would take effect again if
+/// that vote were lost.
+fn remove_generation_state(dir: &Path) -> Result<(), Error> {
+    generation_state_slots(dir).files().iter().try_for_each(|file| data_dir::remove_entry(file))
 }
 
 /// Refuses a new directory that holds foreign data under a name that the node would overwrite.
@@ -285,7 +291,7 @@ pub(crate) fn create_vote(dir: &Path, acceptor: Acceptor) -> Result<VoterHost, E
         }
     };
 
-    remove_standing(dir)?;
+    remove_generation_state(dir)?;
     Ok(vote)
 }
 

@@ -55,7 +55,7 @@ impl Contents {
 
     /// Makes `root` have these directories, and nothing that is not listed. `restore` would read
     /// such a file unchecked, as one that a backup has left when it was copied over a newer snapshot.
-    fn tidy(&self, root: &Path) -> Result<(), StoreError> {
+    fn remove_unlisted(&self, root: &Path) -> Result<(), StoreError> {
         let listed = BTreeSet::from_iter(self.names().chain([snapshot_file::FILE]).map(Path::new));
         let Listing { files, directories } = Listing::within(root)?;
         for name in files.iter().chain(&directories) {
@@ -167,7 +167,7 @@ impl SnapshotFiles {
 
         // ORDER: the files of a corrupt snapshot stay as they are.
         self.verify(&mut |_| true)?;
-        contents.tidy(&root)?;
+        contents.remove_unlisted(&root)?;
         Ok(Some((history, saved)))
     }
 

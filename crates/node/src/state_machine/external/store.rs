@@ -325,7 +325,7 @@ impl<M: ExternalStateMachine> MachineKind for Borrowed<M> {
 
         match live.value {
             Attachment::Detached(_) => Ok(None),
-            _ => store.upkeep.run(|| store.kind.machine.fingerprint()),
+            _ => store.maintenance.run(|| store.kind.machine.fingerprint()),
         }
     }
 

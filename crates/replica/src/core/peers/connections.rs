@@ -8,12 +8,12 @@ use outrigger_net::{
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers, may_connect};
+use crate::core::catch_up_rounds::CatchUpRounds;
 use crate::core::event::{Action, LinkId};
 use crate::core::levels::Levels;
 use crate::core::links::Links;
 use crate::core::options::CoreOptions;
 use crate::core::output::Output;
-use crate::core::pace::Pace;
 use crate::rules::Rule;
 
 /// Connections that need something from the core.
@@ -44,7 +44,7 @@ impl Peers {
             sender: Sender::new(instance, session, window, now),
             history: None,
             admission: Admission::NotStarted,
-            pace: Pace::default(),
+            catch_up_rounds: CatchUpRounds::default(),
             has_acked: false,
             requested_levels: Levels::default(),
             supports_read_index: false,

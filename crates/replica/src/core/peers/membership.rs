@@ -89,7 +89,7 @@ impl Peers {
     ) -> Option<LinkId> {
         let now = output.now;
         for peer in self.by_instance.values_mut() {
-            peer.observe_pace(now, own.committed);
+            peer.observe_catch_up_round(now, own.committed);
         }
 
         if let Some(request) = self.change.as_mut().and_then(|change| change.request.as_mut()) {
@@ -154,7 +154,9 @@ impl Peers {
         let is_ready = |peer: &Peer| {
             // Half the limit keeps a slow store from joining and leaving in turn.
             let applies = !peer.exceeds_apply_lag(own.applied, options.max_apply_lag_bytes / 2);
-            let has_settled = peer.pace().is_some_and(|pace| pace.has_settled(now, limit));
+            let has_settled = peer
+                .catch_up_rounds()
+                .is_some_and(|catch_up_rounds| catch_up_rounds.has_settled(now, limit));
             applies && (has_settled || (peer.is_streaming() && !self.rules.enforces(Rule::S4Reach)))
         };
 
@@ -360,12 +362,12 @@ impl Peer {
         self.lost_at.plus(options.replica_grace).max(self.grace_until)
     }
 
-    fn observe_pace(&mut self, now: Micros, committed: Lsn) {
+    fn observe_catch_up_round(&mut self, now: Micros, committed: Lsn) {
         let durable = self.observed_durable;
         if let Some(connection) = self.connected()
             && connection.stage() == SenderStage::Streaming
         {
-            connection.pace.observe(now, durable, committed);
+            connection.catch_up_rounds.observe(now, durable, committed);
         }
     }
 

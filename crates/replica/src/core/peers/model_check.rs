@@ -107,7 +107,7 @@ impl Peer {
             PeerConnection::Dialling(_) => 1u8.hash(into),
             PeerConnection::Connected(connection) => {
                 (2u8, connection.session, connection.admission).hash(into);
-                connection.pace.fingerprint().hash(into);
+                connection.catch_up_rounds.fingerprint().hash(into);
                 connection.sender.fingerprint(into);
                 if connection.admission == Admission::NotStarted
                     && let Some(history) = &connection.history

@@ -163,7 +163,7 @@ impl Applier {
         let own_fingerprints = Arc::downgrade(&fingerprints);
         let rounds = fingerprints.rounds();
         let replay_end = Arc::new(OnceLock::new());
-        let untold_replay_end = Some(Arc::clone(&replay_end));
+        let unreported_replay_end = Some(Arc::clone(&replay_end));
         let work = move || {
             let run = || {
                 let worker = Worker {
@@ -171,7 +171,7 @@ impl Applier {
                     hooks,
                     calls: Arc::clone(&calls),
                     replay: Replay::new(),
-                    untold_replay_end,
+                    unreported_replay_end,
                     fingerprints: Arc::clone(&fingerprints),
                     checkpointer: Arc::clone(&checkpointer),
                     schedule,
@@ -322,7 +322,7 @@ struct Worker {
     calls: Arc<StoreCalls>,
     replay: Replay,
     /// `None` once the store has been told.
-    untold_replay_end: Option<Arc<OnceLock<Lsn>>>,
+    unreported_replay_end: Option<Arc<OnceLock<Lsn>>>,
     fingerprints: Arc<FingerprintThread>,
     checkpointer: Arc<Checkpointer>,
     schedule: CheckpointSchedule,
@@ -349,7 +349,7 @@ impl Worker {
                 Some(error) => Err(error),
                 None => worker.apply(&blocks),
             };
-            if !self.outwait_shortage(queue, apply)? {
+            if !self.wait_out_shortage(queue, apply)? {
                 return Ok(());
             }
         }
@@ -365,7 +365,7 @@ impl Worker {
 
     /// Repeats `work` while it reports a shortage, which the status shows meanwhile. Returns false
     /// if the replica is closed before `work` has succeeded.
-    fn outwait_shortage(
+    fn wait_out_shortage(
         &mut self,
         queue: &Queue,
         work: impl Fn(&mut Self) -> Result<(), StoreError>,
@@ -398,14 +398,14 @@ impl Worker {
             }
         }
 
-        self.tell_core(Input::StoreClosed);
-        if self.outwait_shortage(queue, |_| hooks.reopen())? {
-            self.tell_core(Input::StoreReopened(self.store.checkpointed()));
+        self.send_to_core(Input::StoreClosed);
+        if self.wait_out_shortage(queue, |_| hooks.reopen())? {
+            self.send_to_core(Input::StoreReopened(self.store.checkpointed()));
         }
         Ok(())
     }
 
-    fn tell_core(&self, input: Input) {
+    fn send_to_core(&self, input: Input) {
         if let Some(shared) = self.calls.shared() {
             shared.push(input);
         }
@@ -413,8 +413,8 @@ impl Worker {
 
     fn apply(&mut self, blocks: &[Block]) -> Result<(), StoreError> {
         let Some(end) = blocks.last().map(Block::end) else { return Ok(()) };
-        if let Some(&at) = self.untold_replay_end.as_ref().and_then(|end| end.get()) {
-            self.untold_replay_end = None;
+        if let Some(&at) = self.unreported_replay_end.as_ref().and_then(|end| end.get()) {
+            self.unreported_replay_end = None;
             self.store.end_replay(at);
         }
 

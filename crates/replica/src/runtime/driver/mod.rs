@@ -34,7 +34,7 @@ use super::corruption::CorruptionState;
 use super::metrics::{ReplicaMetrics, SyncTimer};
 use super::{Join, ReplicaError, Status};
 use crate::control::Identity;
-use crate::core::checkpoint_schedule::{CheckpointNeed, Turn};
+use crate::core::checkpoint_schedule::{CheckpointNeed, StaggerPosition};
 use crate::core::{Action, FailureCause, Input, ReplicaCore};
 use crate::store::StoreFault;
 
@@ -652,8 +652,9 @@ impl Shared {
     pub(super) fn checkpoint_need(&self, rewritten_bytes: Option<u64>) -> CheckpointNeed {
         let status = self.status.lock();
         let replicas = status.config.iter().flat_map(|config| &config.replicas);
-        let turn = Turn::of(self.identity.instance, replicas.map(|replica| replica.instance));
-        CheckpointNeed { rewritten_bytes, free_bytes: status.least_free_bytes(), turn }
+        let stagger =
+            StaggerPosition::of(self.identity.instance, replicas.map(|replica| replica.instance));
+        CheckpointNeed { rewritten_bytes, free_bytes: status.least_free_bytes(), stagger }
     }
 
     pub(super) fn set_store_free_bytes(&self, free_bytes: Option<u64>) {
@@ -695,7 +696,7 @@ impl From<&ReplicaCore> for Status {
             serving_epoch: core.serving_epoch(),
             fitness: core.fitness(),
             has_switched_over: core.has_switched_over(),
-            holdup: core.holdup(),
+            serving_blocker: core.serving_blocker(),
             unapplied_bytes: core.unapplied_bytes(),
             commit: core.commit(),
             applied: core.applied(),

@@ -256,8 +256,11 @@ async fn replicas_page(client: &AdminClient, operation: &OperationState) -> Page
     }
 
     page.rows("recovered", "Instances that have come in sync:", REPLICAS, rows);
-    for caveat in state.caveats {
-        page.remark("caveats", format!("warning: {}; see `outrigger state -e`", caveat.text));
+    for warning in state.consistency_warnings {
+        page.remark(
+            "consistency_warnings",
+            format!("warning: {}; see `outrigger state -e`", warning.text),
+        );
     }
     page
 }

@@ -1,7 +1,7 @@
 //! The warning in a plan that would delete the last copy of some commits.
 
 use outrigger_cluster::Dbid;
-use outrigger_cluster::admin::{CaveatKind, ClusterState};
+use outrigger_cluster::admin::{ClusterState, ConsistencyWarningKind};
 
 use crate::cli::page::Page;
 
@@ -11,17 +11,21 @@ pub(in crate::cli) fn warn_of_lost_commits(
     state: &ClusterState,
     replaced: impl Iterator<Item = Dbid>,
 ) {
-    let kinds = [CaveatKind::HasLostCommits, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog];
+    let kinds = [
+        ConsistencyWarningKind::HasLostCommits,
+        ConsistencyWarningKind::EpochConflict,
+        ConsistencyWarningKind::AheadOfCatalog,
+    ];
     for dbid in replaced {
-        for caveat in state
-            .caveats
+        for warning in state
+            .consistency_warnings
             .iter()
-            .filter(|caveat| caveat.dbid == dbid && kinds.contains(&caveat.kind))
+            .filter(|warning| warning.dbid == dbid && kinds.contains(&warning.kind))
         {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
                  are no longer served, and may be deleted; copy its data directory first",
-                caveat.text
+                warning.text
             ));
         }
     }
@@ -29,7 +33,7 @@ pub(in crate::cli) fn warn_of_lost_commits(
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::admin::Caveat;
+    use outrigger_cluster::admin::ConsistencyWarning;
 
     use super::*;
     use crate::cli::state::tests::sample_clusters;
@@ -37,9 +41,14 @@ mod tests {
     #[test]
     fn a_plan_names_a_replica_whose_commits_would_be_deleted() {
         let mut state = sample_clusters::healthy();
-        let kind = CaveatKind::HasLostCommits;
+        let kind = ConsistencyWarningKind::HasLostCommits;
         let text = "it has commits".to_owned();
-        state.caveats.push(Caveat { kind, dbid: Dbid(4), since_micros: 0, text });
+        state.consistency_warnings.push(ConsistencyWarning {
+            kind,
+            dbid: Dbid(4),
+            since_micros: 0,
+            text,
+        });
 
         let warns = |dbid| {
             let mut plan = Page::default();

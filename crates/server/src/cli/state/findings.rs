@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_rfc3339_seconds;
 use outrigger_cluster::admin::{
-    Caveat, CaveatKind, ClusterState, Diagnostics, HostState, InstanceCondition, InstanceState,
-    Subject, VoteState, VoteStatus,
+    ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, HostState,
+    InstanceCondition, InstanceState, Subject, VoteState, VoteStatus,
 };
 use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState, WaitReason};
 use outrigger_node::{EXPIRY_WARNING, Expiry};
@@ -186,9 +186,13 @@ struct Evidence<'a> {
 impl Evidence<'_> {
     fn findings(&self) -> Vec<Finding> {
         let state = self.state;
-        // ORDER: caveats come first, because a recovery may discard what they are about.
-        let mut found: Vec<_> =
-            state.caveats.iter().filter_map(|caveat| self.caveat(caveat)).collect();
+        // ORDER: consistency warnings come first, because a recovery may discard what they are
+        // about.
+        let mut found: Vec<_> = state
+            .consistency_warnings
+            .iter()
+            .filter_map(|warning| self.consistency_warning(warning))
+            .collect();
         found.extend(self.lost_majority());
         found.extend(self.coordinator_disk());
         found.extend(state.hosts.iter().filter_map(|host| self.host(host)));
@@ -642,32 +646,33 @@ impl Evidence<'_> {
         Some(self.explain(&Subject::Roles(switched().next()?.shard), found))
     }
 
-    fn caveat(&self, caveat: &Caveat) -> Option<Finding> {
-        let (what, next) = match caveat.kind {
+    fn consistency_warning(&self, warning: &ConsistencyWarning) -> Option<Finding> {
+        let (what, next) = match warning.kind {
             // It follows every activation with a lost host, and needs nothing. The history has it.
-            CaveatKind::NotCompared => return None,
-            CaveatKind::BelowFloor => {
+            ConsistencyWarningKind::NotCompared => return None,
+            ConsistencyWarningKind::BelowFloor => {
                 ("a replica lacks commits", "bring the host of the other replica back")
             }
-            CaveatKind::HasLostCommits => (
+            ConsistencyWarningKind::HasLostCommits => (
                 "acknowledged rows are not served",
                 "move its data directory aside and keep it, then `outrigger recover -F`",
             ),
-            CaveatKind::EpochConflict => (
+            ConsistencyWarningKind::EpochConflict => (
                 "two primaries have served",
                 "move its data directory aside and keep it, then `outrigger recover -F`",
             ),
-            CaveatKind::AheadOfCatalog => (
+            ConsistencyWarningKind::AheadOfCatalog => (
                 "this coordinator is out of date",
                 "start the host of the newer coordinator; if there is none, `outrigger standby \
                  activate --lost` with the hosts that are off for good",
             ),
         };
 
-        let replica = self.replicas().find(|replica| replica.dbid() == Some(caveat.dbid));
+        let replica = self.replicas().find(|replica| replica.dbid() == Some(warning.dbid));
         let place = replica.map(ReplicaEntry::place).unwrap_or_default();
-        let since = Some(moment(UNIX_EPOCH + Duration::from_micros(caveat.since_micros), self.now));
-        Some(Finding { since, ..finding(what, place, &caveat.text, next) })
+        let since =
+            Some(moment(UNIX_EPOCH + Duration::from_micros(warning.since_micros), self.now));
+        Some(Finding { since, ..finding(what, place, &warning.text, next) })
     }
 }
 

@@ -19,10 +19,10 @@
 //! batches.
 
 mod change;
+mod fill_rate;
 mod preallocate;
 #[cfg(test)]
 mod tests;
-mod turnover;
 mod unshare;
 mod unwritten;
 
@@ -34,8 +34,8 @@ use super::LogOptions;
 use crate::disk::{DiskError, DiskOp, DiskOutput, OpId};
 use crate::lsn::{LogId, Lsn, Micros};
 use change::{Change, SegmentOp};
+use fill_rate::FillRate;
 use preallocate::{Preallocation, PreallocationProgress};
-use turnover::Turnover;
 use unshare::Unsharing;
 use unwritten::Unwritten;
 
@@ -53,7 +53,7 @@ pub(crate) struct Segments {
     segment_bytes: u64,
     max_spares: usize,
     may_batch: bool,
-    turnover: Turnover,
+    fill_rate: FillRate,
     unwritten: Unwritten,
     unsharing: Unsharing,
     /// Segments whose files must not be reused, because overwriting them takes space.
@@ -98,7 +98,7 @@ impl Segments {
             segment_bytes,
             max_spares: options.spare_segments,
             may_batch: !options.standalone,
-            turnover: Turnover::default(),
+            fill_rate: FillRate::default(),
             unwritten: Unwritten::default(),
             unsharing: Unsharing::default(),
             shared: BTreeSet::new(),
@@ -164,7 +164,7 @@ impl Segments {
             }
             _ => None,
         };
-        let last_batch = self.batch().and(self.turnover.fast_until());
+        let last_batch = self.batch().and(self.fill_rate.fast_until());
         [
             self.retry_change_at,
             self.retry_preallocation_at,
@@ -215,7 +215,7 @@ impl Segments {
         self.retry_preallocation_at.take_if(|at| now >= *at);
         let last = end.0.checked_div(self.segment_bytes).unwrap_or_default();
         self.needed = Some(first..=last.saturating_add(1));
-        self.turnover.observe(now, last);
+        self.fill_rate.observe(now, last);
 
         self.unsharing.advance(now, &mut next_op, out);
         self.start_change(&mut next_op, out);
@@ -282,7 +282,7 @@ impl Segments {
     fn batch(&self) -> Option<usize> {
         let most = (MAX_BATCH_BYTES / self.segment_bytes).min(MAX_BATCH_SEGMENTS);
         let batch = usize::try_from(most).ok()?.min(self.max_spares / 2);
-        (self.may_batch && batch > 1 && self.turnover.fast_until().is_some()).then_some(batch)
+        (self.may_batch && batch > 1 && self.fill_rate.fast_until().is_some()).then_some(batch)
     }
 
     /// Returns the segments that do not exist, among the needed ones and this many batches after them.

@@ -3,15 +3,17 @@
 use outrigger_cluster::admin::ClusterState;
 use outrigger_cluster::placement::Role;
 use outrigger_cluster::{Readiness, WaitReason};
-use outrigger_replica::Holdup;
+use outrigger_replica::ServingBlocker;
 
 use super::assess;
 use super::sample_clusters::{failed_over, healthy, instance, with_replica};
 use crate::cli::state::findings::Level;
 use crate::cli::state::replicas::data_pairs;
 
-const HELD: Readiness =
-    Readiness { is_serving: false, waits_for: Some(WaitReason::Holdup(Holdup::StoreInUse)) };
+const HELD: Readiness = Readiness {
+    is_serving: false,
+    waits_for: Some(WaitReason::ServingBlocker(ServingBlocker::StoreInUse)),
+};
 
 fn reporting(mut state: ClusterState, dbid: u16, readiness: Readiness) -> ClusterState {
     instance(&mut state, dbid).readiness = Some(readiness);

@@ -135,7 +135,7 @@ pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
         shards: (-1..contents.into()).map(shard).collect(),
         hosts: vec![host("sdw1", 1), host("sdw2", 2)],
         votes: Vec::new(),
-        caveats: Vec::new(),
+        consistency_warnings: Vec::new(),
         settings: vec![("mirroring".to_owned(), 2)],
         operations: Vec::new(),
         expansion_progress: None,

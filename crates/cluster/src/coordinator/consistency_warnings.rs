@@ -1,6 +1,6 @@
 //! What the coordinator cannot prove about a replica, or has found to contradict its catalog.
 //!
-//! Each caveat enters the history once, and shows in the state while it holds. S0, S6 and S8 are
+//! Each warning enters the history once, and shows in the state while it holds. S0, S6 and S8 are
 //! enforced elsewhere.
 
 use std::collections::BTreeMap;
@@ -12,21 +12,21 @@ use super::Coordinator;
 use super::event::Action;
 use super::handshake::are_rival_epochs;
 use super::replica_reports::ReportedProgress;
-use crate::admin::{Caveat, CaveatKind};
+use crate::admin::{ConsistencyWarning, ConsistencyWarningKind};
 use crate::agent::{ExitCause, InstanceStatus, ProcessState};
 use crate::catalog::CatalogState;
 use crate::failover::Decision;
 
-/// The caveats of this epoch.
+/// The consistency warnings of this epoch.
 #[derive(Debug, Default)]
-pub(super) struct Caveats {
-    found: BTreeMap<InstanceId, Caveat>,
+pub(super) struct ConsistencyWarnings {
+    found: BTreeMap<InstanceId, ConsistencyWarning>,
     /// The replicas that were in sync when the coordinator began, and have not reported since,
     /// with the epoch of their shard at that time.
     unheard: BTreeMap<InstanceId, Epoch>,
 }
 
-impl Caveats {
+impl ConsistencyWarnings {
     pub(super) fn new(state: &CatalogState) -> Self {
         let mut unheard = BTreeMap::new();
         for config in state.shards.values().filter_map(|entry| entry.register.config()) {
@@ -38,20 +38,20 @@ impl Caveats {
         Self { unheard, ..Self::default() }
     }
 
-    fn clear(&mut self, instance: InstanceId, kind: CaveatKind) {
+    fn clear(&mut self, instance: InstanceId, kind: ConsistencyWarningKind) {
         if self.has(instance, kind) {
             self.found.remove(&instance);
         }
     }
 
-    /// Returns the caveats of the replicas that still exist.
-    pub(super) fn list(&self, state: &CatalogState) -> Vec<Caveat> {
+    /// Returns the warnings about the replicas that still exist.
+    pub(super) fn list(&self, state: &CatalogState) -> Vec<ConsistencyWarning> {
         let found = self.found.iter().filter(|(instance, _)| state.shard_of(**instance).is_some());
-        found.map(|(_, caveat)| caveat.clone()).collect()
+        found.map(|(_, warning)| warning.clone()).collect()
     }
 
-    pub(super) fn has(&self, instance: InstanceId, kind: CaveatKind) -> bool {
-        self.found.get(&instance).is_some_and(|caveat| caveat.kind == kind)
+    pub(super) fn has(&self, instance: InstanceId, kind: ConsistencyWarningKind) -> bool {
+        self.found.get(&instance).is_some_and(|warning| warning.kind == kind)
     }
 }
 
@@ -67,11 +67,14 @@ impl Coordinator {
         report: ReportedProgress,
         out: &mut Vec<Action>,
     ) {
-        self.caveats.unheard.remove(&instance);
-        let is_late = self.caveats.has(instance, CaveatKind::NotCompared);
-        for kind in [CaveatKind::NotCompared, CaveatKind::EpochConflict, CaveatKind::AheadOfCatalog]
-        {
-            self.caveats.clear(instance, kind);
+        self.consistency_warnings.unheard.remove(&instance);
+        let is_late = self.consistency_warnings.has(instance, ConsistencyWarningKind::NotCompared);
+        for kind in [
+            ConsistencyWarningKind::NotCompared,
+            ConsistencyWarningKind::EpochConflict,
+            ConsistencyWarningKind::AheadOfCatalog,
+        ] {
+            self.consistency_warnings.clear(instance, kind);
         }
 
         let Some(config) = self.catalog.config(shard) else { return };
@@ -90,7 +93,7 @@ impl Coordinator {
         };
         let primary_floor = primary_floor.unwrap_or_default();
         if is_member && report.epoch == config.epoch.number {
-            self.caveats.clear(instance, CaveatKind::HasLostCommits);
+            self.consistency_warnings.clear(instance, ConsistencyWarningKind::HasLostCommits);
         }
 
         let is_loss_accepted = config.accepted_loss.is_some_and(|loss| loss.epoch > report.epoch);
@@ -108,7 +111,13 @@ impl Coordinator {
                  served",
                 report.commit, primary_floor.lsn
             );
-            self.add_caveat(shard, instance, CaveatKind::HasLostCommits, &text, out);
+            self.add_consistency_warning(
+                shard,
+                instance,
+                ConsistencyWarningKind::HasLostCommits,
+                &text,
+                out,
+            );
         } else if is_late && !is_loss_accepted && self.catalog.read(should_run) {
             self.recovery.readmit_late(shard);
         }
@@ -122,7 +131,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         let Some(config) = self.catalog.config(envelope.shard) else { return };
-        self.caveats.unheard.remove(&instance);
+        self.consistency_warnings.unheard.remove(&instance);
 
         let known = envelope.epoch;
         let recorded = config.epoch;
@@ -131,7 +140,7 @@ impl Coordinator {
                 "is in epoch {known}, but {recorded} is recorded: two epochs have one number, and \
                  each may have commits that the other lacks"
             );
-            (CaveatKind::EpochConflict, text)
+            (ConsistencyWarningKind::EpochConflict, text)
         } else {
             let text = format!(
                 "knows coordinator epoch {} and configuration {}, but this catalog has {} and {}: \
@@ -141,10 +150,10 @@ impl Coordinator {
                 self.catalog.epoch_number(),
                 config.version.0
             );
-            (CaveatKind::AheadOfCatalog, text)
+            (ConsistencyWarningKind::AheadOfCatalog, text)
         };
 
-        self.add_caveat(envelope.shard, instance, kind, &text, out);
+        self.add_consistency_warning(envelope.shard, instance, kind, &text, out);
     }
 
     /// Notes the replicas that a new configuration drops from the in-sync set before they reported.
@@ -156,17 +165,19 @@ impl Coordinator {
     ) {
         for replica in &config.replicas {
             let instance = replica.instance;
-            let kind = CaveatKind::NotCompared;
+            let kind = ConsistencyWarningKind::NotCompared;
             if replica.is_member {
-                // The replica may come in sync before its next report. A caveat that still holds
+                // The replica may come in sync before its next report. A warning that still holds
                 // will be found again, except that of a member which the primary has turned away.
                 let is_turned_away = config.may_rebuild(instance)
-                    && self.caveats.has(instance, CaveatKind::HasLostCommits);
+                    && self
+                        .consistency_warnings
+                        .has(instance, ConsistencyWarningKind::HasLostCommits);
                 if !is_turned_away {
-                    self.caveats.found.remove(&instance);
+                    self.consistency_warnings.found.remove(&instance);
                 }
             } else if self
-                .caveats
+                .consistency_warnings
                 .unheard
                 .remove(&instance)
                 .is_some_and(|epoch| epoch != config.epoch)
@@ -177,7 +188,7 @@ impl Coordinator {
                      compared; if dbid {primary} was restored from a disk snapshot, it may lack \
                      commits that are newer than the last record of the previous coordinator"
                 );
-                self.add_caveat(shard, instance, kind, &text, out);
+                self.add_consistency_warning(shard, instance, kind, &text, out);
             }
         }
     }
@@ -189,7 +200,7 @@ impl Coordinator {
         decision: &Decision,
         out: &mut Vec<Action>,
     ) {
-        let kind = CaveatKind::BelowFloor;
+        let kind = ConsistencyWarningKind::BelowFloor;
         match (decision, self.primary_changes.decision(shard)) {
             (Decision::DoubleFault { replicas }, _) => {
                 for replica in
@@ -200,12 +211,12 @@ impl Coordinator {
                          at {}, before commits that it has acknowledged; it does not serve",
                         replica.durable.unwrap_or_default()
                     );
-                    self.add_caveat(shard, replica.instance, kind, &text, out);
+                    self.add_consistency_warning(shard, replica.instance, kind, &text, out);
                 }
             }
             (_, Some(Decision::DoubleFault { replicas })) => {
                 for replica in replicas {
-                    self.caveats.clear(replica.instance, kind);
+                    self.consistency_warnings.clear(replica.instance, kind);
                 }
             }
             _ => {}
@@ -219,25 +230,25 @@ impl Coordinator {
         statuses: &[InstanceStatus],
         out: &mut Vec<Action>,
     ) {
-        let kind = CaveatKind::HasLostCommits;
+        let kind = ConsistencyWarningKind::HasLostCommits;
         for status in statuses {
             if let ProcessState::Exited { cause: ExitCause::HasOtherCommits, .. } = status.process {
                 let text = "has commits of an earlier generation that the cluster lacks: this \
                                 replica holds acknowledged rows that are not served";
-                self.add_caveat(status.shard, status.instance, kind, text, out);
+                self.add_consistency_warning(status.shard, status.instance, kind, text, out);
             }
         }
     }
 
-    fn add_caveat(
+    fn add_consistency_warning(
         &mut self,
         shard: ShardId,
         instance: InstanceId,
-        kind: CaveatKind,
+        kind: ConsistencyWarningKind,
         text: &str,
         out: &mut Vec<Action>,
     ) {
-        if self.caveats.has(instance, kind) {
+        if self.consistency_warnings.has(instance, kind) {
             return;
         }
 
@@ -245,6 +256,8 @@ impl Coordinator {
         let text = format!("dbid {dbid} of content {shard} {text}");
         self.add_history(dbid, text.clone(), out);
         let since_micros = self.utc_micros();
-        self.caveats.found.insert(instance, Caveat { kind, dbid, since_micros, text });
+        self.consistency_warnings
+            .found
+            .insert(instance, ConsistencyWarning { kind, dbid, since_micros, text });
     }
 }

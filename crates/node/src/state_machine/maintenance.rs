@@ -7,9 +7,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Default)]
-pub(super) struct Upkeep(AtomicUsize);
+pub(super) struct MaintenanceTracker(AtomicUsize);
 
-impl Upkeep {
+impl MaintenanceTracker {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         self.0.fetch_add(1, Ordering::AcqRel);
         let _running = Running(&self.0);

@@ -6,8 +6,8 @@ use crate::catalog::tables::Dbid;
 
 /// A sign that a disk went back in time, or a case in which that would not be noticed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Caveat {
-    pub kind: CaveatKind,
+pub struct ConsistencyWarning {
+    pub kind: ConsistencyWarningKind,
     pub dbid: Dbid,
     /// When it was found, in microseconds UTC.
     pub since_micros: u64,
@@ -15,9 +15,9 @@ pub struct Caveat {
     pub text: String,
 }
 
-/// The subject of a [`Caveat`].
+/// The subject of a [`ConsistencyWarning`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum CaveatKind {
+pub enum ConsistencyWarningKind {
     /// The shard began an epoch without the replica, which this coordinator has never heard. Only
     /// the recorded durable floor vouches for the new primary (S6).
     NotCompared,

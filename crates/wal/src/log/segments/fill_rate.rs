@@ -9,13 +9,13 @@ use crate::lsn::Micros;
 const FAST_FILL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Turnover {
+pub(super) struct FillRate {
     segment: Option<u64>,
     entered_at: Option<Micros>,
     fast_until: Option<Micros>,
 }
 
-impl Turnover {
+impl FillRate {
     /// Notes the segment that holds the end of the log.
     pub(super) fn observe(&mut self, now: Micros, segment: u64) {
         self.fast_until.take_if(|until| now >= *until);

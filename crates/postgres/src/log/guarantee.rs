@@ -4,10 +4,10 @@ use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-/// The first two variants allow a failover without loss. The others say why there is no promise.
+/// The first two variants allow a failover without loss. The others say why there is no guarantee.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Promise {
+pub(crate) enum CommitGuarantee {
     #[error("every acknowledged commit is in the group")]
     InGroup,
     #[error("every acknowledged commit is in the group or on the standby; take-over needs both")]
@@ -24,7 +24,7 @@ pub(crate) enum Promise {
     Unknown,
 }
 
-impl Promise {
+impl CommitGuarantee {
     /// Judges `synchronous_standby_names` for a group with the name `own` that knows `servers`
     /// servers, while other standbys with the names in `connected` are streaming.
     pub(crate) fn of(names: &str, own: &str, connected: &[String], servers: usize) -> Self {
@@ -57,7 +57,7 @@ impl Promise {
         }
     }
 
-    /// Returns what is left of this promise under a value of `synchronous_commit`.
+    /// Returns what is left of this guarantee under a value of `synchronous_commit`.
     pub(crate) fn at_level(self, level: String) -> Self {
         // The group reports as written only what is durable. A real standby does not.
         let is_durable = level == "on" || (level == "remote_write" && self == Self::InGroup);
@@ -89,7 +89,7 @@ pub(crate) struct StandbyNames {
 
 impl StandbyNames {
     /// Parses a value whose syntax PostgreSQL has checked. The method is ignored, because `FIRST`
-    /// promises no more than `ANY`.
+    /// guarantees no more than `ANY`.
     pub(crate) fn parse(text: &str) -> Self {
         let mut needed = 1;
         let mut names = Vec::new();

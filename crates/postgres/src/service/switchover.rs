@@ -1,4 +1,4 @@
-//! Moves the role away from a primary that cannot do its work, as [`Vacancies`] decides.
+//! Moves the role away from a primary that cannot do its work, as [`SwitchoverRequests`] decides.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,14 +11,14 @@ use outrigger::{NodeRole, ReadLevel};
 use tokio::time::sleep;
 
 use super::{ARCHIVE, Primary, Service};
-use crate::log::{Command, Duty, Log, Performance, Refusal, State, Vacancies};
+use crate::log::{Command, Log, PrimaryTask, Refusal, State, SwitchoverRequests, TaskHealth};
 use crate::protocol::{Client, Endpoint, LogStream, Purpose, identify};
 use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// On the group's primary: keeps the vacancies true.
+/// On the group's primary: keeps the switchover requests up to date.
 pub(super) async fn announce(service: &Service, primary: &Primary) -> Result<()> {
     // A new primary needs a moment to open its stream.
     sleep(service.config.node.takeover).await;
@@ -26,18 +26,19 @@ pub(super) async fn announce(service: &Service, primary: &Primary) -> Result<()>
     let node = &service.config.node.address;
     loop {
         let state = service.node.read(ReadLevel::Local, Store::state).await?;
-        for duty in [Duty::Stream, Duty::Archive] {
-            let performance = performance(service, &state, duty);
-            if let Some(change) = state.vacancies.announce(duty, node, primary.epoch(), performance)
+        for task in [PrimaryTask::Stream, PrimaryTask::Archive] {
+            let task_health = task_health(service, &state, task);
+            if let Some(change) =
+                state.switchover_requests.announce(task, node, primary.epoch(), task_health)
             {
-                primary.write(Command::Vacancy(change)).await??;
+                primary.write(Command::SwitchoverRequest(change)).await??;
             }
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-fn performance(service: &Service, state: &State, duty: Duty) -> Performance {
+fn task_health(service: &Service, state: &State, task: PrimaryTask) -> TaskHealth {
     let is_streaming = service.is_streaming.load(Ordering::Relaxed);
     let has_archive = service.config.archive_command.is_some();
     let has_backlog = state.log().is_ok_and(|log| {
@@ -45,35 +46,37 @@ fn performance(service: &Service, state: &State, duty: Duty) -> Performance {
         has_finished_segment || log.archived_timeline < log.timeline()
     });
 
-    match duty {
-        Duty::Stream if state.mode.is_some() && !is_streaming => Performance::Failing,
-        Duty::Archive if service.failures.lock().contains_key(ARCHIVE) => Performance::Failing,
-        Duty::Archive if has_archive && has_backlog => Performance::CatchingUp,
-        Duty::Stream | Duty::Archive => Performance::Working,
+    match task {
+        PrimaryTask::Stream if state.mode.is_some() && !is_streaming => TaskHealth::Failing,
+        PrimaryTask::Archive if service.failures.lock().contains_key(ARCHIVE) => {
+            TaskHealth::Failing
+        }
+        PrimaryTask::Archive if has_archive && has_backlog => TaskHealth::CatchingUp,
+        PrimaryTask::Stream | PrimaryTask::Archive => TaskHealth::Working,
     }
 }
 
-/// On every node: takes the role whenever the primary fails at this duty and it is this one's turn.
-pub(super) async fn stand_by(service: &Service, duty: Duty) {
+/// On every node: takes the role whenever the primary fails at this task and it is this one's turn.
+pub(super) async fn watch_requests(service: &Service, task: PrimaryTask) {
     loop {
         sleep(POLL_INTERVAL).await;
-        if let Err(error) = relieve(service, duty).await
+        if let Err(error) = claim_and_switch_over(service, task).await
             && !error.is::<Refusal>()
         {
-            tracing::warn!(?duty, "cannot switch over to this node: {error:#}");
+            tracing::warn!(?task, "cannot switch over to this node: {error:#}");
         }
     }
 }
 
-async fn relieve(service: &Service, duty: Duty) -> Result<()> {
+async fn claim_and_switch_over(service: &Service, task: PrimaryTask) -> Result<()> {
     let node = &service.config.node;
-    let Some((epoch, seen)) = look_as_mirror(service).await else { return Ok(()) };
-    let Some(claim) = seen.claim(duty, &node.address, epoch, node.takeover) else { return Ok(()) };
+    let Some((epoch, seen)) = requests_if_eligible(service).await else { return Ok(()) };
+    let Some(claim) = seen.claim(task, &node.address, epoch, node.takeover) else { return Ok(()) };
 
     let outdated = async {
-        while let Some((latest_epoch, latest)) = look_as_mirror(service).await
+        while let Some((latest_epoch, latest)) = requests_if_eligible(service).await
             && latest_epoch == epoch
-            && latest.of(duty) == seen.of(duty)
+            && latest.of(task) == seen.of(task)
         {
             sleep(POLL_INTERVAL).await;
         }
@@ -81,36 +84,37 @@ async fn relieve(service: &Service, duty: Duty) -> Result<()> {
     let ready = async {
         sleep(claim.pause).await;
         let servers = service.servers.iter();
-        select_all(servers.map(|server| prove_ability(service, server, duty).boxed_local())).await;
+        select_all(servers.map(|server| wait_for_good_probes(service, server, task).boxed_local()))
+            .await;
     };
     tokio::select! {
         () = outdated => return Ok(()),
         () = ready => {}
     }
 
-    service.node.write(Command::Vacancy(claim.change)).await??;
-    tracing::warn!(?duty, "the group's primary fails at a duty; switching over to this node");
+    service.node.write(Command::SwitchoverRequest(claim.change)).await??;
+    tracing::warn!(?task, "the group's primary fails at a task; switching over to this node");
     Ok(service.node.switch_over(&node.address).await?)
 }
 
-/// Returns the epoch and the vacancies, unless this node is unfit to be the primary.
-async fn look_as_mirror(service: &Service) -> Option<(u64, Vacancies)> {
+/// Returns the epoch and the switchover requests, unless this node is unfit to be the primary.
+async fn requests_if_eligible(service: &Service) -> Option<(u64, SwitchoverRequests)> {
     let status = service.node.status().borrow().clone();
     if status.role != NodeRole::Mirror || status.paused.is_some() {
         return None;
     }
 
     let state = service.node.read(ReadLevel::Local, Store::state).await.ok()?;
-    Some((status.epoch, state.vacancies))
+    Some((status.epoch, state.switchover_requests))
 }
 
 /// Returns once two probes in a row have succeeded. A server that has just started or been promoted
 /// is new to the primary, too, which gets the time in between to connect.
-async fn prove_ability(service: &Service, server: &Endpoint, duty: Duty) {
+async fn wait_for_good_probes(service: &Service, server: &Endpoint, task: PrimaryTask) {
     loop {
-        if probe(service, server, duty).await.is_ok() {
+        if probe(service, server, task).await.is_ok() {
             sleep(service.config.node.takeover * 3).await;
-            if probe(service, server, duty).await.is_ok() {
+            if probe(service, server, task).await.is_ok() {
                 return;
             }
         }
@@ -120,20 +124,20 @@ async fn prove_ability(service: &Service, server: &Endpoint, duty: Duty) {
 
 /// Checks that this node could stream from a server. It uses neither the group's name nor its slot,
 /// so it cannot release a commit or disturb the primary's stream.
-async fn probe(service: &Service, endpoint: &Endpoint, duty: Duty) -> Result<()> {
+async fn probe(service: &Service, endpoint: &Endpoint, task: PrimaryTask) -> Result<()> {
     let mut state = service.state().await?;
     let purpose = Purpose::Standby { name: "outrigger-pg", timeout: endpoint.timeout };
     let mut client = Client::connect(endpoint, purpose).await?;
     let server = Arc::new(identify(&mut client).await?);
-    state.admit_for(duty, &server)?;
+    state.admit_for(task, &server)?;
 
-    match duty {
-        Duty::Stream => {
+    match task {
+        PrimaryTask::Stream => {
             let log = state.log.clone().unwrap_or_else(|| Log::new(&server));
             let (_, tail) = LogStream::open(client, Arc::clone(&server), &log, None).await?;
             state.apply(&Command::Connect { seen: state.receipt(), server, tail })?;
         }
-        Duty::Archive => {
+        PrimaryTask::Archive => {
             ensure!(service.config.archive_command.is_some(), "this node has no archive_command");
         }
     }

@@ -1,15 +1,16 @@
 //! What one node has seen of the servers' settings since it started.
 //!
-//! The replicated promise is only the latest news. That no withdrawal was recorded proves nothing
+//! The replicated guarantee is only the latest news. That no withdrawal was recorded proves nothing
 //! about a time in which no node ran, or in which the source rejected them all. So `take-over` also
 //! needs a node that has been watching. This is kept in memory on purpose: a restart is such a gap.
 //!
-//! A server that does not answer leaves a sighting as it is, because it looks like a dead one.
+//! A server that does not answer leaves its observation unchanged, because it looks like a dead
+//! one.
 
 use std::collections::BTreeMap;
 
 use super::group_log::{Log, Server};
-use super::promise::Promise;
+use super::guarantee::CommitGuarantee;
 use super::refusal::Refusal;
 use crate::rules::Rule;
 
@@ -18,17 +19,17 @@ type Key = (String, u64, u32);
 
 /// For each server, the position since which it waits for the group, or why it does not.
 #[derive(Default)]
-pub(crate) struct Sightings(BTreeMap<Key, Result<u64, Promise>>);
+pub(crate) struct Observations(BTreeMap<Key, Result<u64, CommitGuarantee>>);
 
 fn key(server: &Server) -> Key {
     (server.address.clone(), server.system.id, server.history.timeline())
 }
 
-impl Sightings {
-    /// Records that a server gave `promise` when its log ended at `flushed`.
-    pub(crate) fn record(&mut self, server: &Server, promise: &Promise, flushed: u64) {
+impl Observations {
+    /// Records that a server gave `guarantee` when its log ended at `flushed`.
+    pub(crate) fn record(&mut self, server: &Server, guarantee: &CommitGuarantee, flushed: u64) {
         let since = match self.0.get(&key(server)) {
-            _ if !promise.is_given() => Err(promise.clone()),
+            _ if !guarantee.is_given() => Err(guarantee.clone()),
             Some(Ok(earlier)) => Ok(flushed.min(*earlier)),
             _ => Ok(flushed),
         };
@@ -50,10 +51,10 @@ impl Sightings {
             return false;
         }
 
-        if server.is_standby && server.promise.is_given() {
+        if server.is_standby && server.guarantee.is_given() {
             self.0.entry(key(server)).or_insert(Ok(server.flushed));
         } else {
-            self.record(server, &server.promise, server.flushed);
+            self.record(server, &server.guarantee, server.flushed);
         }
         true
     }
@@ -62,7 +63,7 @@ impl Sightings {
     pub(crate) fn watched_from(&self, log: &Log) -> Result<u64, Refusal> {
         match self.0.get(&key(&log.source)) {
             _ if !Rule::Watched.holds() => Ok(0),
-            Some(since) => since.clone().map_err(Refusal::NoPromise),
+            Some(since) => since.clone().map_err(Refusal::NoGuarantee),
             None => Err(Refusal::Unwatched),
         }
     }

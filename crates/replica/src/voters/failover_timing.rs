@@ -28,7 +28,7 @@ const MAX_DOUBLINGS: u32 = 5;
 const MAX_HOLD_OFF_DOUBLINGS: u32 = 2;
 
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
-pub(super) struct Succession {
+pub(super) struct FailoverTiming {
     answered_at: BTreeMap<VoterId, Micros>,
     /// When this process last recorded an epoch.
     pub(super) elected_at: Micros,
@@ -48,7 +48,7 @@ pub(super) struct Succession {
     watch_answers: BTreeSet<VoterId>,
 }
 
-impl Succession {
+impl FailoverTiming {
     pub(super) fn on_answer(&mut self, voter: VoterId, now: Micros) {
         self.answered_at.insert(voter, now);
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use outrigger_wal::{Lsn, Micros};
 
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Pace {
+pub(super) struct CatchUpRounds {
     /// `None` while the mirror holds everything committed.
     round: Option<Round>,
     last_round: Option<Duration>,
@@ -24,7 +24,7 @@ struct Round {
     since: Micros,
 }
 
-impl Pace {
+impl CatchUpRounds {
     /// Takes note of what is `durable` at the mirror, and of what is `committed`.
     pub(super) fn observe(&mut self, now: Micros, durable: Lsn, committed: Lsn) {
         if durable >= committed {
@@ -67,16 +67,16 @@ mod tests {
     /// Returns for each of these rounds whether the mirror has settled at its end. One more record
     /// is committed in each, so the mirror never holds them all.
     fn settled_after<const N: usize>(round_millis: [u64; N]) -> [bool; N] {
-        let mut pace = Pace::default();
+        let mut catch_up_rounds = CatchUpRounds::default();
         let mut now = Micros(0);
         let mut durable = Lsn(0);
-        pace.observe(now, durable, Lsn(1));
+        catch_up_rounds.observe(now, durable, Lsn(1));
 
         round_millis.map(|millis| {
             now = now.plus(Duration::from_millis(millis));
             durable = durable.saturating_add(1);
-            pace.observe(now, durable, durable.saturating_add(1));
-            pace.has_settled(now, LIMIT)
+            catch_up_rounds.observe(now, durable, durable.saturating_add(1));
+            catch_up_rounds.has_settled(now, LIMIT)
         })
     }
 
@@ -92,13 +92,13 @@ mod tests {
 
     #[test]
     fn a_mirror_that_stops_is_behind_once_a_commit_has_waited_for_the_limit() {
-        let mut pace = Pace::default();
-        pace.observe(Micros(0), Lsn(5), Lsn(5));
+        let mut catch_up_rounds = CatchUpRounds::default();
+        catch_up_rounds.observe(Micros(0), Lsn(5), Lsn(5));
         let much_later = Micros::from_elapsed(100 * LIMIT);
-        assert!(pace.is_caught_up(much_later, LIMIT), "nothing was committed meanwhile");
+        assert!(catch_up_rounds.is_caught_up(much_later, LIMIT), "nothing was committed meanwhile");
 
-        pace.observe(much_later, Lsn(5), Lsn(6));
-        assert!(pace.is_caught_up(much_later.plus(LIMIT), LIMIT));
-        assert!(!pace.is_caught_up(much_later.plus(2 * LIMIT), LIMIT));
+        catch_up_rounds.observe(much_later, Lsn(5), Lsn(6));
+        assert!(catch_up_rounds.is_caught_up(much_later.plus(LIMIT), LIMIT));
+        assert!(!catch_up_rounds.is_caught_up(much_later.plus(2 * LIMIT), LIMIT));
     }
 }

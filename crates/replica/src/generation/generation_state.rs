@@ -26,7 +26,7 @@ pub struct Fence {
 ///
 /// A host saves this durably before it answers the request that has changed it.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
-pub struct Standing {
+pub struct GenerationState {
     generation: ClusterId,
     /// The fences since it entered its generation, oldest first. Each of these forced recoveries
     /// may have succeeded on another host.
@@ -35,11 +35,11 @@ pub struct Standing {
     superseded_by: Option<ClusterId>,
 }
 
-derive_encoding!(version 1 => Standing);
+derive_encoding!(version 1 => GenerationState);
 
-/// What a host has made of a generation that was started.
+/// How a host is affected when it learns that a generation has started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Meeting {
+pub enum GenerationOutcome {
     /// The host works in that generation.
     Own,
     /// The host was fenced for it, and has entered it now.
@@ -69,8 +69,8 @@ pub enum FenceError {
     },
 }
 
-impl Standing {
-    /// Returns the standing of a host that works in this generation.
+impl GenerationState {
+    /// Returns the generation state of a host that works in this generation.
     #[must_use]
     pub const fn new(generation: ClusterId) -> Self {
         Self { generation, fences: Vec::new(), superseded_by: None }
@@ -156,22 +156,22 @@ impl Standing {
     }
 
     /// Takes note of a generation that was started, as another host has told.
-    pub fn meet(&mut self, started: ClusterId) -> Meeting {
+    pub fn observe_generation(&mut self, started: ClusterId) -> GenerationOutcome {
         if started == self.generation && self.is_active() {
-            return Meeting::Own;
+            return GenerationOutcome::Own;
         }
         if self.superseded_by.is_some_and(|latest| latest.is_later_than(started)) {
-            return Meeting::Refused;
+            return GenerationOutcome::Refused;
         }
 
         if self.last_fence().is_some_and(|fence| fence.generation == started) {
             *self = Self::new(started);
-            Meeting::Entered
+            GenerationOutcome::Entered
         } else if started.is_later_than(self.last_promised()) {
             self.superseded_by = Some(started);
-            Meeting::Superseded
+            GenerationOutcome::Superseded
         } else {
-            Meeting::Refused
+            GenerationOutcome::Refused
         }
     }
 
@@ -233,14 +233,14 @@ mod tests {
         let overtaken = Err(FenceError::Overtaken { later: started });
 
         for was_fenced in [false, true] {
-            let mut standing = Standing::new(parent);
+            let mut generation_state = GenerationState::new(parent);
             if was_fenced {
-                standing.fence(fence(slow), Rules::all()).unwrap();
+                generation_state.fence(fence(slow), Rules::all()).unwrap();
             }
 
-            assert_eq!(standing.meet(started), Meeting::Superseded);
-            assert_eq!(standing.fence(fence(slow), Rules::all()), overtaken);
-            assert_eq!(standing.fence(fence(next), Rules::all()), Ok(()));
+            assert_eq!(generation_state.observe_generation(started), GenerationOutcome::Superseded);
+            assert_eq!(generation_state.fence(fence(slow), Rules::all()), overtaken);
+            assert_eq!(generation_state.fence(fence(next), Rules::all()), Ok(()));
         }
     }
 }

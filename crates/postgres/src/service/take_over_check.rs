@@ -6,19 +6,23 @@ use futures_util::FutureExt;
 use futures_util::future::select_ok;
 
 use super::Service;
-use crate::log::{Command, Rehearsal};
+use crate::log::{Command, TakeOverCheck};
 use crate::protocol::{Client, Endpoint, Purpose};
 
 /// Tells servers apart, because the command and the nodes reach them at different addresses.
 pub(crate) const STARTED_AT: &str = "select extract(epoch from pg_postmaster_start_time())";
 
-pub(super) async fn record(service: &Service, started_at: &str, outcome: Rehearsal) -> Result<()> {
+pub(super) async fn record(
+    service: &Service,
+    started_at: &str,
+    outcome: TakeOverCheck,
+) -> Result<()> {
     let searches = service.servers.iter().map(|server| recognize(server, started_at).boxed());
     let (server, _) = select_ok(searches).await.ok().context(
         "the group cannot log in to this standby; if it is in `postgresql`, `state` says why",
     )?;
 
-    service.node.write(Command::Rehearsed { server, outcome }).await??;
+    service.node.write(Command::TakeOverChecked { server, outcome }).await??;
     Ok(())
 }
 

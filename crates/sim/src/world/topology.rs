@@ -12,7 +12,7 @@ const DISTANCES_MILLIS: [u64; 3] = [4, 15, 75];
 
 /// What stays slow in a world. The default is one rack with fast disks.
 #[derive(Clone, Debug, Default)]
-pub struct Terrain {
+pub struct Topology {
     /// The time that a message takes between a remote host and any other one.
     pub distance: Duration,
     /// The hosts that are remote, one bit each.
@@ -25,8 +25,8 @@ pub struct Terrain {
     pub slow_hosts: u64,
 }
 
-impl Terrain {
-    /// Draws a terrain in which no host, one host or every host is remote, and likewise slow.
+impl Topology {
+    /// Draws a topology in which no host, one host or every host is remote, and likewise slow.
     pub(crate) fn draw(rng: &mut Rng, hosts: usize) -> Self {
         let some_hosts = |rng: &mut Rng| match rng.below(10) {
             0..6 => 0,
