@@ -34,9 +34,9 @@ pub enum Rule {
     WriteIfAbsent,
     /// A manifest is replaced only if it is unchanged.
     CompareAndSwap,
-    /// A manifest stops naming an object before that is deleted.
+    /// An object is removed from its manifest before it is deleted.
     FloorBeforeDeletion,
-    /// A manifest accepts only objects that were uploaded since the last deletion began.
+    /// A manifest only accepts objects that were uploaded since the last deletion began.
     SameSeries,
     /// A snapshot enters a timeline only if both have the same history.
     SameHistory,
@@ -57,7 +57,7 @@ pub(crate) fn content_hash(payload: &[u8]) -> [u8; 32] {
     digest(&SHA256, payload).as_ref().try_into().unwrap_or_default()
 }
 
-/// Returns what stands for a name in large sets, to save memory.
+/// Returns a hash of a name. Large sets store these instead of names, to save memory.
 pub(crate) fn name_hash(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }
@@ -78,7 +78,7 @@ struct VersionedManifest<T> {
 struct ManifestCopy<T> {
     /// An error if the copy is missing or corrupt.
     contents: Result<VersionedManifest<T>>,
-    /// The condition under which a write replaces exactly what was read.
+    /// The precondition that makes a write succeed only if this copy has not changed since.
     condition: Condition,
 }
 
@@ -147,7 +147,7 @@ impl Archive {
         self.disabled != Some(rule)
     }
 
-    /// Ends all work of this handle and its clones.
+    /// Cancels all requests of this handle and its clones.
     pub fn interrupt(&self) {
         self.is_interrupted.store(true, Ordering::Relaxed);
         self.objects.interrupt();
@@ -181,7 +181,8 @@ impl Archive {
 
     /// Writes an object that is named by its contents, unless it exists.
     pub(crate) fn create_hashed(&self, object: &ObjectRef, payload: Vec<u8>) -> Result<()> {
-        // S3 also reports a conflict with a request that is still in progress, and may fail.
+        // S3 also reports a conflict with a request that is still in progress, and that request may
+        // yet fail.
         if !self.create(&object.name, payload)? {
             checked(object, self.read_unlisted(&object.name)?)?;
         }
@@ -292,8 +293,8 @@ impl Archive {
         Ok(newest.map(|found| found.manifest))
     }
 
-    /// Replaces a manifest by the result of `change`, and returns that. `change` is repeated after
-    /// a conflict, and may then find its own earlier result.
+    /// Replaces a manifest with the result of `change`, and returns the new manifest. After a
+    /// conflict `change` is called again, and may then see its own earlier result.
     pub(crate) fn update<T: Checked + Clone + PartialEq>(
         &self,
         name: &str,
@@ -339,7 +340,7 @@ impl Archive {
         Err(ArchiveError::Unavailable(format!("{name} changed during each attempt to replace it")))
     }
 
-    /// Refuses a store that ignores the conditions of writes, as some that imitate S3 do.
+    /// Rejects a store that ignores the preconditions of writes, as some S3-compatible stores do.
     pub(crate) fn check_conditions(&self, name: &str) -> Result<()> {
         let write =
             |text: &'static str, condition| self.objects.write(name, text.into(), condition);

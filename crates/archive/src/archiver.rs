@@ -29,7 +29,8 @@ use crate::worker::{Failure, spawn};
 
 /// How often the growth of the log is checked.
 const TICK: Duration = Duration::from_millis(100);
-/// The interval in the first rounds of an archive, so that it is soon restorable.
+/// The upload interval during an archive's first rounds. It is short so that the archive soon
+/// becomes restorable.
 const START_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIME: Duration = Duration::from_secs(10);
 /// The longest pause after a failed round, so that a long interval does not prolong an outage.
@@ -37,7 +38,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest pause of maintenance that keeps failing.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
-/// The last confirmation of a primary has no next round, so a slow mirror gets more time for it.
+/// How often the final check that a replica is the primary is attempted. No later round repeats
+/// that check, so a slow mirror is given more time.
 const CONFIRM_ATTEMPTS: u32 = 3;
 /// Time limit of the last upload.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,11 +54,11 @@ pub struct ArchiveStatus {
     pub restorable_until: Option<Time>,
     /// The last error since the archiver started.
     pub failure: Option<Failure>,
-    /// Whether the replica is closed, and the archive was then seen to restore its last commit.
+    /// Whether the replica is closed and its last commit is known to be restorable.
     pub is_complete: bool,
 }
 
-/// Who takes an empty archive into use, by writing the cluster's manifest.
+/// Who initializes an empty archive by writing the cluster manifest.
 #[doc(hidden)]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ArchiveInitializer {
@@ -77,7 +79,8 @@ struct State {
     manifest: Option<Arc<Manifest>>,
     log_failure: Option<Failure>,
     maintenance_failure: Option<Failure>,
-    /// Rounds of the uploader. Failed ones count, because a full store needs its retention.
+    /// The number of upload rounds. Failed rounds count too, because retention must still run when
+    /// the store is full.
     rounds: u64,
     is_urgent: bool,
     closed: Option<ClosedReplica>,
@@ -86,7 +89,7 @@ struct State {
     has_stopped: bool,
 }
 
-/// What the callers of the archiver expect of one round, as [`State`] had it when that began.
+/// What callers have requested of one round, copied from [`State`] when the round begins.
 struct RoundRequest {
     is_urgent: bool,
     is_stopping: bool,
@@ -198,7 +201,7 @@ impl Archiver {
     /// committed. In that order no commit can follow the last upload, and no failover waits for the
     /// archive.
     ///
-    /// It keeps trying for `max_wait` before it is dropped, and returns the last status.
+    /// Retries the upload for up to `max_wait`, and returns the last status.
     pub fn finish(
         self: Arc<Self>,
         log_dir: &Path,
@@ -236,13 +239,13 @@ impl Archiver {
         shared.status()
     }
 
-    /// Names the committed state of this shard, and waits until it can be restored.
+    /// Creates a named restore point at the commit LSN, and waits until it can be restored.
     ///
     /// # Errors
     /// This replica is not the primary, the name is taken, or the archive lags after `max_wait`.
     pub fn create_restore_point(&self, name: &str, max_wait: Duration) -> Result<()> {
         let Shared { source, archive, .. } = &*self.shared;
-        // A first snapshot that is taken later could not restore the point.
+        // Wait for the first snapshot, because the point cannot be restored from a later one.
         let has_snapshot = |state: &State| {
             state.manifest.as_ref().is_some_and(|manifest| !manifest.current.snapshots.is_empty())
         };
@@ -322,7 +325,7 @@ impl Shared {
             let began = Instant::now();
             let commit = self.source.view().commit;
 
-            // A new primary shows at once that the log is no longer closed.
+            // A new primary runs a round at once, to record that the log is no longer closed.
             let epoch = self.source.replica.serving_epoch();
             if epoch != last_epoch {
                 last_epoch = epoch;
@@ -442,7 +445,7 @@ impl Shared {
         });
     }
 
-    /// Keeps the gauge of the lag current, also while both other threads hang in requests.
+    /// Updates the lag gauge, even while the other two threads are blocked in requests.
     fn measure(&self) {
         loop {
             let labels = self.source.replica.metric_labels().iter();

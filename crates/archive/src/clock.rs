@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::target::Time;
 
-/// Clocks that differ by more are not skewed: one of them is wrong.
+/// The largest difference between clocks that counts as skew. Beyond it, one clock is wrong.
 pub(crate) const MAX_SKEW: Duration = Duration::from_secs(60);
 /// Every window of a timeline is compared with each range of its [`RepeatedTimes`].
 const MAX_REPEATED_RANGES: usize = 32;
 
-/// The time that primaries have seen pass, round by round. A jump or an outage counts as one round.
+/// The total time for which the shard has had a primary, accumulated over upload rounds. A clock
+/// jump or an outage adds only the length of one round.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Uptime {
     reading: Time,
@@ -33,21 +34,23 @@ impl Uptime {
         self.elapsed = self.elapsed.saturating_add(step);
     }
 
-    /// Returns what has passed since `elapsed` had this value.
+    /// Returns the uptime that has accumulated since `elapsed` had this value.
     pub(crate) const fn since(&self, earlier: Duration) -> Duration {
         self.elapsed.saturating_sub(earlier)
     }
 }
 
-/// The times that a clock has shown twice. Such a time names two states, so it is not restorable.
+/// The times that occurred twice because a clock was set back. Such a time is ambiguous, so it
+/// cannot be restored.
 ///
-/// Only the times near a reading count. So a host that boots in 1970 takes no moment away.
+/// Only times close to an actual reading are marked, so a host that boots in 1970 does not make all
+/// later times unrestorable.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct RepeatedTimes(Vec<RangeInclusive<Time>>);
 
 impl RepeatedTimes {
-    /// Records a reading of a clock, if the archive had `reached` a much later time before. The
-    /// clock is read once in each `interval`.
+    /// Marks a clock reading as repeated if the archive has already `reached` a much later time.
+    /// The clock is read once per `interval`.
     pub(crate) fn observe(&mut self, reading: Time, reached: Time, interval: Duration) {
         if reached.since(reading) <= MAX_SKEW {
             return;
@@ -59,7 +62,8 @@ impl RepeatedTimes {
             return;
         }
 
-        // The second margin saves changes, each of which makes a mirror repeat its upload.
+        // The extra margin makes manifest updates rarer, because each one forces a mirror to repeat
+        // its upload.
         let from = Time(reading.0.saturating_sub(margin));
         let until = reached.min(Time(next_reading.0.saturating_add(margin)));
         self.0 = merged(self.0.drain(..).chain([from..=until]));

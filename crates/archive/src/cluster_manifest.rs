@@ -28,7 +28,8 @@ use crate::timeline::{Position, Window};
 
 pub(crate) const NAME: &str = crate::objects::CLUSTER_MANIFEST;
 const MAX_SHARDS: usize = u16::MAX as usize;
-/// A time between two periods restores the end of the first one, unless the gap is longer.
+/// A time between two periods is restored to the end of the first, unless the gap is longer than
+/// this.
 const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
 
 /// The partition map of a cluster.
@@ -36,7 +37,7 @@ const MAX_BRIDGED_GAP: Duration = Duration::from_secs(60);
 pub struct RowMap {
     /// Its version in the catalog.
     pub version: u64,
-    /// The buckets that have moved and all that move, during an expansion.
+    /// During an expansion, the number of buckets moved so far and the total to move.
     pub moves: Option<(u32, u32)>,
     /// The map, which only the service reads.
     pub value: Vec<u8>,
@@ -99,7 +100,7 @@ pub(crate) struct Period {
     pub(crate) is_open: bool,
 }
 
-/// Compares a position of one of `generations` with a `bound` that a generation has recorded.
+/// Compares a position from one of `generations` with a `bound` recorded by some generation.
 fn compare(
     position: Position,
     generations: &Range<ClusterId>,
@@ -156,7 +157,8 @@ impl Period {
 
     /// Returns whether the end of this period may stand in for the times until `next` begins.
     fn bridges_to(&self, next: &Self) -> bool {
-        // A forced recovery shows new shards to an embedder's clients without waiting for a cut.
+        // After a forced recovery, an embedder's clients can use new shards before any cut includes
+        // them.
         let may_lack_shards = !next.layout.is_key_value
             && next.first_generation != self.last_generation
             && !next.layout.shards.is_subset(&self.layout.shards);
@@ -176,7 +178,8 @@ impl Period {
             compare(position, &manifest.generations_of(position), *bound, recorded_by)
         };
 
-        // If no window reaches the period, its log has not expired: it is not uploaded yet.
+        // If no window reaches the period, its log has not been uploaded yet, so it cannot have
+        // expired.
         let mut reaching = manifest
             .windows()
             .filter(|window| compare_at(window, window.end, first, self.first_generation).is_ge())
@@ -192,11 +195,11 @@ impl Period {
 pub(crate) struct ClusterManifest {
     /// The latest generation that has written here.
     pub(crate) cluster: ClusterId,
-    /// The epoch of its newest coordinator that has written here.
+    /// The highest coordinator epoch that has written this manifest.
     pub(crate) epoch: u64,
     pub(crate) periods: Vec<Period>,
     pub(crate) points: Vec<RestorePoint>,
-    /// How often the deletion of a point has begun.
+    /// The number of restore point deletions that have begun.
     pub(crate) deletions: u64,
     /// The shards that an embedder's program has had in use since the last cut. After a forced
     /// recovery, its clients may write to some that no period lists yet.
@@ -362,7 +365,8 @@ impl Archive {
             manifest.epoch = epoch;
             manifest.observe(layout, is_open, cut);
 
-            // Each move of rows leaves a period. One shard tells which of them have expired.
+            // Each row migration adds a period. Checking one shard is enough to find the expired
+            // ones.
             if is_open
                 && manifest.periods.len() > 1
                 && let Some(shard) = layout.shards.first()

@@ -11,7 +11,7 @@ use crate::health::HealthRecord;
 use crate::manifest::Manifest;
 
 impl Archive {
-    /// Records that the archive is written here, if its store can tell places apart.
+    /// Records the location at which the archive is written, if the store can identify locations.
     pub(crate) fn mark_home(&self) -> Result<HealthRecord> {
         let Some(place) = self.objects.place() else { return self.health() };
         self.change_health(|health| health.home = Some(place))
@@ -24,8 +24,9 @@ impl Archive {
         health.home.is_some_and(|home| home != place)
     }
 
-    /// Forgets the newest uploads as far as they are missing, and returns whether log was among
-    /// them. Holes before them stay corruption.
+    /// Truncates the manifest's copy of the log and snapshots to what was copied, and returns
+    /// whether any log was dropped. Objects that are missing before that point still count as
+    /// corruption.
     pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<bool> {
         let listing = self.listing(&Manifest::directory(manifest.shard))?;
         let timeline = &mut manifest.current;

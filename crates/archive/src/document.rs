@@ -10,10 +10,11 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{ArchiveError, Result};
 
-/// A manifest is uploaded again after each change, so it is impractical long before this size.
+/// A manifest is uploaded in full after each change, so a real one stays far below this limit.
 pub(crate) const MAX_MANIFEST_BYTES: usize = 16 << 20;
 pub(crate) const MAX_INDEX_BYTES: usize = 63 << 20;
-/// More real entries do not fit into [`MAX_INDEX_BYTES`]. Forged ones can be much shorter.
+/// More genuine entries than this cannot fit into [`MAX_INDEX_BYTES`], but forged entries can be
+/// much shorter.
 const MAX_INDEX_ENTRIES: u64 = 1 << 20;
 const MAX_EXPANSION: usize = 16;
 /// The magic number of a frame that decoders of Zstandard skip (RFC 8878, section 3.1.2).
@@ -24,7 +25,7 @@ pub(crate) type Flaw = &'static str;
 
 /// A document that changes by compare-and-swap.
 pub(crate) trait Checked: Serialize + DeserializeOwned {
-    /// Checks what its readers rely on to bound their work.
+    /// Checks the invariants that readers rely on to bound their work.
     fn check(&self) -> std::result::Result<(), Flaw>;
 }
 

@@ -133,7 +133,8 @@ impl Keys {
             return Err(ArchiveError::Config(cause));
         }
         if *is_encrypted == 0 {
-            // A reader with a key refuses plain objects, or a forger would need no key.
+            // A reader with a key rejects unencrypted objects, because otherwise anyone could forge
+            // them.
             if !self.0.is_empty() {
                 let cause = "the archive is not encrypted; give no key file, or use another URL";
                 return Err(ArchiveError::WrongKey(cause.to_owned()));

@@ -28,7 +28,7 @@ pub enum ArchiveError {
         "there is no archive at this location; check the URL, and mount a directory on all hosts"
     )]
     NoArchive,
-    /// The archive that was written here is gone. It is not started again silently.
+    /// The archive at this location has disappeared. It is not recreated automatically.
     #[error("the archive has vanished; mount it again, or archive to another URL")]
     Vanished,
     /// Another cluster writes to this archive.
@@ -40,13 +40,13 @@ pub enum ArchiveError {
          stop its processes, and recover its replicas from the new generation"
     )]
     Superseded,
-    /// The archive has the ids of this shard, and another history.
+    /// The archive belongs to this shard, but holds a different history.
     #[error(
         "the archive has commits that this primary lacks: a copy of the cluster's disks runs, or \
          they went back in time. Stop the copy; if this error stays, archive to another URL"
     )]
     Diverged,
-    /// An object is sound, but none of the given keys belongs to it.
+    /// An object is intact, but none of the given keys decrypts it.
     #[error("wrong key: {0}")]
     WrongKey(String),
     /// An object is missing, or is not what was written.

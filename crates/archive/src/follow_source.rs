@@ -22,7 +22,7 @@ const SILENCE_MARGIN: Duration = Duration::from_secs(5);
 /// The history that a second site was restored from, and follows.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct FollowSource {
-    /// The fingerprint of the layout. No follower goes beyond the end of its period.
+    /// The fingerprint of the layout. Followers stop at the end of that layout's period.
     pub layout: u64,
     pub(crate) shards: BTreeMap<i32, FollowedLog>,
 }
@@ -49,14 +49,15 @@ impl FollowedLog {
     }
 }
 
-/// One look at the signs of life of a source. A primary that reaches its archive changes them in
-/// every interval, even without commits, so comparing two looks needs no common clock.
+/// A sample of the source's activity. A primary that can reach its archive updates it in every
+/// interval, even without commits, so two samples can be compared without a common clock.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SourceActivity {
     uptimes: Vec<Uptime>,
     /// The time without a change after which the source counts as down.
     pub silence_limit: Duration,
-    /// When all primaries were stopped in order, if a follower can reach their last commits.
+    /// When all primaries were shut down cleanly, provided that a follower can reach their last
+    /// commits.
     pub stopped_at: Option<Time>,
     /// Why the site cannot go on to the last layout of the source, if it cannot.
     pub obstacle: Option<String>,

@@ -29,7 +29,7 @@ use crate::worker::{Failure, block_on, spawn};
 
 /// The pause between two looks at the archive.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Log that is appended before its commit is awaited, in bytes.
+/// How many bytes of log are appended before waiting for their commit.
 const WINDOW_BYTES: u64 = 2 << 20;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,7 +91,7 @@ pub enum FollowMode {
     /// Follow, and refuse the writes of clients.
     #[default]
     Follow,
-    /// Follow, until the coordinator has brought all shards to the last layout of the source.
+    /// Keep following until the coordinator has brought all shards to the source's last layout.
     PreparePromotion,
     /// Take the rest of the archive, then become independent.
     Promote,
@@ -110,7 +110,8 @@ pub struct FollowStatus {
     /// The interval of the source's uploads, and so of any progress here.
     #[serde(default)]
     pub source_interval: Duration,
-    /// Whether it has repeated all moves of rows that lead to the layout of its order.
+    /// Whether the shard has replayed all row migrations up to the layout that it was told to
+    /// follow.
     pub has_layout: bool,
     /// Whether the source has left that layout, or is about to.
     pub is_layout_over: bool,
@@ -193,7 +194,8 @@ struct Cursor {
     lsn: u64,
     time: Time,
     stage: u64,
-    /// Dropping one of these would end the block that it shares with the next.
+    /// These are kept because dropping one would seal the block that it shares with the next
+    /// append.
     pending: Vec<PendingCommit>,
 }
 
@@ -259,7 +261,7 @@ impl Task {
     fn read_marks(&self, epoch: Epoch) -> Result<Cursor> {
         let mut cursor = Cursor { epoch: Some(epoch), ..Cursor::default() };
 
-        // ORDER: all that earlier followers have appended is applied before the marks are read.
+        // ORDER: everything that earlier followers appended is applied before the marks are read.
         self.append(&mut cursor, &[], FollowMark::Time, 0)?;
         self.wait_applied(&mut cursor)?;
 
@@ -270,7 +272,7 @@ impl Task {
         Ok(cursor)
     }
 
-    /// Repeats the archived log after the cursor, as far as the followed layout reaches.
+    /// Appends the archived log after the cursor, up to the end of the followed layout.
     fn catch_up(&self, cursor: &mut Cursor) -> Result<()> {
         let shard = self.replica.identity().shard.0;
         let Some(followed) = self.source.shards.get(&shard) else { return Ok(()) };
@@ -340,7 +342,8 @@ impl Task {
     /// Waits until everything that was appended is visible, and then reports `time`.
     fn commit(&self, cursor: &mut Cursor, time: Time) -> Result<()> {
         if time > cursor.time {
-            // Blocks without records move the LSN too, and retention may remove them.
+            // Blocks without records also advance the LSN. Record that, because retention may
+            // remove them.
             self.append(cursor, &[], FollowMark::Lsn, cursor.lsn)?;
             self.append(cursor, &[], FollowMark::Time, time.0)?;
             cursor.time = time;
@@ -349,7 +352,7 @@ impl Task {
         self.wait_applied(cursor)?;
         let mut status = self.shared.status.lock();
 
-        // A shard that the source does not have yet lacks nothing.
+        // A shard that does not exist at the source yet is up to date by definition.
         let is_followed = self.source.shards.contains_key(&self.replica.identity().shard.0);
         status.complete_until = Some(if is_followed { cursor.time } else { Time::MAX });
         status.is_promoted = cursor.stage != FollowMark::FOLLOWING;

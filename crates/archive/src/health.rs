@@ -21,11 +21,12 @@ const NAME: &str = "health";
 
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct HealthRecord {
-    /// The place in its store at which the archive is written.
+    /// Identifies the location at which the archive is written, so that copies can be recognized.
     pub(crate) home: Option<u64>,
-    /// The shards that have had a manifest. A new one would hide the loss of their history.
+    /// The shards that have ever had a manifest. Recreating a missing one would hide the loss of
+    /// its history.
     pub(crate) shards: BTreeSet<i32>,
-    /// When all objects were last read, and when that last found no new loss.
+    /// When all objects were last read, and when such a read last found no new loss.
     read_at: Option<Time>,
     read_sound_at: Option<Time>,
     /// The hashes of the names of missing and corrupt objects.
@@ -43,7 +44,8 @@ impl Checked for HealthRecord {
 /// The result of [`Archive::check_health`].
 #[derive(Debug)]
 pub struct Health {
-    /// The missing and corrupt objects whose loss is not accepted; all while it `is_broken`.
+    /// The missing and corrupt objects whose loss is not accepted, or all of them while `is_broken`
+    /// is set.
     pub losses: Vec<ArchiveError>,
     /// The moments that the sound objects restore, the oldest first.
     pub restorable: Vec<RangeInclusive<Time>>,

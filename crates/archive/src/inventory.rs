@@ -21,12 +21,14 @@ use crate::retention::expire;
 use crate::target::{Target, Time};
 use crate::timeline::{Branch, Position, Snapshot, Window};
 
-/// A new shard is empty. If it has no snapshot after this time, its archive is lost or fails.
+/// A new shard is empty, so its first snapshot is quick. If there is none after this time,
+/// archiving has failed or the snapshot is lost.
 const FIRST_SNAPSHOT_TIME: Duration = Duration::from_secs(20);
-/// An interrupted restore of the latest state begins again if the archive has grown by more.
+/// An interrupted restore of the latest state starts over if the archive has advanced by more than
+/// this.
 const MAX_PLAN_AGE: Duration = Duration::from_secs(3600);
 
-/// The way to one state of a shard: a snapshot, and the log from there to a position.
+/// How to restore one state of a shard: a snapshot, and the log from there to the target position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardPlan {
     pub shard: i32,
@@ -52,7 +54,7 @@ impl ShardPlan {
         }
     }
 
-    /// Returns whether this manifest still names all that the plan needs.
+    /// Returns whether this manifest still lists every object that the plan needs.
     pub(crate) fn is_kept_by(&self, manifest: &Manifest) -> bool {
         manifest
             .windows()
@@ -125,7 +127,7 @@ pub struct Inventory {
     /// The manifests and copies that are missing or corrupt.
     pub(crate) lost: Vec<String>,
     accepts_nearest: bool,
-    /// What every user of this inventory should be told.
+    /// A warning to show to every user of this inventory.
     pub warning: Option<&'static str>,
 }
 
@@ -175,7 +177,7 @@ impl Inventory {
         cluster.points.retain(|point| before.points.contains(point));
         let mut is_short = false;
         if archive.is_copy() {
-            // A manifest and its second copy were read at different moments, too.
+            // Likewise, a manifest and its backup copy were read at different times.
             findings.retain(|finding| match finding {
                 ArchiveError::Corrupt { cause, .. } => cause != OUTDATED,
                 _ => true,
@@ -395,9 +397,10 @@ impl Inventory {
     fn left_out_by(&self, plan: &Plan) -> Option<i32> {
         let newest = &self.cluster.periods.last()?.layout;
 
-        // The key-value store had the rows of a new shard in the old ones, so its earlier state is
-        // complete, and serves until the uploads reach the new layout. Rows move only to a shard
-        // that has a snapshot, so once any have moved, a shard without one may be lost.
+        // In the key-value store, a new shard's rows came from the old shards, so the earlier
+        // layout's state is complete and can be used until the uploads reach the new layout. Rows
+        // move only to a shard that has a snapshot, so once any have moved, a shard without one may
+        // be lost.
         let moves = newest.map.as_ref().and_then(|map| map.moves);
         let is_before_moves = moves.is_some_and(|(moved, _)| moved == 0);
         let is_only_late =
@@ -435,7 +438,7 @@ impl Inventory {
     fn plan_latest(&self) -> Option<Plan> {
         for period in self.cluster.periods.iter().rev() {
             let Some((time, positions)) = self.latest(period) else {
-                // An earlier period serves only while a later one is not uploaded yet.
+                // An earlier period is used only while the later one has not been uploaded yet.
                 if self.is_recent(period) {
                     continue;
                 }
@@ -486,7 +489,8 @@ impl Inventory {
     }
 
     /// Returns whether an interrupted restore may keep its plan, although the same target now gives
-    /// `fresh`. Both must have one state; only the latest one may have grown, by up to an hour.
+    /// `fresh`. Both plans must restore the same state, except that the latest state may have
+    /// advanced by up to an hour.
     #[must_use]
     pub fn can_continue(&self, earlier: &Plan, target: &Target, fresh: &Plan) -> bool {
         let ends = |plan: &Plan| Vec::from_iter(plan.shards.iter().map(|shard| shard.end));
@@ -541,7 +545,7 @@ impl Inventory {
         Ok(self.plan_period(period, time, positions))
     }
 
-    /// Returns whether the new shards of a period may still be at their first snapshots.
+    /// Returns whether the new shards of a period may still be taking their first snapshots.
     fn is_recent(&self, period: &Period) -> bool {
         let newest = self.shards.values().filter_map(Manifest::restorable_until).max();
         newest.is_some_and(|time| time.since(period.first.ended) <= FIRST_SNAPSHOT_TIME)

@@ -20,7 +20,7 @@ impl Listing {
         self.size_of(object) == object.bytes.saturating_add(self.envelope_bytes)
     }
 
-    /// Returns whether nothing of the object is there: it is not listed, or it is empty.
+    /// Returns whether the object is missing from the listing or is empty.
     pub(crate) fn lacks(&self, object: &ObjectRef) -> bool {
         self.size_of(object) == 0
     }

@@ -65,7 +65,7 @@ pub(crate) fn records(block: &Block, from: u64, to: u64) -> Result<Vec<Record>> 
 pub(crate) fn covers_exactly(entries: &[Extent], index: &Extent) -> bool {
     let mut from = index.from;
     for entry in entries {
-        // The name of an object has its first LSN, so no object can be listed twice.
+        // An object's name contains its first LSN, so no object can be listed twice.
         let has_own_name = entry.object.name.contains(&format!("-{from:016x}."));
         if entry.from != from || entry.to <= from || entry.is_index || !has_own_name {
             return false;

@@ -19,10 +19,11 @@ use crate::target::Time;
 use crate::timeline::{Position, Snapshot};
 use crate::uploader::continues;
 
-/// A sweep reads every index and lists every object, and a busy shard has a snapshot each minute.
+/// Limits garbage collection, which reads every index and lists every object, because a busy shard
+/// takes a snapshot every minute.
 const SWEEPS_PER_SNAPSHOT_INTERVAL: u32 = 8;
 
-/// A snapshot that is uploaded, and waits until the log before it is.
+/// An uploaded snapshot that cannot be recorded until the log before it has been uploaded.
 #[derive(Debug)]
 struct PendingSnapshot {
     seen: Manifest,
@@ -71,8 +72,8 @@ impl Maintenance {
             return Ok(false);
         }
         let now = source.now();
-        // ORDER: deletion comes first, because a full store accepts no snapshot, and no log that a
-        // pending one waits for.
+        // ORDER: deletion comes first, because a full store accepts neither a snapshot nor the log
+        // that a pending snapshot is waiting for.
         if self.is_sweep_due(&manifest, now) {
             if !self.archive.enforces(Rule::FloorBeforeDeletion) {
                 self.raise_floor(&mut manifest, now);
@@ -93,7 +94,7 @@ impl Maintenance {
             self.take_snapshot(source, manifest, now)?;
         }
 
-        // A failed deletion is reported last, so that it prevents no snapshot.
+        // A failed deletion is reported last, so that it does not prevent a snapshot.
         deleted?;
         Ok(is_due)
     }
@@ -258,8 +259,9 @@ impl Maintenance {
     }
 }
 
-/// Returns whether the store's latest checkpoint is too old for the next snapshot. A new one may
-/// write the whole state, so the latest will do if it spares a restore half of the replay.
+/// Returns whether the store's latest checkpoint is too old for the next snapshot. A new checkpoint
+/// may write the whole state, so the latest one is good enough if it saves a restore half of the
+/// replay.
 fn needs_checkpoint(store: &dyn StateStore, manifest: &Manifest) -> bool {
     let applied = store.applied().0;
     let wanted = match manifest.current.snapshots.last() {
@@ -273,7 +275,7 @@ fn needs_checkpoint(store: &dyn StateStore, manifest: &Manifest) -> bool {
 /// The objects that a sweep must keep.
 #[derive(Default)]
 struct NeededObjects {
-    /// The hashes of their names. A collision only spares garbage.
+    /// The hashes of their names. A collision only leaves some garbage undeleted.
     names: BTreeSet<u64>,
     /// All objects up to this series stay, because a corrupt index may name any of them.
     protected_series: u64,

@@ -28,13 +28,14 @@ pub(crate) struct Manifest {
     /// The latest generation whose primary has written here.
     pub(crate) cluster: ClusterId,
     pub(crate) shard: i32,
-    /// An early position. Groups with equal peers have equal ids, but do not share this.
+    /// An early position in the log. It distinguishes groups that have the same peers, and
+    /// therefore the same ids.
     pub(crate) origin: Position,
     pub(crate) series: u64,
     pub(crate) uptime: Uptime,
     /// The pause between two rounds of the primary, each of which changes the uptime.
     pub(crate) interval: Duration,
-    /// Where a primary has closed its log in order, unless one has served since.
+    /// The position at which a primary closed its log cleanly, unless a primary has served since.
     pub(crate) closed_at: Option<Position>,
     /// The uptime at which the last deletion began.
     pub(crate) swept: Duration,
@@ -52,7 +53,7 @@ pub(crate) struct Manifest {
 pub(crate) struct Pin {
     pub(crate) name: String,
     pub(crate) position: Position,
-    /// The deletions of points in the cluster's manifest when this one's creation began.
+    /// The cluster manifest's count of deletions when the creation of this restore point began.
     pub(crate) deletions: u64,
 }
 
@@ -90,8 +91,8 @@ impl Manifest {
         format!("{}/log/{epoch:08}-{lsn:016x}.{}", Self::directory(self.shard), self.series)
     }
 
-    /// Returns the series in which an object was uploaded, or `None` for a name that no
-    /// uploader gives.
+    /// Returns the series in which an object was uploaded, or `None` for a name that an uploader
+    /// would not create.
     pub(crate) fn series_of(name: &str) -> Option<u64> {
         let (stem, series) = name.rsplit('/').next()?.split_once('.')?;
         let is_ours =
@@ -201,8 +202,9 @@ impl Archive {
         })
     }
 
-    /// Runs a change of a manifest that lets objects be deleted, and so may use the last space of a
-    /// full store. If it has failed for another reason, the next upload restores that reserve.
+    /// Runs a manifest update that allows objects to be deleted, and may therefore use the reserved
+    /// space of a full store. If the update failed for a reason other than space, the next upload
+    /// recreates the reserve.
     pub(crate) fn with_reserve<T>(&self, mut change: impl FnMut() -> Result<T>) -> Result<T> {
         match change() {
             Err(ArchiveError::Unavailable(_)) if self.objects.release_reserve() => change(),

@@ -32,7 +32,7 @@ pub enum Condition {
 
 /// An object store. Reads see the latest write, but listings may lag.
 ///
-/// A request that fails may take effect at any later time, also twice.
+/// A request that fails may still take effect at any later time, even twice.
 pub trait Objects: Send + Sync {
     /// Writes an object atomically and durably. Returns `false` if the condition did not hold.
     fn write(&self, name: &str, bytes: Bytes, condition: Condition) -> Result<bool>;
@@ -59,11 +59,11 @@ pub trait Objects: Send + Sync {
         false
     }
 
-    /// Returns a value that a copy of the archive would not have, if the store can tell.
+    /// Returns a value that distinguishes this location from that of a copy, if the store has one.
     fn place(&self) -> Option<u64> {
         None
     }
 
-    /// Lets all requests fail at once from now on, also those in progress.
+    /// Makes all requests fail immediately from now on, including those in progress.
     fn interrupt(&self) {}
 }

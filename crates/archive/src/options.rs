@@ -93,13 +93,15 @@ pub struct ArchiveOptions {
     pub interval: Duration,
     /// How far back any moment can be restored. Default 14 days.
     pub keep: Duration,
-    /// The number of snapshots that stay, with the log after them, however old. Default 2.
+    /// The number of snapshots that are kept regardless of age, with the log after them. Default 2.
     pub keep_snapshots: usize,
-    /// The pause between two readings of every object by a coordinator. Default 7 days.
+    /// How often a coordinator reads back every object. Default 7 days.
     pub verify_interval: Duration,
-    /// Log that is uploaded without waiting for the interval, in bytes. Default 16 MiB.
+    /// The amount of log, in bytes, that triggers an upload before the interval has passed. Default
+    /// 16 MiB.
     pub object_bytes: u64,
-    /// Log between two snapshots, in bytes, unless half of the state is more. Default 256 MiB.
+    /// The amount of log between two snapshots, in bytes, or half the size of the state if that is
+    /// larger. Default 256 MiB.
     pub snapshot_bytes: u64,
     /// The number of log objects that move from a manifest into one index. Default 256, at most
     /// 4,096.

@@ -31,7 +31,7 @@ pub(crate) struct ReplicaSource {
     pub(crate) store: Arc<dyn StateStore>,
     /// The end of the log when archiving began.
     pub(crate) first_end: Lsn,
-    /// The files of the log, once the replica has closed its own access to them.
+    /// The log's files, reopened after the replica has closed them.
     pub(crate) reopened: OnceLock<PlainDisk>,
 }
 
@@ -52,8 +52,8 @@ impl Source for ReplicaSource {
             first_mirror.unwrap_or(config.primary)
         });
 
-        // A member stays in the set while it is down or lost. The others take over from it when
-        // the archive stalls.
+        // A member stays in the set while it is down or lost. If it is the preferred uploader, the
+        // others take over when archiving stalls.
         let is_preferred = preferred == Some(self.replica.instance()) && !status.is_lost;
         View {
             start: self.replica.log_start(),
@@ -98,7 +98,7 @@ impl Source for ReplicaSource {
             first => first,
         };
 
-        // A later block that is invalid or incomplete is the first one of the next call.
+        // If a later block is invalid or incomplete, it is left for the next call.
         let mut block = first.map_err(|error| unreadable(&error))?;
         let mut blocks = Vec::new();
         while block.end() <= to {
@@ -126,7 +126,7 @@ impl Source for ReplicaSource {
     }
 
     fn snapshot(&self) -> Result<Snapshot> {
-        // The retention would later delete the sound snapshots in favour of this one.
+        // Otherwise retention would later delete the intact snapshots and keep this one.
         if let Some(reason) = self.replica.status().store_fault.and_then(|it| it.corruption()) {
             return Err(ArchiveError::Local(format!(
                 "no snapshot is archived, because the store is corrupt: {reason}"

@@ -102,7 +102,7 @@ impl Archive {
     pub fn delete_point(&self, name: &str) -> Result<bool> {
         let before = self.cluster_manifest()?;
 
-        // ORDER: the point is gone before its pins are.
+        // ORDER: the restore point is removed before its pins.
         let after = self.with_reserve(|| {
             self.change_cluster(before.cluster, |manifest| {
                 manifest.deletions = manifest.deletions.saturating_add(1);

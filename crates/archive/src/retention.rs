@@ -30,7 +30,8 @@ pub(crate) fn expire(manifest: &mut Manifest, options: &ArchiveOptions, now: Tim
 fn count_expired(manifest: &Manifest, options: &ArchiveOptions, now: Time) -> usize {
     let snapshots: Vec<_> = manifest.timelines().flat_map(|timeline| &timeline.snapshots).collect();
 
-    // The last snapshot that is too old stays, because the oldest moment to keep needs it.
+    // Keep the newest of the expired snapshots, because restoring the oldest retained time starts
+    // from it.
     let by_age = snapshots.iter().rposition(|snapshot| {
         let age_by_clock = now.since(snapshot.sealed.max(snapshot.taken));
         let age_by_uptime = manifest.uptime.since(snapshot.uptime);

@@ -45,7 +45,7 @@ pub(crate) fn upload(
         if !listing.has_complete(&object) && uploaded.insert(object.hash) {
             let created = archive.create_hashed(&object, payload);
             if matches!(created, Err(ArchiveError::Corrupt { .. })) {
-                // A corrupt object has taken the name, so the next attempt needs other names.
+                // A corrupt object occupies this name, so the next attempt must use new names.
                 archive.change(manifest.shard, Manifest::raise_series)?;
             }
             created?;

@@ -15,8 +15,8 @@ pub struct View {
     pub start: Lsn,
     /// The commit LSN, as far as the replica knows it and holds the log.
     pub commit: Lsn,
-    /// The store may hold parts of the records up to here from before a restart, when the replica
-    /// knew of later commits than it does now.
+    /// The store may already contain parts of the records up to this LSN, because before a restart
+    /// the replica knew of later commits than it does now.
     pub fuzzy_until: Lsn,
     /// Whether it should upload: it is the first mirror in sync, or a primary without one.
     pub is_preferred: bool,
@@ -44,7 +44,7 @@ pub trait Source {
     /// Returns the committed block at `from`, and some of those after it that end by `to`.
     fn blocks(&self, from: Lsn, to: Lsn) -> Result<Vec<Block>>;
 
-    /// Retains the log from this LSN on, within the budget of a replication slot.
+    /// Retains the log from this LSN on, within the limits of a replication slot.
     fn retain(&self, from: Lsn);
 
     fn store(&self) -> &dyn StateStore;

@@ -17,7 +17,8 @@ use crate::archive::ObjectRef;
 use crate::clock::{MAX_SKEW, RepeatedTimes};
 use crate::target::Time;
 
-/// An LSN with the epoch of the byte before it. Logs that share a position are equal up to it.
+/// An LSN together with the epoch of the byte before it. Two logs that share a position are
+/// identical up to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
 pub struct Position {
     /// The number of the epoch.
@@ -53,8 +54,8 @@ pub(crate) struct Extent {
 pub(crate) struct Snapshot {
     /// The LSN at which the files open, and from which a restore replays.
     pub(crate) from: u64,
-    /// The first LSN that it restores: the commit LSN once the files were taken. A checkpoint may
-    /// be fuzzy, so the files may hold parts of any record before that.
+    /// The earliest LSN that it can restore, which is the commit LSN after the files were captured.
+    /// A checkpoint may be fuzzy, so the files may hold parts of any record before that.
     pub(crate) at: u64,
     /// No block before `at` is later than this.
     pub(crate) sealed: Time,
@@ -142,7 +143,8 @@ pub(crate) struct Timeline {
     pub(crate) tip: Tip,
     /// The timeline has every commit that was acknowledged before this time.
     pub(crate) complete: Time,
-    /// The times that `complete` has skipped last: an outage, or a clock that jumped ahead.
+    /// The range of times that `complete` last skipped, because of an outage or a clock that jumped
+    /// ahead.
     pub(crate) skipped: Range<Time>,
     /// Extents and snapshots are in the order of their LSNs.
     pub(crate) extents: Vec<Extent>,
@@ -159,7 +161,7 @@ pub(crate) struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Returns those of its times that name one state.
+    /// Returns the window's times that identify a single state.
     pub(crate) fn restorable(&self) -> Vec<RangeInclusive<Time>> {
         self.timeline.tip.repeated.removed_from(&self.times)
     }
@@ -193,7 +195,8 @@ impl Timeline {
         self.complete = self.complete.max(time);
     }
 
-    /// Returns whether a clock has jumped ahead, and is back among the times that it skipped.
+    /// Returns whether a clock jumped ahead and has since been set back into the range that it
+    /// skipped.
     pub(crate) fn was_clock_ahead(&self, now: Time) -> bool {
         now > self.skipped.start && self.skipped.end.since(now) > MAX_SKEW
     }
@@ -221,7 +224,7 @@ impl Timeline {
         extent.map_or(self.tip.sealed, |extent| extent.sealed)
     }
 
-    /// Returns whether its lists have the order that the searches in them need.
+    /// Returns whether the lists are sorted, as their searches require.
     pub(crate) fn is_ordered(&self) -> bool {
         self.extents.iter().flat_map(|extent| [extent.from, extent.to]).is_sorted()
             && self.tip.epochs.is_sorted_by_key(|start| start.lsn)

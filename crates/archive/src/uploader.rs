@@ -21,18 +21,20 @@ use crate::source::{Source, View};
 use crate::target::Time;
 use crate::timeline::{Extent, Position, Timeline, Tip};
 
-/// Rounds for which a primary leaves a lagging archive to its mirror. Other replicas wait one more.
+/// How many rounds a primary waits for its mirror before it uploads to a lagging archive itself.
+/// Other replicas wait one round longer.
 const PATIENCE_ROUNDS: u32 = 2;
 /// Intervals for which a primary that lacks the next log waits for another replica to upload it.
 /// That replica needs up to four of them to take its turn.
 const GAP_PATIENCE_INTERVALS: u32 = 8;
-/// Objects of a backlog for one change of the manifest.
+/// The most objects that are uploaded per manifest update while there is a backlog.
 const OBJECTS_PER_ROUND: usize = 8;
 
 /// The relation of a replica's committed log to the current timeline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Relation {
-    /// The replica has less, or has another history that no administrator has chosen.
+    /// The replica has less log than the archive, or a different history that no administrator has
+    /// chosen.
     Behind,
     Continues,
     /// The replica has recycled the log that comes next.
@@ -41,7 +43,8 @@ enum Relation {
     Forked,
     /// An earlier generation has written the manifest last.
     Inherited,
-    /// The shard has begun again with an empty log, before or after that of this replica.
+    /// The shard was restarted from an empty log, so this replica and the archive have unrelated
+    /// logs.
     OtherLog,
 }
 
@@ -70,7 +73,7 @@ fn relation(manifest: &Manifest, view: View, source: &dyn Source) -> Result<Rela
 
     let is_newer = committed_at(view.commit.0)
         .is_some_and(|own| own.epoch > end.epoch && own.lsn >= origin.lsn);
-    // A copy of the disks starts with a higher epoch too, so that alone proves nothing.
+    // A higher epoch alone proves nothing, because a clone of the disks also starts with one.
     let may_fork = view.accepted_loss_epoch > end.epoch
         || (view.start.0 > end.lsn && committed_at(end.lsn).is_none());
     if is_newer && may_fork { Ok(Relation::Forked) } else { Ok(Relation::Behind) }
@@ -132,14 +135,15 @@ pub struct Uploader {
     confirmed: Option<Confirmation>,
 }
 
-/// The end at which the archive lags, and for how many rounds it has.
+/// The LSN at which a lagging archive has stopped, and for how many rounds.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
     end: u64,
     rounds: u32,
 }
 
-/// The end of the archive that a primary cannot continue, and since when another replica could have.
+/// The archive's end, if the primary lacks the log after it, and since when the primary has waited
+/// for another replica to upload that log.
 #[derive(Clone, Copy, Debug)]
 struct GapWait {
     end: u64,
@@ -153,7 +157,7 @@ struct Confirmation {
     position: Position,
 }
 
-/// The log of a timeline after an upload, which the manifest does not name yet.
+/// A timeline's log after an upload that the manifest does not record yet.
 struct ExtendedLog {
     tip: Tip,
     extents: Vec<Extent>,
@@ -242,7 +246,7 @@ impl Uploader {
         }
 
         // A failed upload is reported only after the manifest is changed. A store that is too full
-        // for log may still take the uptime, which its retention needs.
+        // for log may still accept the updated uptime, which retention needs.
         let wants_upload = has_turn || is_urgent;
         let extended =
             if wants_upload { self.upload(source, &seen, view.commit).map(Some) } else { Ok(None) };
@@ -280,8 +284,9 @@ impl Uploader {
         Ok(has_more)
     }
 
-    /// Checks that the store takes a manifest and an object, as another replica's upload needs. A
-    /// store that is full or read-only still answers reads.
+    /// Checks that the store accepts writes of a manifest and of an object, as another replica's
+    /// upload would require. Reads would not show this, because they succeed on a full or read-only
+    /// store.
     fn check_writable(&self, source: &dyn Source, seen: &Manifest, now: Time) -> Result<()> {
         self.archive.change_as(source.identity().cluster, seen.shard, |manifest| {
             if manifest.current.number == seen.current.number {
@@ -323,9 +328,9 @@ impl Uploader {
         manifest.current.tip.repeated.observe(now, seen.current.complete, interval);
     }
 
-    /// Records that the log of a closed replica ends where the archive does, if that is so. The
-    /// replica was confirmed as primary at the time `confirmed`; without one, nothing is recorded.
-    /// Returns whether the archive restores that end.
+    /// Records that the archive ends where the log of a closed replica does, if that is true.
+    /// `confirmed` is when the replica was last confirmed as primary; without it, nothing is
+    /// recorded. Returns whether that end can be restored.
     pub(crate) fn record_close(
         &self,
         source: &dyn Source,
@@ -353,7 +358,8 @@ impl Uploader {
         self.manifest = Some(manifest);
     }
 
-    /// Makes the manifest that of this primary's generation. `end` is after all its commits.
+    /// Transfers the manifest to this primary's generation. `end` is a position after all its
+    /// commits.
     ///
     /// The earlier generation may have archived commits that no survivor has. They stay restorable
     /// in their timeline, and this log begins the next one.
@@ -368,7 +374,8 @@ impl Uploader {
             manifest.cluster = identity.cluster;
             manifest.uploader = 0;
 
-            // An upload of the earlier generation may be under way, and must not take our names.
+            // The earlier generation may still be uploading, so switch to object names that it will
+            // not use.
             manifest.raise_series();
 
             let archived = manifest.current.end();
@@ -381,9 +388,9 @@ impl Uploader {
         Ok(true)
     }
 
-    /// Begins a timeline with this primary's log, once the coordinator has recorded a position of it.
-    /// That tells it from a log that was given up, whose primary may still run. The earlier
-    /// timelines stay restorable.
+    /// Begins a timeline with this primary's log, once the coordinator has recorded a position in
+    /// that log. This distinguishes it from an abandoned log whose primary may still be running.
+    /// Earlier timelines stay restorable.
     fn replace_log(&mut self, source: &dyn Source, seen: &Manifest) -> Result<bool> {
         // Without a coordinator, no shard ever begins again.
         let period = self.archive.cluster_manifest()?.periods.pop();
@@ -518,7 +525,7 @@ impl Uploader {
             Ok(Some(ObjectRef::new(object.name.clone(), &payload)))
         });
         if matches!(adopted, Err(ArchiveError::Corrupt { .. })) {
-            // A corrupt object has taken the name, so the next round needs other names.
+            // A corrupt object occupies this name, so the next round must use new names.
             self.archive.change(seen.shard, Manifest::raise_series)?;
         }
         adopted

@@ -55,9 +55,9 @@ pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verifi
 /// Which log objects and chunks are read. Manifests and indexes always are.
 #[derive(Clone, Copy)]
 pub(crate) enum Depth<'a> {
-    /// Those that a listing lacks or shows with a wrong size, and those with these hashes of their
-    /// names. A store may list what it refuses to serve, so one small, old object of each kind is
-    /// read as well.
+    /// Only objects that are missing from the listing or have the wrong size there, and those whose
+    /// name hashes are given. A store may list what it refuses to serve, so one small, old object
+    /// of each kind is read as well.
     Existence {
         suspects: &'a BTreeSet<u64>,
     },
@@ -112,7 +112,8 @@ pub(crate) fn check(
 
         passes += 1;
 
-        // The copy of a new manifest follows it within a moment.
+        // A new manifest's backup copy is written a moment later, so a finding counts only when it
+        // is seen again.
         let is_confirmed = found.keys().all(|name| earlier.contains_key(name))
             && (findings.is_empty() || passes > 1);
         if is_confirmed || passes == MAX_PASSES {
@@ -134,8 +135,8 @@ fn check_points(points: &[RestorePoint], manifest: &Manifest, found: &mut Findin
     }
 }
 
-/// Reports the snapshots that an earlier replay has found wrong. No checksum can refute that, so
-/// such a finding lasts until the snapshot expires.
+/// Reports the snapshots that an earlier replay has found wrong. Checksums cannot detect that kind
+/// of error, so such a finding lasts until the snapshot expires.
 fn recall_wrong_states(suspects: &BTreeSet<u64>, manifest: &Manifest, found: &mut Findings) {
     for window in manifest.windows() {
         let name = state_name(window.snapshot);
@@ -270,7 +271,7 @@ impl ShardCheck<'_> {
 impl Verification {
     /// Restores every sound snapshot in `scratch`, and replays the log after it. The result must
     /// have the fingerprint of the next snapshot, if the store has fingerprints. Returns the number
-    /// of restores, without those that retention has overtaken.
+    /// of restores, not counting those whose objects expired meanwhile.
     ///
     /// # Errors
     /// A restore fails. States that differ are a finding.

@@ -16,7 +16,7 @@ const MAX_CAUSE_CHARS: usize = 400;
 pub struct Failure {
     /// The latest cause.
     pub cause: String,
-    /// The first of the attempts that failed in a row.
+    /// When the current run of consecutive failures began.
     pub since: Time,
     /// Whether an attempt has succeeded since.
     pub is_over: bool,
@@ -52,7 +52,7 @@ impl Failure {
         }
     }
 
-    /// Returns the failure to show: one that lasts, or else the latest one.
+    /// Returns the failure to report: a persistent one, or else the latest.
     pub fn most_relevant<'a>(all: impl IntoIterator<Item = &'a Self>) -> Option<&'a Self> {
         all.into_iter().max_by_key(|failure| (!failure.is_over, failure.since))
     }

@@ -13,7 +13,7 @@ const DAY_SECONDS: u64 = 24 * 3600;
 const WARNING_DAYS: u64 = 30;
 
 /// Returns a warning if the certificate in this directory, or its authority, expires soon. A file
-/// that cannot be read is left to the connections that need it.
+/// that cannot be read is ignored here, because the connections that need it report the error.
 pub(crate) fn expiry_warning(dir: &Path) -> Option<String> {
     let now = UnixTime::now().as_secs();
     let horizon = UnixTime::since_unix_epoch(Duration::from_secs(now + WARNING_DAYS * DAY_SECONDS));
@@ -32,7 +32,8 @@ pub(crate) fn expiry_warning(dir: &Path) -> Option<String> {
 
 /// Returns the Unix time at which the first certificate of a file ends, if that is before `horizon`.
 fn end_before(file: &Path, horizon: UnixTime) -> Option<u64> {
-    // rustls tells a certificate's end only in this error, and checks it before the issuer.
+    // rustls reveals a certificate's expiry time only in this error, and checks expiry before the
+    // issuer.
     let end = |certificate: CertificateDer<'_>| {
         let parsed = ParsedCertificate::try_from(&certificate).ok()?;
         match verify_chain(&parsed, &RootCertStore::empty(), &[], horizon, &[]) {

@@ -14,8 +14,8 @@ const DEFAULTS: &str = "name = 'outrigger'
     max_log_bytes = 8_589_934_592
     retain_bytes = 0";
 
-/// Commands that are commonly used to switch an archive off. The group would take the log for
-/// archived, and report no standby that has lost it.
+/// Commands that are commonly used to switch an archive off. The group would treat the log as
+/// archived, and would not report standbys that can no longer get it.
 const DUMMY_COMMANDS: [&str; 7] = ["", ":", "true", "/bin/true", "/usr/bin/true", "exit 0", "cd ."];
 
 #[derive(Deserialize)]
@@ -58,7 +58,7 @@ impl Config {
         node.command_version = version::COMMANDS;
 
         // A mirror that has been away for longer fetches the segments instead of the library's log.
-        // One that only lags is spared that, however small the budget is.
+        // A mirror that merely lags never has to, however small the budget is.
         if !has_slot_limit {
             node.settings.slot_max_bytes = (config.max_log_bytes / 4).max(node.max_apply_lag_bytes);
         }
@@ -75,8 +75,8 @@ impl Config {
     pub(crate) const fn overhead_bytes(&self) -> u64 {
         let NodeConfig { settings, segment_bytes, max_apply_lag_bytes, .. } = &self.node;
 
-        // The library's log reaches back two snapshots, and has spare files for a third. Trimmed
-        // segments stay for up to two as well.
+        // The library retains log back to the second-newest snapshot, and keeps spare files for a
+        // third interval. Trimmed segments also stay for up to two intervals.
         let between_snapshots = settings.checkpoint_bytes.saturating_add(*segment_bytes);
         between_snapshots
             .saturating_mul(5)
@@ -106,7 +106,7 @@ impl Config {
             "replace HOST in `address` by this host's name in `peers`"
         );
 
-        // The library allows plaintext on loopback. We do not, because the log has every row.
+        // The library allows plaintext on loopback. We do not, because the log contains every row.
         ensure!(
             self.node.tls.is_some() || self.node.plaintext,
             "set `tls`, or else `plaintext = true`"

@@ -15,11 +15,11 @@ pub(crate) enum Rule {
     SameTail,
     /// Let only the latest connection append, and keep a fenced server out.
     OneSession,
-    /// Record a weaker guarantee however late it comes, and any other only if it is the latest
-    /// news.
+    /// Always record a weaker guarantee, however late it arrives, but any other only if it is the
+    /// latest report.
     WeakerGuaranteeWins,
-    /// Rely on the guarantee only from where on a node that still runs has been watching the
-    /// source.
+    /// Rely on the guarantee only from the position at which a node that is still running began to
+    /// observe the source.
     Watched,
     /// After the loss of a majority, trust neither the fence nor the end of the log.
     NewGeneration,

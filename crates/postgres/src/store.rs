@@ -412,8 +412,8 @@ pub(crate) fn is_state_file(bytes: &[u8]) -> bool {
 }
 
 fn decode_state(path: &Path, bytes: &[u8]) -> Result<Committed> {
-    // ORDER: the checksum comes first. A corrupt store is rebuilt, while one of another version
-    // must be left as it is, and a flipped bit must not pass for that.
+    // ORDER: the checksum comes first. A corrupt store is rebuilt, while a store of another version
+    // must be left alone, so a flipped bit must not look like a different version.
     let content = match bytes.split_last_chunk() {
         Some((content, checksum)) if crc32c(content) == u32::from_le_bytes(*checksum) => content,
         _ => {

@@ -1,14 +1,14 @@
-//! The versions of what outlives a process or passes between two releases.
+//! The versions of the formats that are stored or exchanged between releases.
 //!
 //! Each has a fixture in `fuzz/corpus/pg_state`. Once a version is released, a change of its
 //! fixture needs a new version.
 
-/// Of the file `state` in the store, which also travels in snapshots.
+/// The version of the file `state` in the store, which also travels in snapshots.
 pub(crate) const STATE: u16 = 1;
 
-/// Of the replicated commands. Each node announces it to its group. A new command goes at the end
-/// of its enum, raises this, and is written with `WriteOptions::require_version`.
+/// The version of the replicated commands. Each node announces it to its group. A new command goes
+/// at the end of its enum, raises this, and is written with `WriteOptions::require_version`.
 pub(crate) const COMMANDS: u32 = 1;
 
-/// Of the requests from the command line to a node, and of their answers.
+/// The version of the requests from the command line to a node, and of their answers.
 pub(crate) const REQUESTS: u32 = 1;

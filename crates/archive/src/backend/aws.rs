@@ -23,7 +23,7 @@ const WEB_IDENTITY: &str = "aws_web_identity_token_file";
 /// Roles that are assumed with other credentials, and single sign-on, are left to the AWS CLI.
 const EXPORT: &str = "aws configure export-credentials --format process";
 
-/// Adds what the profile says, and the variables do not.
+/// Adds the profile's settings, except those that an environment variable overrides.
 pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
     let has_identity = settings.contains_key(KEY_ID) || settings.contains_key(WEB_IDENTITY);
     let name = settings.get("aws_profile").or(settings.get("aws_default_profile"));
@@ -62,7 +62,7 @@ pub(super) fn settings(mut settings: Settings) -> Result<Settings> {
     Ok(profile)
 }
 
-/// Reads a profile from both files. Unless the variables have an identity, a secret in a file is
+/// Reads a profile from both files. If the environment has no credentials, the secret in a file is
 /// used, so that file must be private.
 fn read_profile(settings: &Settings, name: &str, has_identity: bool) -> Result<Settings> {
     let files =
@@ -92,7 +92,7 @@ fn read_profile(settings: &Settings, name: &str, has_identity: bool) -> Result<S
 /// Returns a builder with those of the settings for which it has no key.
 pub(super) fn builder(settings: &Settings) -> Result<AmazonS3Builder> {
     let endpoint = settings.get("aws_endpoint_url_s3").or(settings.get("aws_endpoint_url"));
-    // As for the AWS tools, an endpoint with http:// is consent to plaintext.
+    // Like the AWS tools, we allow plaintext if the endpoint begins with http://.
     let is_plain = endpoint.is_some_and(|url| url.starts_with("http://"));
 
     // The client would panic. The value is not shown, because it may hold a password.

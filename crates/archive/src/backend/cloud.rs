@@ -13,11 +13,12 @@ use crate::redact::without_password;
 
 pub(super) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// The client must not limit a slow transfer. The backend abandons one that is silent.
+/// The client's own timeout is effectively disabled, so that slow transfers can finish. The backend
+/// cancels transfers that make no progress.
 const TIMEOUT: &str = "1day";
 
 pub(super) fn client(scheme: &str, url: &str) -> Result<Box<dyn ObjectStore>> {
-    // This fails if the embedder has chosen a provider, which then stays.
+    // This fails if the embedder has already installed a provider, which is then used.
     #[expect(deprecated, reason = "the provider that the cluster's connections use")]
     drop(rustls::crypto::ring::default_provider().install_default());
 

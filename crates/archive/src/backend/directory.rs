@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::reserve::{self, Reserve};
 use crate::objects::{CLUSTER_MANIFEST, Condition, MAX_OBJECT_BYTES, Version};
 
-/// Returns the version of a file with these contents. Times and inodes of files can repeat.
+/// Derives a file's version from its contents, because timestamps and inode numbers can repeat.
 pub(super) fn version(bytes: &[u8]) -> Version {
     Version { tag: Some(xxh3_128(bytes).to_string()), generation: None }
 }
@@ -60,10 +60,12 @@ pub(super) fn write(
         root.join(format!("{name}#{random}"))
     };
 
-    // The slow part comes first. Otherwise two swaps would keep removing each other's files.
+    // Write the file before competing with other writers. Otherwise two swaps would keep removing
+    // each other's staged files.
     let result = stage_within_reserve(root, &staged, bytes, condition)
         .and_then(|()| publish(&staged, &path, condition));
-    // The staged name is gone already after a rename, and one that stays is never listed.
+    // Errors are ignored: a rename has already removed the staged name, and leftover staged files
+    // never appear in listings.
     drop(fs::remove_file(&staged));
 
     match result {
@@ -92,7 +94,7 @@ fn publish(staged: &Path, path: &Path, condition: &Condition) -> io::Result<bool
     }
 }
 
-/// Stages a file. Only the successor of a manifest may use the [`reserve`].
+/// Stages a file. Only a manifest update may use the [`reserve`].
 fn stage_within_reserve(
     root: &Path,
     staged: &Path,
@@ -117,7 +119,8 @@ fn stage_within_reserve(
 fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = private_options().create_new(true).open(staged)?;
 
-    // A command of root changes manifests too, and the cluster must still be able to read them.
+    // Commands that run as root also update manifests, and the cluster must still be able to read
+    // them.
     if file.metadata()?.uid() == 0
         && let Ok(owner) = fs::metadata(root.join(CLUSTER_MANIFEST))
         && owner.uid() != 0
@@ -129,7 +132,8 @@ fn stage(root: &Path, staged: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns whether a writer has named this file. The directory may have files of others, too.
+/// Returns whether this is the name of one of our staged files. The directory may contain unrelated
+/// files.
 fn is_staged(path: &Path) -> bool {
     let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".staged"));
     stem.is_some_and(|stem| stem.len() == 32 && stem.bytes().all(|byte| byte.is_ascii_hexdigit()))

@@ -34,9 +34,9 @@ use crate::error::{ArchiveError, Result};
 use crate::objects::{Condition, MAX_OBJECT_BYTES, Objects, Version};
 use crate::redact;
 
-/// The silence after which a request fails, unless the caller chooses another limit.
+/// The default time after which a request that makes no progress fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(12);
-/// A client is replaced at this age, so that new credentials are in use before the old ones end.
+/// A client is replaced at this age, so that new credentials are in use before the old ones expire.
 const MAX_CLIENT_AGE: Duration = Duration::from_secs(300);
 /// The range of the extra time for each MiB of an upload, whose progress the client does not show.
 const MIN_PACE: Duration = Duration::from_millis(500);
@@ -63,7 +63,7 @@ pub(crate) struct Backend {
 /// One attempt at a request.
 struct Attempt<'a> {
     store: Store,
-    /// Tells that a part of the answer has arrived, so that the time limit begins again.
+    /// Signals that part of the response has arrived, which restarts the timeout.
     progress: &'a Notify,
 }
 
@@ -151,7 +151,7 @@ impl Backend {
         Ok(store)
     }
 
-    /// Makes one attempt at a request. Returns `None` after a silence of `limit`.
+    /// Makes one attempt at a request. Returns `None` if it makes no progress for `limit`.
     fn attempt<T>(
         &self,
         limit: Duration,
@@ -179,7 +179,8 @@ impl Backend {
         result
     }
 
-    /// Makes two attempts, which share the timeout. Each has `extra` time for work that is silent.
+    /// Makes two attempts, which share the timeout. Each gets `extra` time for work that reports no
+    /// progress.
     fn try_twice<T>(
         &self,
         extra: Duration,
@@ -263,8 +264,8 @@ impl Objects for Backend {
             return result;
         }
 
-        // The link may be slow, so the caller's next round gets more time. An outage does not
-        // add up here, because each round begins with a read.
+        // The link may be slow, so allow more time in the next round. An outage does not keep
+        // raising the allowance, because each round begins with a read, which fails first.
         set_pace(pace.mul_f64(mebibytes * 4.0));
         Err(self.silence())
     }
@@ -330,7 +331,8 @@ impl Objects for Backend {
     fn place(&self) -> Option<u64> {
         let Some(root) = &self.directory else { return Some(xxh3_64(self.url.as_bytes())) };
 
-        // A copy on another host often has the same path, and a mount of the original another one.
+        // The path does not identify the location: a copy on another host often has the same path,
+        // while a mount of the original often has a different one.
         let found = self.run(Duration::ZERO, async |_| {
             let root = root.clone();
             spawn_blocking(move || root.metadata()).await.map_err(unavailable)

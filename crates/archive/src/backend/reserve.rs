@@ -42,7 +42,8 @@ impl Reserve {
 
 /// Creates the reserves below `root`, unless they exist.
 pub(super) fn keep(root: &Path) -> io::Result<()> {
-    // ORDER: space that was just freed for a deletion goes where its manifest can free it again.
+    // ORDER: space that was just released for a deletion refills that placeholder first, so that
+    // the next deletion can release it again.
     create(root, Reserve::Routine)?;
     create(root, Reserve::Deletion)
 }
@@ -54,7 +55,7 @@ fn create(root: &Path, reserve: Reserve) -> io::Result<()> {
         created => created?,
     };
 
-    // A file system that compresses would keep no space for zeros.
+    // Zeros would reserve no space on a compressing file system.
     let words = (0..reserve.bytes() / 8).map(|index| xxh3_64(&index.to_le_bytes()));
     let filling: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
 

@@ -15,7 +15,7 @@ use crate::error::{ArchiveError, Result};
 use crate::objects::MAX_OBJECT_BYTES;
 use crate::snapshot::Chunk;
 
-/// A chunk that its file does not have yet.
+/// A chunk that has not been written to its file yet.
 struct MissingChunk<'a> {
     path: PathBuf,
     offset: u64,

@@ -24,13 +24,13 @@ use crate::inventory::ShardPlan;
 use crate::log_reader::records;
 use crate::manifest::Manifest;
 
-/// The file with the plan that a directory holds the work of. It also proves that a restore has
-/// created everything else in that directory.
+/// The file that records which plan a directory is being restored from. It also proves that a
+/// restore created everything else in that directory.
 const PLAN: &str = "restore-plan";
 /// Limits of the records that a store gets at once.
 const RUN_RECORDS: usize = 4096;
 const RUN_BYTES: u64 = 1 << 20;
-/// Log space that a restore replays again after it was killed.
+/// The most log, in bytes, that an interrupted restore has to replay again.
 const CHECKPOINT_BYTES: u64 = 1 << 30;
 
 /// Opens a store in a directory, and creates the directory if it is missing.
@@ -58,7 +58,8 @@ pub fn into_directory<S: StateStore + ?Sized>(
         let chunks = archive.chunks(&plan.snapshot)?;
         files::download(archive, &chunks, &download, progress)?;
 
-        // ORDER: the snapshot is complete and durable before it has the store's name.
+        // ORDER: the snapshot is complete and durable before it is renamed to the store's
+        // directory.
         move_to(&download, &directory).map_err(ArchiveError::disk)?;
     }
 
@@ -106,7 +107,7 @@ fn claim(dir: &Path) -> Result<()> {
         return Err(not_empty(dir));
     }
 
-    // ORDER: the marker is durable before anything that a later attempt may remove.
+    // ORDER: the marker is durable before we create anything that a later attempt may remove.
     let marked = create_private(dir.join(PLAN)).and_then(|_| File::open(dir)?.sync_all());
     marked.map_err(ArchiveError::file(dir))
 }
@@ -126,7 +127,8 @@ fn prepare(dir: &Path, plan: &[u8]) -> Result<()> {
         return Ok(());
     }
 
-    // ORDER: no plan claims files that are partly removed, or are those of another one.
+    // ORDER: the plan file is cleared first, so that it never describes files that are partly
+    // removed or belong to another plan.
     write_durably(&path, &[])?;
     for name in [new_replica::COMPLETE, "store", "download"] {
         remove_all(&dir.join(name)).map_err(ArchiveError::disk)?;

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{
-    DataPart, Identity, Replica, SlotError, SlotFormat, StateStore, create_seeded_log,
-    seeded_log_start,
+use outrigger_replica::internals::{
+    DataPart, SlotError, SlotFormat, create_seeded_log, seeded_log_start,
 };
-use outrigger_wal::disk::{DirLock, FileId, LOCK_NAME, make_dir, remove_all};
-use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{Lsn, PAGE_BYTES, RunningHash};
+use outrigger_replica::{Identity, Replica, StateStore};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::{DirLock, LOCK_NAME, make_dir, remove_all};
+use outrigger_wal::{FileId, Lsn, Record, RecordFlag, RunningHash};
 
 use super::{OpenStore, claim, has_begun, into_directory, not_empty, prepare, write_durably};
 use crate::archive::Archive;
@@ -28,7 +28,7 @@ use crate::timeline::Position;
 
 /// The directory of an unfinished restore in a data directory, or on the volume of its store.
 pub const STAGING_DIR: &str = "restore";
-/// The file in it that has the end of the restored log, once the store is durable.
+/// The file in that directory that records the end of the restored log once the store is durable.
 pub(super) const COMPLETE: &str = "complete";
 const COMPLETE_FORMAT: SlotFormat = SlotFormat { magic: *b"\x89ORE\r\n\x1a\n", version: 1 };
 
@@ -70,7 +70,7 @@ pub fn stage(
     let dir = staging_dir(data_dir);
     claim(&dir)?;
 
-    // A store that has other last records is the work of another plan.
+    // A store that was staged with different last records belongs to another plan.
     let path = dir.join("last-records");
     let wanted = last_records.concat();
     if std::fs::read(&path).ok().as_ref() != Some(&wanted) {
@@ -88,7 +88,8 @@ pub fn stage(
 
     let start = seeded_log_start(Lsn(plan.end.lsn));
     if checkpoint_at(store, start)? < start {
-        // The log ends inside a transaction, for whose rest the store waits until it is reopened.
+        // The log ends inside a transaction, and the store waits for the rest of it until it is
+        // reopened.
         let checkpointed = checkpoint_at(open(&dir.join("store"))?, start)?;
         if checkpointed < start {
             return Err(ArchiveError::Local(format!(
@@ -110,7 +111,7 @@ fn checkpoint_at(store: Arc<dyn StateStore>, at: Lsn) -> Result<Lsn> {
     Ok(store.checkpoint()?)
 }
 
-/// Removes the work of [`stage`] from a data directory, if a marker proves that it is that.
+/// Removes the files of [`stage`] from a data directory, if a marker proves that it created them.
 ///
 /// # Errors
 /// The restore still runs, or the disk fails. The call can be repeated.

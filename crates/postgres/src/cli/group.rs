@@ -1,4 +1,4 @@
-//! How a command reaches the nodes, of which any minority may be down or silent.
+//! The commands' client for the group. It tolerates a minority of nodes being down or unresponsive.
 
 use std::fs::File;
 use std::io;
@@ -119,8 +119,9 @@ impl Group {
         Ok(View { node: node.to_owned(), name, state })
     }
 
-    /// Returns the earliest position since which a node has seen the source wait for the group. No
-    /// further node is awaited once that is within the group's log, which ends at `end`.
+    /// Returns the earliest position since which some node has observed the source waiting for the
+    /// group. Stops waiting for other nodes once that position is within the group's log, which
+    /// ends at `end`.
     pub(super) async fn watched_from(&self, end: u64) -> Result<u64, Refusal> {
         let mut answers = FuturesUnordered::new();
         for node in &self.peers {
@@ -140,8 +141,8 @@ impl Group {
         positions.into_iter().min().ok_or(refusal)
     }
 
-    /// Repeats an order until the group obeys or refuses it. An order names the state that it is
-    /// meant for, so it is safe to repeat after any failure.
+    /// Retries an order until the group executes or refuses it. An order identifies the state that
+    /// it applies to, so it is safe to retry after any failure.
     pub(super) async fn submit(&self, order: Order) -> Result<Receipt> {
         let request = Request::Order(order);
 
@@ -161,8 +162,8 @@ impl Group {
     }
 }
 
-/// Repeats `attempt` for up to [`PATIENCE`], unless it lacks a permission or has another version,
-/// which no wait cures.
+/// Retries `attempt` for up to [`PATIENCE`]. Permission errors and version mismatches are returned
+/// at once, because waiting does not fix them.
 pub(super) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + PATIENCE;
     loop {

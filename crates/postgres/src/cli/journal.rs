@@ -17,7 +17,7 @@ pub(super) enum LogReader {
 
 impl LogReader {
     pub(super) fn of(output: impl AsFd) -> Self {
-        // The variable alone proves nothing, because a command that PostgreSQL runs inherits it.
+        // The variable alone is not enough, because commands that PostgreSQL runs inherit it.
         let Ok(journal) = env::var("JOURNAL_STREAM") else { return Self::Other };
         match rustix::fs::fstat(output) {
             Ok(stream) if journal == format!("{}:{}", stream.st_dev, stream.st_ino) => {

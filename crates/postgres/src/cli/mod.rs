@@ -170,8 +170,8 @@ async fn init(group: &Group, first_mode: Mode) -> Result<String> {
     set_mode(group, state.mode.unwrap_or(first_mode)).await
 }
 
-/// Sets the mode and waits for the stream, because a server that names a group without one stops
-/// all its commits.
+/// Sets the mode and waits for the stream to start. If a server lists the group as a synchronous
+/// standby while no stream exists, all its commits block.
 async fn set_mode(group: &Group, mode: Mode) -> Result<String> {
     group.submit(Order::SetMode(mode)).await?;
 
@@ -205,7 +205,7 @@ async fn reset(group: &Group, is_confirmed: bool) -> Result<String> {
     let View { node, state, .. } = group.view().await?;
     let log = state.log()?;
 
-    // Without a log the group accepts the first primary that it finds, so there must be no choice.
+    // A group without a log accepts the first primary that it finds, so there must be only one.
     let report: Report = group.ask(&node, &Request::Report).await?;
     let primaries: Vec<_> = report.servers.iter().filter(|server| !server.is_standby).collect();
     let [primary] = primaries[..] else {

@@ -1,4 +1,4 @@
-//! What `take-over` asks of a standby, and does to it, in SQL.
+//! The SQL queries and commands that `take-over` runs on a standby.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::service::STARTED_AT;
 
 /// The settings with which a standby holds back its replay.
 const DELAYS: [&str; 2] = ["recovery_min_apply_delay", "max_standby_streaming_delay"];
-/// Marks the standby's connection to the group, to tell it from the one that it had before.
+/// Marks the standby's connection to the group, to distinguish it from its previous connection.
 const MARK: &str = "application_name=outrigger_take_over";
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -91,7 +91,7 @@ impl Standby {
 
     pub(super) async fn check_obstacles(&mut self, slot: &str) -> Result<()> {
         match find_obstacle(&mut self.client, slot).await? {
-            // A standby that gets all log by itself needs no `ALTER SYSTEM`.
+            // A standby that receives all log from its own source does not need `ALTER SYSTEM`.
             None | Some(Refusal::AlterSystemOff) => Ok(()),
             Some(obstacle) => bail!(obstacle),
         }

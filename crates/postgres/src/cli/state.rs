@@ -45,8 +45,8 @@ impl Check {
     }
 }
 
-/// Merges the reports of all nodes. The best informed one speaks for the group, and the others only
-/// for their own logins, disks, certificates and watches.
+/// Merges the reports of all nodes. The group's state comes from the best-informed node, and the
+/// others contribute only findings about their own logins, disks, certificates and observations.
 pub(super) async fn collect(group: &Group) -> Result<Report> {
     let requests = group.peers.iter().map(|node| group.ask::<Report>(node, &Request::Report));
     let mut answers: Vec<_> = group.peers.iter().zip(join_all(requests).await).collect();

@@ -65,7 +65,7 @@ struct Attempt<'a> {
 enum OwnFence {
     NotSet,
     LiftedBy(Order),
-    /// The order is in doubt, or somebody else may rely on the fence.
+    /// The fence must stay, because the order's outcome is unknown or someone else may rely on it.
     Stays,
 }
 
@@ -161,7 +161,8 @@ impl Attempt<'_> {
         self.undo().await;
         let outcome = match checked {
             Ok(()) => TakeOverCheck::Passed,
-            // These two say nothing about a failover, so the previous outcome stands.
+            // These two errors do not show whether a failover would work, so the previous outcome
+            // is kept.
             Err(error) if error.is::<Interrupted>() => {
                 if self.settings.is_none() {
                     print_line(format!(
@@ -188,7 +189,8 @@ impl Attempt<'_> {
         self.standby.try_slot(&view.name).await?;
         let settings = self.standby.save_settings().await??;
 
-        // Such a standby would connect only after it has replayed what it is meant to hold back.
+        // A paused or delayed standby would connect only after replaying the log that it is meant
+        // to hold back.
         ensure!(!self.standby.is_held_back().await?, Refusal::HeldBack);
 
         self.settings = Some(settings);
@@ -263,13 +265,15 @@ impl Attempt<'_> {
     }
 
     /// Waits until the standby has replayed up to the target, and points it at the group whenever
-    /// it stands still. A check also waits until it has connected, even if it lacks nothing.
+    /// it stops making progress. With `--check`, also waits until it has connected, even if it
+    /// needs no log.
     async fn replay(&mut self, view: &View) -> Result<()> {
         let log = view.state.log()?;
         let target = self.target(&view.state)?;
         let timeout = self.options.timeout();
 
-        // A standby waits for a silent host, so the node that has just answered comes first.
+        // A standby blocks on an unresponsive host, so the node that has just answered is listed
+        // first.
         let mut nodes = self.group.peers.clone();
         nodes.sort_by_key(|node| *node != view.node);
 
@@ -293,12 +297,13 @@ impl Attempt<'_> {
                 break;
             }
 
-            // For log that the group has trimmed, the standby's own source is its only chance.
+            // The standby can get log that the group has trimmed only from its own source.
             if self.settings.is_none() || progress.received < log.start {
                 continue;
             }
 
-            // The group may never get the log after its end, so that source has the first turn.
+            // The group may never receive the log beyond its current end, so try the standby's own
+            // source first.
             let needs_more = target > log.end() && progress.received < target;
             if needs_more && last_advance.elapsed() < timeout / 3 {
                 continue;
@@ -313,7 +318,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Ignores log after the target, with which a live primary would hide that the replay is stuck.
+    /// Ignores log after the target, because a running primary keeps sending more and would hide a
+    /// stuck replay.
     async fn progress_towards(&mut self, target: u64) -> Result<Progress> {
         let Progress { replayed, received } = self.standby.progress().await?;
         Ok(Progress { replayed: replayed.min(target), received: received.min(target) })
@@ -371,9 +377,11 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Takes back what can be. Its own failures are only printed, so that the cause is not hidden.
+    /// Undoes as much as possible. Failures are only printed, so that they do not hide the original
+    /// error.
     async fn undo(&mut self) {
-        // ORDER: commits wait for this, and the standby may no longer answer.
+        // ORDER: the fence is lifted first, because it blocks commits and the standby may no longer
+        // answer.
         if let OwnFence::LiftedBy(order) = self.fence {
             match self.group.submit(order).await {
                 Ok(_) => self.fence = OwnFence::NotSet,

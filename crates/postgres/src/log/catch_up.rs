@@ -1,4 +1,4 @@
-//! How a new generation of the group regains what it knew about PostgreSQL.
+//! Recovery of the group's knowledge about PostgreSQL after a forced recovery.
 //!
 //! The survivors of a lost majority may lack any of the latest commands: acknowledged log, a
 //! withdrawn guarantee, or a whole failover with its fence. In the last case the state still names
@@ -16,7 +16,8 @@ use crate::rules::Rule;
 pub(crate) enum CatchUp {
     /// No server is accepted until all have answered, or an administrator decides.
     PrimaryUnknown,
-    /// The next source has to be on this timeline, unless an administrator has lifted that.
+    /// The next source has to be on this timeline, unless an administrator has removed that
+    /// restriction.
     NoSource { timeline: Option<u32> },
     /// Earlier generations have acknowledged nothing after this position of the source.
     Until(u64),
@@ -29,9 +30,9 @@ impl CatchUp {
     /// Returns the timeline to go on with, from the history of each primary, and the history and
     /// position of each standby.
     ///
-    /// Of two primaries either may have the acknowledged commits, because the newer one may have
-    /// been promoted by mistake. The same goes for a standby with log that the primary has left
-    /// out. Only an administrator can tell.
+    /// If there are two primaries, either may have the acknowledged commits, because the newer one
+    /// may have been promoted by mistake. The same applies to a standby with log that the primary
+    /// lacks. Only an administrator can decide.
     pub(crate) fn choose_timeline(
         primaries: &[&History],
         standbys: &[(&History, u64)],

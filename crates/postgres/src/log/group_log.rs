@@ -50,9 +50,9 @@ pub(crate) struct Log {
 pub(crate) enum Fence {
     /// After `unfence`, even the source's predecessor may come back.
     Nobody,
-    /// The normal state, in which a primary that the source has replaced stays out.
+    /// The normal state: a former primary that the source has replaced is refused.
     EarlierTimelines,
-    /// During a failover, the source stays out as well.
+    /// During a failover, the source is refused as well.
     SourceToo,
 }
 
@@ -90,7 +90,7 @@ impl Log {
         self.fence != Fence::SourceToo && matches!(self.catch_up, CatchUp::Until(_))
     }
 
-    /// As [`Self::end`], where `rule` is what keeps an unfinished record out.
+    /// As [`Self::end`], but an unfinished record is excluded only while `rule` is enforced.
     pub(crate) fn end_by(&self, rule: Rule) -> u64 {
         if rule.holds() { self.end() } else { self.scanner.received() }
     }
@@ -107,7 +107,7 @@ impl Log {
         system.file_name(history.timeline_before(end), position)
     }
 
-    /// Checks that the server has come the same way as the group, at least as far as `end`.
+    /// Checks that the server's timeline history matches the group's, at least up to `end`.
     pub(crate) fn compare_history(&self, server: &Server, end: u64) -> Result<(), Refusal> {
         let system = self.source.system;
         let other_system = Refusal::OtherSystem { ours: system.id, theirs: server.system.id };
@@ -136,8 +136,8 @@ impl Log {
                 Rule::SameTail.require(digest == self.scanner.digest(), Refusal::OtherTail { end })
             }
             None => {
-                // A slot does not retain a segment that was acknowledged to its end. Then the link
-                // of the next record has to stand in for the comparison.
+                // A slot does not retain a segment that was acknowledged to its end. In that case
+                // the next record's link to its predecessor is checked instead.
                 let is_at_border = end.is_multiple_of(self.source.system.segment_bytes);
                 Rule::SameTail.require(is_at_border, Refusal::LogRemoved { end })
             }
@@ -190,7 +190,7 @@ impl Log {
     pub(super) fn append(&mut self, position: u64, bytes: &[u8]) -> Result<(), Refusal> {
         Rule::KeepAcknowledged.require(position == self.scanner.received(), Refusal::Stale)?;
 
-        // A scanner is unusable after an error, so a copy takes the risk.
+        // A scanner is unusable after an error, so feed a copy.
         let mut scanner = self.scanner.clone();
         scanner.feed(bytes, self.source.history.timeline())?;
         self.scanner = scanner;
@@ -210,7 +210,7 @@ impl Log {
     }
 }
 
-/// Returns the position at which two histories part, or `None` if they are equal.
+/// Returns the position at which two histories diverge, or `None` if they are equal.
 fn divergence(ours: &[Branch], theirs: &[Branch]) -> Option<u64> {
     let common = ours.iter().zip(theirs).take_while(|(our, their)| our == their).count();
     match (ours.get(common), theirs.get(common)) {

@@ -1,4 +1,5 @@
-//! Where an acknowledged commit is, according to the settings of PostgreSQL's primary.
+//! Which hosts are guaranteed to hold an acknowledged commit, given the settings of PostgreSQL's
+//! primary.
 
 use std::cmp::Ordering;
 
@@ -42,7 +43,8 @@ impl CommitGuarantee {
         let absent = names.iter().filter(|name| *name != own && !connected.contains(name)).count();
         let mut others = present + absent;
 
-        // Servers that share one configuration all appear in it, but none is its own standby.
+        // Servers that share one configuration are all listed in it, but a server cannot be its own
+        // standby.
         let primary_names_itself = servers > 1 && names.len() == servers + 1 && absent > 0;
         if primary_names_itself {
             others -= 1;
@@ -59,7 +61,7 @@ impl CommitGuarantee {
 
     /// Returns what is left of this guarantee under a value of `synchronous_commit`.
     pub(crate) fn at_level(self, level: String) -> Self {
-        // The group reports as written only what is durable. A real standby does not.
+        // The group reports log as written only once it is durable, unlike a real standby.
         let is_durable = level == "on" || (level == "remote_write" && self == Self::InGroup);
         if self.is_given() && !is_durable { Self::CommitLevel(level) } else { self }
     }

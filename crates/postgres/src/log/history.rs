@@ -28,7 +28,8 @@ pub(crate) struct History {
     pub(crate) branches: Vec<Branch>,
     /// The newest history file. That of each ancestor is a prefix of it.
     text: String,
-    /// The files of timelines that are no ancestors, because a standby asks for every number.
+    /// The history files of timelines that are not ancestors. They are kept because a standby
+    /// requests every timeline number.
     pub(crate) abandoned: BTreeMap<u32, String>,
 }
 

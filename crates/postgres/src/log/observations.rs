@@ -1,11 +1,12 @@
 //! What one node has seen of the servers' settings since it started.
 //!
-//! The replicated guarantee is only the latest news. That no withdrawal was recorded proves nothing
-//! about a time in which no node ran, or in which the source rejected them all. So `take-over` also
-//! needs a node that has been watching. This is kept in memory on purpose: a restart is such a gap.
+//! The replicated guarantee only reflects the latest report. The absence of a recorded withdrawal
+//! proves nothing about a period in which no node was running, or in which the source rejected all
+//! of them. `take-over` therefore also needs a node that has observed the source throughout.
+//! Observations are deliberately kept in memory, because a restart interrupts them.
 //!
-//! A server that does not answer leaves its observation unchanged, because it looks like a dead
-//! one.
+//! A server that does not answer keeps its last observation, because it cannot be told apart from a
+//! dead one.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +15,12 @@ use super::guarantee::CommitGuarantee;
 use super::refusal::Refusal;
 use crate::rules::Rule;
 
-/// An address, a system id and a timeline. What a server was before its promotion does not count.
+/// An address, a system id and a timeline. Including the timeline discards observations from before
+/// a promotion.
 type Key = (String, u64, u32);
 
-/// For each server, the position since which it waits for the group, or why it does not.
+/// For each server, the position since which its commits have waited for the group, or the reason
+/// why they do not.
 #[derive(Default)]
 pub(crate) struct Observations(BTreeMap<Key, Result<u64, CommitGuarantee>>);
 
@@ -39,9 +42,9 @@ impl Observations {
     /// Records a server that was asked after `log` was read, and returns whether it is the source.
     /// A backup that was restored at that address is not, if it lacks some of the log.
     ///
-    /// Patroni restarts a primary as a standby after a power cut. That differs from a rebuilt
-    /// server by the group's slot, which backups leave out. Since a slot can be created again, such
-    /// a standby never improves on what was seen before.
+    /// Patroni restarts a primary as a standby after a power cut. Unlike a rebuilt server, such a
+    /// standby still has the group's slot, because backups omit slots. A slot can be recreated,
+    /// however, so this never strengthens an earlier observation.
     pub(crate) fn record_server(&mut self, server: &Server, has_slot: bool, log: &Log) -> bool {
         let is_rebuilt = server.is_standby && !has_slot;
         if key(server) != key(&log.source)

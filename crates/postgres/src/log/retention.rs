@@ -1,4 +1,5 @@
-//! What the group records about who needs its log. `trimming.rs` decides by it.
+//! The group's record of which consumers need its log. `trimming.rs` uses it to decide what to
+//! keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,8 @@ pub(crate) struct Policy {
 pub(crate) struct Retention {
     /// The settings of each node.
     pub(crate) declared: Arc<BTreeMap<String, Policy>>,
-    /// What keeps all that any node would keep. Nothing is trimmed until there is one.
+    /// The combined policy, which keeps everything that any node's settings would keep. Nothing is
+    /// trimmed until it is known.
     pub(crate) policy: Option<Policy>,
     /// The start of the first segment that each listed server would ask for.
     pub(crate) needs: BTreeMap<String, u64>,
@@ -32,7 +34,7 @@ impl Retention {
     }
 }
 
-/// Where the log from some position on can be had.
+/// Where the log from a given position onwards is available.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LogLocation {
     InGroup,

@@ -295,7 +295,7 @@ impl Scanner {
         let flags = field(header, XLP_INFO);
         let continued = field(header, XLP_REM_LEN);
         if flags & FIRST_IS_OVERWRITE_CONTRECORD != 0 {
-            // The server has crashed inside a record, and has given it up.
+            // The server crashed in the middle of a record, and has abandoned that record.
             self.expect_record();
         } else if is_first_page && continued > 0 {
             self.step = Step::Remainder { left: continued };

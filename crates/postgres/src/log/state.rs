@@ -3,7 +3,7 @@
 //! That server is the *source*, and its connection is a *session*. Whatever could make the source
 //! unacceptable closes the session, so that it has to pass all checks again before it appends.
 //!
-//! A command can be delayed for any time, so each one names the state for which it was meant.
+//! A command can be delayed indefinitely, so each one identifies the state that it applies to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub(crate) enum Command {
     Append { session: u64, position: u64, bytes: Bytes },
     /// Records the settings that the source had when its log ended at `flushed`.
     CommitGuarantee { seen: Revision, guarantee: CommitGuarantee, flushed: u64 },
-    /// Records the group's id. Another one than before means that commands may have been lost.
+    /// Records the group's id. A changed id means that commands may have been lost.
     Generation(u128),
     /// Records the newest timeline among all servers, which were asked in this generation.
     NewestTimeline { generation: u128, timeline: u32 },
@@ -49,17 +49,17 @@ pub(crate) enum Command {
     Archived { resets: u32, end: u64, timeline: u32 },
     /// Records the settings of one node, and forgets those of nodes that are no `members`.
     Retain { node: String, policy: Policy, members: Vec<String> },
-    /// Records from where on a listed server needs the log.
+    /// Records the position from which a listed server needs the log.
     Need { resets: u32, server: String, from: u64 },
     /// Obeys an administrator, and closes the session.
     Order(Order),
-    /// Records that the group's primary fails at a task or no longer does, or a mirror's claim.
+    /// Opens or closes a switchover request, or records a mirror's claim to it.
     SwitchoverRequest(SwitchoverRequestChange),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// Changes the mode. The group does not observe while the source waits for it.
+    /// Changes the mode. Observe mode is refused while the source's commits wait for the group.
     SetMode(Mode),
     /// Refuses the source from now on, if its newest timeline is still `branch`.
     Fence { resets: u32, branch: Branch },
@@ -78,7 +78,7 @@ pub(crate) struct Receipt {
     pub(crate) acknowledged: u64,
 }
 
-/// Names a source, and what the group knew about its guarantee when a node set out to ask it.
+/// Identifies a source, and the version of its guarantee that a node had read before querying it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Revision {
     resets: u32,
@@ -164,7 +164,8 @@ impl State {
         self.uncompared = if tail.is_none() { Some(log.end()) } else { None };
         self.session += 1;
 
-        // It becomes a standby again by a rewind or a backup, which replace its settings.
+        // The server can become a standby again only through a rewind or a backup, and both replace
+        // its settings.
         Arc::make_mut(&mut self.take_over_checks).remove(&server.address);
         Ok(())
     }
@@ -205,14 +206,14 @@ impl State {
             return Err(Refusal::Stale);
         }
 
-        // Nodes report in any order. If a weaker guarantee is outdated, the next look corrects it,
+        // Reports arrive in any order. An outdated weaker guarantee is corrected by the next poll,
         // whereas an outdated stronger one would let a failover lose commits.
         let is_weaker = guarantee.is_weaker_than(&self.log()?.guarantee);
         Rule::WeakerGuaranteeWins.require(is_weaker || seen == latest, Refusal::Stale)?;
         self.log_mut()?.set_guarantee(guarantee, flushed);
 
-        // With a wildcard the group could displace a real standby, so `admit` has to judge again.
-        // And a `Connect` that is on its way carries the settings from before a withdrawal.
+        // With a wildcard the group could displace a real standby, so `admit` must run again. A
+        // `Connect` that is still in flight may also carry settings from before a withdrawal.
         if *guarantee == CommitGuarantee::Wildcard
             || (is_weaker && Rule::WeakerGuaranteeWins.holds())
         {
@@ -271,8 +272,8 @@ impl State {
         Ok(Revision { resets: self.resets, timeline, guarantees: log.guarantees })
     }
 
-    /// Returns whether the effect of an order is there. If the answer to an order is lost, its
-    /// repetition may be refused only because the first one was obeyed.
+    /// Returns whether an order has taken effect. If the response to an order is lost, the retry
+    /// may be refused precisely because the first attempt succeeded.
     pub(crate) fn reflects(&self, order: Order) -> bool {
         match order {
             Order::Unfence { .. } => self.log().is_ok_and(|log| {
@@ -284,8 +285,8 @@ impl State {
         }
     }
 
-    /// Returns the order that takes back a fence which was set on this state, unless somebody else
-    /// may rely on that fence. A later order of theirs makes the returned one stale.
+    /// Returns the order that undoes a fence set on this state, unless someone else may rely on
+    /// that fence. Any later order from them makes the returned order stale.
     pub(crate) fn undo_fence(&self, fenced: Receipt) -> Option<Order> {
         let log = self.log.as_ref()?;
         let is_only_change = fenced.session == self.session + 1;
@@ -300,7 +301,7 @@ impl State {
         Ok(Order::Fence { resets: self.resets, branch })
     }
 
-    /// Checks everything about a would-be source that needs none of its log.
+    /// Runs the checks on a prospective source that do not need its log.
     pub(crate) fn admit(&self, server: &Server) -> Result<(), Refusal> {
         Rule::OnePrimaryOfOneSystem.require(!server.is_standby, Refusal::InRecovery)?;
         if self.mode == Some(Mode::Protect) && server.guarantee == CommitGuarantee::Wildcard {
@@ -315,8 +316,9 @@ impl State {
         Ok(())
     }
 
-    /// As [`Self::admit`], for a mirror that would take the role because of `task`. A full budget,
-    /// which is checked last, is just what a working archive cures.
+    /// As [`Self::admit`], for a mirror that would become the primary because of `task`. An
+    /// exhausted budget, which is checked last, is no obstacle to archiving, because archiving
+    /// frees it.
     pub(crate) fn admit_for(&self, task: PrimaryTask, server: &Server) -> Result<(), Refusal> {
         match self.admit(server) {
             Err(Refusal::OverBudget { .. }) if task == PrimaryTask::Archive => Ok(()),
@@ -357,7 +359,8 @@ impl State {
     pub(crate) fn receipt(&self) -> Receipt {
         let end = self.log.as_ref().map_or(0, |log| log.end_by(Rule::AcknowledgeWholeRecords));
 
-        // A source without a tail has proved nothing until one of its records links to ours.
+        // A source with no tail to compare is unproven until one of its records links to our last
+        // one.
         let is_unproven = self.uncompared == Some(end);
         let acknowledged = if is_unproven { 0 } else { end };
         Receipt { session: self.session, end, acknowledged }

@@ -1,13 +1,13 @@
-//! The role of the group's primary follows the ability to do its work.
+//! Switchover requests, which move the primary role to a node that can stream and archive.
 //!
 //! A primary that fails at a task opens a *switchover request*. A mirror that could stream claims
 //! it, and the group switches over to that mirror. The primary cannot decide this alone, because a
 //! server that is down looks the same to it as its own broken link. This way the role stays put
 //! while no node could do better, and never goes to a node that is dead, cut off, or a witness.
 //!
-//! Some failures show only in the role, such as that of the archive. So each node waits longer for
-//! each attempt that it has made, which lets the others go first and slows a rotation that is in
-//! vain.
+//! Only the primary archives, so some failures appear only once a node is the primary. A node
+//! therefore waits longer after each attempt that it has made. This lets the others try first, and
+//! slows the rotation down when no node can succeed.
 //!
 //! No safety rule depends on this. A switchover at the wrong time only delays commits.
 
@@ -48,9 +48,9 @@ pub(crate) struct SwitchoverRequests {
 
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct SwitchoverRequest {
-    /// The epoch of the primary that fails. Its successor has to fail for itself.
+    /// The epoch of the failing primary. The request does not apply to its successor.
     open_in: Option<u64>,
-    /// How often each node has had the role since the task last worked.
+    /// How often each node has been the primary since the task last succeeded.
     attempts: BTreeMap<String, u32>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct SwitchoverRequestChange {
     next: SwitchoverRequest,
 }
 
-/// What a mirror writes before it takes the role, and how long it waits before it tries to.
+/// The change that a mirror records before it becomes the primary, and how long it waits first.
 pub(crate) struct Claim {
     pub(crate) pause: Duration,
     pub(crate) change: SwitchoverRequestChange,
@@ -76,7 +76,7 @@ impl SwitchoverRequests {
         }
     }
 
-    /// Returns whether a primary has failed at this task, and none has made up for it since.
+    /// Returns whether a primary has failed at this task, and no primary has succeeded since.
     pub(crate) fn is_failing(&self, task: PrimaryTask) -> bool {
         !self.of(task).attempts.is_empty()
     }
@@ -121,14 +121,15 @@ impl SwitchoverRequests {
         let mut next = seen.clone();
         next.attempts.insert(node.to_owned(), attempts.saturating_add(1));
 
-        // Commits wait for the stream, while the archive can afford a few more attempts.
+        // Commits wait for the stream, so its switchover is urgent. The archive can afford a longer
+        // pause.
         let steps = match task {
             PrimaryTask::Stream => attempts,
             PrimaryTask::Archive => attempts.saturating_add(1),
         };
         let mut factor = GROWTH.pow(steps.min(MAX_GROWTH_STEPS));
 
-        // At the longest pause, nodes with fewer turns still have to come first.
+        // Even at the longest pause, nodes with fewer attempts must go first.
         if steps > MAX_GROWTH_STEPS && seen.attempts.values().any(|other| *other < attempts) {
             factor += factor / GROWTH;
         }

@@ -4,9 +4,10 @@
 //! All of it is replicated, so every node holds the same files, and a server that is away is not
 //! forgotten when the group restarts or changes its primary.
 //!
-//! At the budget, the two needs differ. Log that is not archived has no other way into the archive,
-//! so the group stops receiving. A standby can still catch up from its primary, so its log is
-//! trimmed, and [`Log::location_of`] tells that it cannot take over.
+//! When the budget is exhausted, the archive and the standbys are treated differently. Log that is
+//! not archived has no other way into the archive, so the group stops receiving. A standby can
+//! still catch up from its primary, so its log is trimmed, and [`Log::location_of`] reports that it
+//! cannot take over.
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use super::refusal::Refusal;
 use super::retention::{LogLocation, Policy};
 use crate::rules::Rule;
 
-/// This fraction of the budget stays although nobody is known to need it. It serves those of whom
-/// the group knows nothing, such as `pg_receivewal` or a recent base backup.
+/// This fraction of the budget is kept even if no known consumer needs it. It is for consumers that
+/// the group does not know about, such as `pg_receivewal` or a recent base backup.
 const MARGIN_DIVISOR: u64 = 8;
 
 /// The latest checkpoint of a primary.
@@ -53,7 +54,7 @@ impl Log {
     /// A standby syncs its log before it replays it, and after a crash it recovers from its own
     /// files. But it always asks for the rest from the start of a segment.
     pub(crate) fn need_of_standby(&self, standby: &Server) -> Option<u64> {
-        // What it has after the group's end may yet be replaced by another timeline.
+        // The standby's log beyond the group's end may still be replaced by another timeline.
         let replayed = standby.flushed.min(self.end());
         if !standby.is_standby || self.compare_history(standby, replayed).is_err() {
             return None;
@@ -61,8 +62,9 @@ impl Log {
         Some(standby.system.segment(replayed).start)
     }
 
-    /// Returns what the source would need after a failover: `pg_rewind` takes it back to its last
-    /// checkpoint that the new primary has too. That is certain only for one in the group's log.
+    /// Returns what the source would need after a failover: `pg_rewind` rewinds it to the last
+    /// checkpoint that it shares with the new primary. Only a checkpoint within the group's log is
+    /// certain to be shared.
     pub(crate) fn need_of_source(&self, server: &Server, checkpoint: Checkpoint) -> Option<u64> {
         let is_shared = checkpoint.record < self.end()
             && self.compare_history(server, checkpoint.record + 1).is_ok();
@@ -100,7 +102,7 @@ impl Log {
         let needs = &mut self.retention.needs;
         needs.retain(|server, _| policy.servers.contains(server));
 
-        // A server that was never seen may need all that there is.
+        // A server that has never been seen may need the whole log.
         for server in &policy.servers {
             needs.entry(server.clone()).or_insert(self.start);
         }
@@ -109,7 +111,8 @@ impl Log {
         self.trim();
     }
 
-    /// A need can also go back, as when a standby is restored from a base backup.
+    /// The needed position can also move backwards, for example when a standby is restored from a
+    /// base backup.
     pub(super) fn record_need(&mut self, server: &str, from: u64) {
         if let Some(need) = self.retention.needs.get_mut(server) {
             *need = from;

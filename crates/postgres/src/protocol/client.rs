@@ -17,7 +17,7 @@ use super::wire::{SqlError, Wire, code, tag};
 
 /// The code with which a client asks for TLS, in the place of a protocol version.
 pub(crate) const SSL_REQUEST: u32 = 80_877_103;
-/// A connection that was given up must not keep one of the server's few walsenders.
+/// Timeouts that keep an abandoned connection from occupying one of the server's few walsenders.
 const SESSION_LIMITS: &str = "-c tcp_keepalives_idle=10 -c lock_timeout=5s";
 /// Our queries run as a superuser or a replication role, so they must never resolve a name to a
 /// function or operator that an ordinary role has created (CVE-2018-1058). As a parameter of the
@@ -148,7 +148,7 @@ impl Client {
     }
 }
 
-/// Says goodbye if that needs no wait, so that the server does not log a broken connection.
+/// Sends `Terminate` if that does not block, so that the server does not log a broken connection.
 impl Drop for Client {
     fn drop(&mut self) {
         frontend::terminate(&mut self.wire.output);
@@ -225,7 +225,8 @@ async fn authenticate(wire: &mut Wire, endpoint: &Endpoint, database: &str) -> R
     match method {
         AUTHENTICATED => endpoint.permit_login("none")?,
         CLEARTEXT => {
-            // The nodes keep calling a stopped server, on whose port any local user can listen.
+            // The nodes keep connecting to a stopped server's port, on which any local user could
+            // listen.
             ensure!(
                 endpoint.is_verified(),
                 "the server asks for the password in clear without proving who it is; use \

@@ -1,5 +1,5 @@
-//! The settings of a standby that stand in the way of `take-over`, as far as any role can see them.
-//! `state` and `take-over` share this, so that they cannot disagree.
+//! The standby settings that would prevent `take-over`, as far as an unprivileged role can read
+//! them. `state` and `take-over` share this check, so that they cannot disagree.
 
 use anyhow::Result;
 use postgres_protocol::escape::escape_literal;
@@ -7,7 +7,7 @@ use postgres_protocol::escape::escape_literal;
 use super::client::Client;
 use crate::log::Refusal;
 
-/// Returns the gravest obstacle, for a group whose slot has this name.
+/// Returns the most serious obstacle, for a group whose slot has this name.
 pub(crate) async fn find_obstacle(standby: &mut Client, slot: &str) -> Result<Option<Refusal>> {
     let query = format!(
         "select concat(current_setting('recovery_target'), current_setting('recovery_target_lsn'),

@@ -116,7 +116,8 @@ impl LogStream {
     }
 
     fn start(&mut self, position: u64) {
-        // Ask for the newest timeline of the segment, whose file the server is surest to have.
+        // Ask for the newest timeline of the segment, because the server is most likely to have
+        // that file.
         let segment = self.server.system.segment(position);
         let timeline = self.server.history.timeline_before(segment.end);
         let slot = match &self.slot {

@@ -1,4 +1,4 @@
-//! The frames of a connection, for both of its ends.
+//! Message framing, for both the client and the server side of a connection.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, UNIX_EPOCH};
@@ -42,7 +42,7 @@ pub(crate) mod code {
     pub(crate) const NOT_AUTHORIZED: &str = "28000";
     pub(crate) const WRONG_STATE: &str = "55000";
     pub(crate) const IN_USE: &str = "55006";
-    /// How the codes of a server that starts, stops or fails begin.
+    /// The SQLSTATE classes of a server that is starting, stopping or failing.
     pub(crate) const DOWN_CLASSES: [&str; 3] = ["57", "58", "XX"];
     /// After this one, libpq tries the next host.
     pub(crate) const CANNOT_CONNECT_NOW: &str = "57P03";
@@ -105,7 +105,7 @@ impl Wire {
         }
     }
 
-    /// Sends what was put, and returns the peer's next message.
+    /// Sends the queued messages, and returns the peer's next message.
     pub(crate) async fn receive(&mut self) -> Result<Message> {
         self.flush().await?;
         loop {

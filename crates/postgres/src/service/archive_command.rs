@@ -43,7 +43,8 @@ pub(super) async fn run(
     name: &str,
     on_overdue: impl Fn(&Error),
 ) -> Result<()> {
-    // A pipe would stay open for as long as a daemon runs that the command has started.
+    // Use a file, because a pipe would stay open for as long as any daemon that the command has
+    // started.
     let output = tempfile::tempfile().context("cannot create a file for the command's output")?;
     let failure = |what: String| {
         let printed = read_end(&output).unwrap_or_else(|error| error.to_string());

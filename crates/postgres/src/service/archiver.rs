@@ -27,7 +27,7 @@ pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
     let Segments { resets, ref log, .. } = segments;
 
     let Some(command) = &service.config.archive_command else {
-        // This failure moves the role to a node that has a command.
+        // This failure causes a switchover to a node that has an archive command.
         if log.has_archive() {
             let error = anyhow!("the group's primary has no archive_command, but another node has");
             service.note_failure(ARCHIVE, &error);
@@ -84,8 +84,8 @@ fn mark_ready(segments: &Segments) -> Result<()> {
     let segment_bytes = log.source.system.segment_bytes;
     let finished = (log.end() - log.archived) / segment_bytes;
 
-    // ORDER: the mirrors give up their copies for these, so each is checked before it is marked.
-    // The first one is checked at every attempt, because it may have waited for days.
+    // ORDER: the mirrors delete their copies once these are archived, so each is checked before it
+    // is marked. The first one is checked at every attempt, because it may have waited for days.
     segments.check(log.archived).with_context(|| {
         format!("{} is unusable on the group's primary; replace it", log.file_name(log.archived))
     })?;

@@ -54,9 +54,9 @@ struct Service {
     node: Node<OnDisk<Store>>,
     config: Config,
     servers: Vec<Endpoint>,
-    /// Why the stream from each server, and the archive, have failed last.
+    /// The last error of the stream from each server, and of the archive.
     failures: Mutex<BTreeMap<String, String>>,
-    /// Whether this node has a stream that has outlived its first moment.
+    /// Whether this node has a stream that did not fail immediately after it opened.
     is_streaming: AtomicBool,
     observations: Mutex<Observations>,
 }
@@ -140,7 +140,8 @@ impl Service {
         }
     }
 
-    /// Tells the state of a new generation before anybody can act on what the old one has left.
+    /// Records a new generation in the state before anyone can act on what the old generation left
+    /// there.
     async fn state_of_this_generation(&self) -> Result<State> {
         loop {
             // ORDER: the id is read afterwards, so it is never older than the state.
@@ -174,7 +175,7 @@ impl Service {
         }
     }
 
-    /// Returns the free space of the store's disk. One that cannot be asked counts as full.
+    /// Returns the free space of the store's disk. A disk that cannot be queried counts as full.
     fn free_bytes(&self) -> u64 {
         // The store is missing for a moment while a rebuild replaces it.
         let dir = &self.config.node.data_dir;
@@ -185,7 +186,8 @@ impl Service {
     }
 }
 
-/// Warns whenever this node takes the group over. The library logs that only as information.
+/// Warns whenever this node becomes the group's primary. The library logs that only at the info
+/// level.
 async fn log_failovers(node: &Node<OnDisk<Store>>) {
     while let Ok(primary) = node.primary().await {
         let epoch = primary.epoch();
@@ -203,8 +205,9 @@ async fn listen(address: &str) -> Result<TcpListener> {
     TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
 }
 
-/// Runs `greet` for each connection. A further one replaces the oldest, so that strangers neither
-/// use up the node's memory nor lock anybody out by staying silent.
+/// Runs `greet` for each connection. At the limit, a new connection replaces the oldest, so that
+/// unauthenticated clients can neither exhaust the node's memory nor lock others out by staying
+/// silent.
 async fn accept<F>(listener: TcpListener, greet: impl Fn(TcpStream) -> F)
 where
     F: Future<Output = Result<()>> + Send + 'static,

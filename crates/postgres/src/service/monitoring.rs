@@ -19,7 +19,8 @@ use super::{Report, Service, accept};
 use crate::log::State;
 use crate::protocol::Socket;
 
-/// A check logs in to every server, so it follows this clock and not the requests of strangers.
+/// A check logs in to every server, so it runs on a timer and unauthenticated requests cannot
+/// trigger it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 

@@ -29,8 +29,9 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The most log that one command carries.
 const COMMAND_BYTES: usize = 768 << 10;
 const MAX_IN_FLIGHT: usize = 4;
-/// While writes are faster than this, syncs and thread switches are most of their cost, so small
-/// ones go one at a time and inline. Slower ones overlap, and leave this thread free to report.
+/// When writes are faster than this, syncs and thread switches dominate their cost, so small writes
+/// run inline, one at a time. Slower writes overlap, which leaves this thread free to send status
+/// updates.
 const FAST_WRITE: Duration = Duration::from_millis(3);
 
 /// A server that has passed the checks on this node's copy of the state.
@@ -60,7 +61,7 @@ pub(super) async fn run(service: &Service, primary: &Primary) -> Result<()> {
         .inspect_err(|error| service.note_failure(server, error))
 }
 
-/// Approaches one server again and again, until it is acceptable.
+/// Retries one server until it is acceptable.
 async fn search<'a>(service: &Service, server: &'a Endpoint) -> Candidate<'a> {
     loop {
         match approach(service, server).await {
@@ -105,8 +106,8 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
         return Ok(None);
     }
 
-    // Commits must not depend on the survey, which may wait for a lock that one of them holds.
-    // Without it, the guarantee stays unknown.
+    // Commits must not depend on the survey, which may block on a lock that a waiting commit holds.
+    // Without a survey, the guarantee stays unknown.
     if let Ok(survey) = &survey {
         server.guarantee = survey.server.guarantee.clone();
     }
@@ -139,7 +140,8 @@ async fn approach<'a>(service: &Service, endpoint: &'a Endpoint) -> Result<Optio
 
     let (stream, tail) = LogStream::open(client, Arc::clone(&server), &log, slot).await?;
 
-    // A trial on this copy keeps a refused server from interrupting the search for the right one.
+    // Try the command on a copy of the state first, so that a refused server does not interrupt the
+    // search for the right one.
     let connect = Command::Connect { seen: state.receipt(), server, tail };
     state.apply(&connect)?;
     Ok(Some(Candidate { endpoint, stream, connect }))

@@ -1,6 +1,6 @@
-//! What a node finds when it looks at itself, its group and the servers, for `state`, the metrics
-//! and `/health`. Each node logs in to each server, so that a missing password or line of
-//! `pg_hba.conf` shows before a failover needs it.
+//! A node's report on itself, its group and the servers, used by `state`, the metrics and
+//! `/health`. Each node logs in to each server, so that a missing password or line of `pg_hba.conf`
+//! shows before a failover needs it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ const BACKLOG_BYTES: u64 = 1 << 30;
 /// A standby is reported when it is further behind the group than this.
 const STANDBY_LAG_BYTES: u64 = BACKLOG_BYTES / 2;
 
-/// In the order of urgency. With the first two, commits wait or are unprotected already.
+/// Ordered by urgency. The first two mean that commits are already blocked or unprotected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Kind {
@@ -135,7 +135,7 @@ impl Report {
         }
     }
 
-    /// The other nodes that have been watching may be lost together with the primary.
+    /// The other nodes that have observed the source could be lost together with the primary.
     fn check_watch(&mut self, service: &Service, state: &State) {
         let Some(log) = &state.log else { return };
         let Ok(from) = service.observations.lock().watched_from(log) else { return };
@@ -147,7 +147,8 @@ impl Report {
         }
     }
 
-    /// A failure of the archive outlives the primary that knew its cause.
+    /// The archive may still be failing after a switchover, although the new primary does not know
+    /// the cause.
     fn check_switchover_requests(&mut self, state: &State) {
         let is_reported = self.findings.iter().any(|finding| finding.kind == Kind::Archive);
         if state.switchover_requests.is_failing(PrimaryTask::Archive) && !is_reported {
@@ -157,7 +158,8 @@ impl Report {
         }
     }
 
-    /// A stream can outlive the means to log in again: a password, or a free walsender.
+    /// An open stream can keep working when a new login would fail, for lack of a password or a
+    /// free walsender.
     fn add_missing_primary(&mut self, service: &Service, state: &State) {
         if self.role == NodeRole::Primary && service.is_streaming.load(Ordering::Relaxed) {
             let message = "the primary streams, but the group cannot log in to check it";
@@ -265,7 +267,7 @@ impl Report {
         }
     }
 
-    /// Any role may give up the guarantee for its own commits, which takes nothing from the others.
+    /// Any role may waive the guarantee for its own commits, which does not affect other roles.
     fn check_overrides(&mut self, survey: &Survey) {
         let Survey { server, overrides, .. } = survey;
         if !server.is_standby && !overrides.is_empty() {

@@ -20,7 +20,7 @@ const VISIT_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKPOINT: &str = "select checkpoint_lsn, redo_lsn from pg_control_checkpoint()";
 
-/// On every node: keeps the group's record of this node's settings true.
+/// Runs on every node, and keeps the group's record of this node's settings up to date.
 pub(super) async fn declare_policy(service: &Service) {
     loop {
         // This fails while the group has no log or no primary, which the report says already.
@@ -53,7 +53,7 @@ async fn declare_if_changed(service: &Service) -> Result<()> {
 pub(super) async fn run(service: &Service, _: &Primary) -> Result<()> {
     service.state().await?.log()?;
 
-    // A server that cannot be asked keeps the need that it had, and the report names it.
+    // A server that cannot be queried keeps its recorded position, and the report lists it.
     join_all(service.servers.iter().map(|server| record_need(service, server))).await;
     sleep(VISIT_INTERVAL).await;
     Ok(())

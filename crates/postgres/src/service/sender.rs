@@ -81,7 +81,8 @@ pub(super) async fn greet(service: Arc<Service>, mut socket: TcpStream) -> Resul
         }
     };
 
-    // In a task of its own, the session is free of the limits on greetings.
+    // Run the session in its own task, so that the limits on unauthenticated connections no longer
+    // apply to it.
     tokio::spawn(session.run());
     Ok(())
 }
@@ -103,8 +104,8 @@ pub(crate) enum TlsRequest {
     Decline,
 }
 
-/// Reads until the startup message, or until TLS begins. It reads no byte too many, because those
-/// would count as authenticated.
+/// Reads until the startup message, or until TLS begins. It must not read ahead, because plaintext
+/// bytes that follow would count as authenticated.
 pub(crate) async fn negotiate(socket: &mut impl Socket, tls: TlsRequest) -> Result<Opening> {
     loop {
         let length = socket.read_u32().await?;
@@ -291,7 +292,8 @@ impl Session {
                 applied = service.node.changed(seen) => seen = applied?,
 
                 _ = keepalives.tick() => {
-                    // A node that is cut off must not pass for one that has nothing new.
+                    // A node that is cut off must fail here, or it would look like one that has no
+                    // new log.
                     service.state().await?;
                     keepalives.reset();
                     wire.put(tag::COPY_DATA, &[tag::KEEPALIVE, &end, &Wire::now(), &[0]]);

@@ -37,7 +37,8 @@ const IDLE_SLOT: &str = "
     from pg_replication_slots
     where not active and slot_name =";
 
-/// Whom a server waits for. The private fields are those of [`Survey`].
+/// The settings that decide which standbys a server waits for. The private fields are as in
+/// [`Survey`].
 pub(super) struct Settings {
     pub(super) guarantee: CommitGuarantee,
     listed: String,
@@ -108,7 +109,7 @@ impl Service {
         let mut server = identify(client).await?;
         server.guarantee = guarantee;
 
-        // What a standby has only received may end inside a record that was given up.
+        // Log that a standby has received but not replayed may end inside an abandoned record.
         if server.is_standby {
             server.flushed = parse_position(&replayed)?;
         }

@@ -56,7 +56,8 @@ fn task_health(service: &Service, state: &State, task: PrimaryTask) -> TaskHealt
     }
 }
 
-/// On every node: takes the role whenever the primary fails at this task and it is this one's turn.
+/// Runs on every node, and switches over to it when the primary fails at this task and this node is
+/// next in line.
 pub(super) async fn watch_requests(service: &Service, task: PrimaryTask) {
     loop {
         sleep(POLL_INTERVAL).await;
@@ -109,7 +110,7 @@ async fn requests_if_eligible(service: &Service) -> Option<(u64, SwitchoverReque
 }
 
 /// Returns once two probes in a row have succeeded. A server that has just started or been promoted
-/// is new to the primary, too, which gets the time in between to connect.
+/// is new to the primary too, and the pause between the probes gives the primary time to connect.
 async fn wait_for_good_probes(service: &Service, server: &Endpoint, task: PrimaryTask) {
     loop {
         if probe(service, server, task).await.is_ok() {

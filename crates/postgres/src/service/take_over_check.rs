@@ -1,5 +1,6 @@
-//! Records the outcome of `take-over --check`, which sees what no node can: whether the command
-//! reaches the standby, whether that can write its settings, and whether it reaches the group.
+//! Records the outcome of `take-over --check`, which tests what the nodes cannot: whether the
+//! command reaches the standby, whether that can write its settings, and whether it reaches the
+//! group.
 
 use anyhow::{Context, Result, ensure};
 use futures_util::FutureExt;
@@ -9,7 +10,8 @@ use super::Service;
 use crate::log::{Command, TakeOverCheck};
 use crate::protocol::{Client, Endpoint, Purpose};
 
-/// Tells servers apart, because the command and the nodes reach them at different addresses.
+/// Identifies a server by its start time, because the command and the nodes may reach it at
+/// different addresses.
 pub(crate) const STARTED_AT: &str = "select extract(epoch from pg_postmaster_start_time())";
 
 pub(super) async fn record(

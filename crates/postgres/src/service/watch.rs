@@ -1,7 +1,8 @@
-//! Keeps the source's guarantee in the replicated state, because `take-over` can no longer ask it.
+//! Keeps the source's guarantee in the replicated state, because the source is usually down by the
+//! time `take-over` needs it.
 //!
-//! Every node watches. An administrator takes the group out of `synchronous_standby_names` when
-//! commits wait, which is just when the group's primary or its majority may be unable to look.
+//! Every node polls the source. An administrator removes the group from `synchronous_standby_names`
+//! when commits block, which is exactly when the group may have no working primary or majority.
 
 use std::io;
 use std::time::Duration;
@@ -19,7 +20,8 @@ use crate::protocol::{Client, Endpoint, Purpose, SqlError, code};
 use crate::store::Store;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A connection is renewed, because a smart shutdown waits for it, and an address may move.
+/// Connections are reopened periodically, because a smart shutdown waits for them and an address
+/// may move to another server.
 const LOOKS_PER_CONNECTION: u32 = 10;
 
 /// The system id, timeline and position of a primary. Plain SQL needs none of its few walsenders.
@@ -80,7 +82,8 @@ impl Watch<'_> {
                 tokio::spawn(write_until_committed(service.node.clone(), command, news));
             }
         } else if guarantee != log.guarantee {
-            // Without a majority the write would wait, and might be untrue when it takes effect.
+            // Without a majority the write would block, and might be out of date by the time it
+            // takes effect.
             service.state().await?;
             service.node.write(command).await??;
             tracing::info!("{news}");
@@ -130,13 +133,14 @@ impl Watch<'_> {
     }
 }
 
-/// Returns since when this node has seen the source wait. It looks once more, because a source that
-/// still runs would go on committing after a change in the last second, whatever the fence says.
+/// Returns the position since which this node has observed the source waiting for the group. It
+/// polls once more first, because a running source whose settings have just changed would keep
+/// committing despite the fence.
 pub(super) async fn watched_from(service: &Service) -> Result<Result<u64, Refusal>> {
     let state = service.state().await?;
     let log = state.log()?;
 
-    // A silent source must not hold up its own failover.
+    // An unresponsive source must not delay its own failover.
     if let Some(source) = source_of(service, log)
         && let Ok(Ok(survey)) = timeout(service.config.node.takeover, service.visit(source)).await
     {
@@ -155,7 +159,8 @@ fn is_rejection(error: &anyhow::Error) -> bool {
         return !code::DOWN_CLASSES.iter().any(|class| found.starts_with(class));
     }
 
-    // We may also be the ones to refuse, as when the server's certificate has expired.
+    // The rejection may also come from our side, for example when the server's certificate has
+    // expired.
     match error.downcast_ref::<io::Error>() {
         Some(error) => error.kind() == io::ErrorKind::InvalidData,
         None => !error.is::<Refusal>(),
@@ -170,7 +175,7 @@ async fn write_until_committed(node: Node<OnDisk<Store>>, command: Command, news
     tracing::info!("{news}");
 }
 
-/// Tells a new generation the newest timeline of its database, if every server answers.
+/// After a forced recovery, records the database's newest timeline, if every server answers.
 async fn find_newest_timeline(service: &Service, state: &State) -> Result<()> {
     let source = &state.log()?.source;
     let surveys = try_join_all(service.servers.iter().map(|server| service.visit(server))).await?;
