@@ -24,8 +24,8 @@ impl Archive {
         health.home.is_some_and(|home| home != place)
     }
 
-    /// Truncates the manifest's copy of the log and snapshots to what was copied, and returns
-    /// whether any log was dropped. Objects that are missing before that point still count as
+    /// Removes the newest uploads from a manifest if they were not copied, and returns whether that
+    /// removed any log. Objects that are missing before those still count as corruption.
     /// corruption.
     pub(crate) fn end_at_copied(&self, manifest: &mut Manifest) -> Result<bool> {
         let listing = self.listing(&Manifest::directory(manifest.shard))?;

@@ -1,7 +1,7 @@
 //! Admission control: limits the requests that wait for an answer, per connection and in total.
 //!
-//! Connections that use up the total still leave a few slots to every other connection. A slot is
-//! free again as soon as its permit is dropped.
+//! Even when the total limit is reached, every connection keeps a few reserved slots. A slot is
+//! freed when its permit is dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 pub(super) const MAX_PER_CONNECTION: usize = 2048;
 /// LIMIT: the waiting requests of all connections. Beyond it, each gets only its reserved slots.
 const MAX_TOTAL: usize = 8192;
-/// Slots that every connection gets regardless of the others. A client keeps no more writes open.
+/// Slots that every connection gets regardless of the others. A client never has more writes open
+/// than this.
 const RESERVED_PER_CONNECTION: usize = 64;
 
 /// Clones share the same limits.

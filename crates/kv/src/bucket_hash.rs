@@ -1,7 +1,8 @@
 //! Buckets, and the hash that puts each row into one.
 //!
-//! A cluster chooses the number of its buckets when it is created, and keeps it. Each such count has
-//! a range of bucket numbers of its own, so a shard finds the bucket of a row without the map.
+//! A cluster chooses the number of its buckets when it is created, and keeps it. Each possible
+//! count uses a separate range of bucket numbers, so a shard can compute a row's bucket without the
+//! map.
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -59,7 +60,7 @@ impl BucketCount {
     }
 }
 
-/// A part of the rows that has one owner, and moves as a whole.
+/// A group of rows that has one owning shard and moves between shards as a unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "u16")]
 pub struct Bucket(u16);

@@ -7,7 +7,7 @@
 //! [`ClientError::InDoubt`].
 //!
 //! If the connection breaks, the client asks the current primary for the write's status. If the
-//! write is unknown there, the client settles it, which refuses it for good. Then it sends the
+//! write is unknown there, the client settles it, which rejects it permanently. Then it sends the
 //! write again under a new number. A write that waits for a weaker sync level has only the
 //! guarantee of that level.
 //!
@@ -21,8 +21,8 @@
 //! # Open writes
 //! Sequence numbers count across all shards ([`super::protocol`] explains why). The newest number
 //! is less than [`MAX_OPEN_WRITES`] ahead of the oldest undecided one. So no shard forgets a write
-//! that the client may still ask about. The cost: while one shard fails over, the client can send
-//! only that many writes to the others.
+//! that the client may still ask about. The price is that while one shard fails over, the client
+//! can send only that many writes to the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ const HEDGE_DELAY: Duration = Duration::from_millis(200);
 pub struct ClientOptions {
     /// The coordinator and its standby. The client finds out which of them serves.
     pub coordinators: Vec<String>,
-    /// Way to the data. Only [`Route::ByKey`] reaches the rows of all shards.
+    /// How requests are routed. Only [`Route::ByKey`] reaches the rows of all shards.
     pub route: Route,
     /// Time limit for one request, failovers included.
     pub request_timeout: Duration,
@@ -130,9 +130,9 @@ pub enum ClientError {
 ///
 /// There are no conditional writes and no snapshots.
 ///
-/// Clones share one connection and one client session. While a write waits for a shard that is down,
-/// its session can begin fewer than [`MAX_OPEN_WRITES`] more. Use [`Client::new_session`] for work
-/// that must not wait then.
+/// Clones share one connection and one client session. While a write waits for a shard that is
+/// down, its session can begin fewer than [`MAX_OPEN_WRITES`] further writes. Use
+/// [`Client::new_session`] for work that must not be blocked by that.
 ///
 /// # Cancel safety
 /// A write whose future is dropped is in doubt.
@@ -150,7 +150,7 @@ struct Shared {
     sequence_released: Notify,
 }
 
-/// The way to the cluster. Sessions share it, so that a failover costs one handshake for all.
+/// The connection to the cluster. Sessions share it, so that a failover needs only one handshake.
 #[derive(Debug)]
 struct Link {
     connector: Connector,
@@ -192,7 +192,8 @@ impl Drop for OpenSequence {
 pub struct Page {
     /// Keys and values, in the order of the keys.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// Where the next page starts. Only an empty page has none, because a short one is not the end.
+    /// Where the next page starts. This is `None` only for an empty page, because a short page does
+    /// not mean that the scan is complete.
     pub next: Option<Bytes>,
 }
 
@@ -561,7 +562,8 @@ impl PendingWrite {
                 Ok(Answer::Moved { .. }) if !self.shared.link.connector.is_by_key() => {
                     return Err(ClientError::Refused(moved_message()));
                 }
-                // The write was not appended, so it keeps its number and goes by the newer map.
+                // The write was not appended, so it keeps its number and is routed by the newer
+                // map.
                 Ok(Answer::Moved { map_version }) => {
                     if map_version <= self.map_version {
                         sleep(backoff.next_delay()).await;
@@ -576,8 +578,8 @@ impl PendingWrite {
                     answer = self.resend().await;
                     continue;
                 }
-                // This attempt had no effect. Nor had earlier ones, because a write in doubt is
-                // never sent again under the same name.
+                // This attempt had no effect. Earlier attempts had none either, because a write in
+                // doubt is never resent with the same id and sequence number.
                 Ok(Answer::SessionEnded) => {
                     self.shared.begin_session(self.sequence.client).map_err(|error| {
                         ClientError::Unavailable(format!(
@@ -635,7 +637,8 @@ impl PendingWrite {
         }
     }
 
-    /// Sends the write under a new name, once the old one can never take effect.
+    /// Resends the write with a new sequence number, once the old attempt can no longer take
+    /// effect.
     async fn resend_renamed(&mut self) -> Result<Answer, RequestError> {
         // ORDER: release first, because a new number must stay close to the oldest open one.
         self.sequence.release();

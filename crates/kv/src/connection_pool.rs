@@ -1,5 +1,5 @@
-//! Connections to primaries: one for each shard and purpose. So no acknowledgement waits behind
-//! rows that are read.
+//! A pool of connections to primaries, with one per shard and purpose, so that acknowledgements
+//! never queue behind the results of reads.
 //!
 //! A connection leads to the instance that the routing table named when it was requested. When
 //! another instance becomes the primary, the connection is closed and its pending requests fail.
@@ -20,7 +20,8 @@ use crate::server_error::ServerError;
 /// Time limit for one address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Connects to one address. The connection is closed in favour of the others if its path is dead.
+/// Connects to one address. If its network path fails, the connection is closed so that the other
+/// addresses are tried.
 async fn open(
     tls: Option<Tls>,
     target: RpcTarget,

@@ -82,7 +82,7 @@ impl Connector {
         }
     }
 
-    /// Map version that writes name; 0 if the client chooses the shard itself.
+    /// The map version that writes carry, or 0 if the client chooses the shard itself.
     pub(super) fn map_version(&self) -> u64 {
         self.map_version.load(Ordering::SeqCst)
     }
@@ -116,7 +116,8 @@ impl Connector {
         let mut known = self.bucket_owners.lock().await;
         let KnownOwners { owners, asked_at } = &mut *known;
 
-        // The shard refuses rows that it has given away, so only a refusal needs a fresh map.
+        // The shard itself rejects rows that it no longer owns, so the map must be refreshed only
+        // before we refuse a write.
         let is_stale = asked_at.is_none_or(|time| time.elapsed() >= ADDRESS_TIMEOUT);
         if is_stale && !owners.as_ref().is_some_and(owns) {
             if let Some(fresh) = self.ask_bucket_owners().await {

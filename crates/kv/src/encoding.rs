@@ -1,9 +1,9 @@
 //! The encoding of everything that this crate sends or stores, except for the log records of
 //! clients' writes: a version byte, then the value in [`postcard`].
 //!
-//! Other requests use CBOR. Here, a message passes with every write and the bucket map has
-//! thousands of entries, so the names of the fields would make up much of the bytes. Postcard goes by
-//! position instead: add a variant at the end of its enum, and raise the version for any other
+//! Other requests use CBOR. Here every write needs a message, and the bucket map has thousands of
+//! entries, so the names of the fields would make up much of the bytes. Postcard identifies fields
+//! by position instead: add a variant at the end of its enum, and raise the version for any other
 //! change.
 
 use std::fmt;
@@ -18,8 +18,8 @@ use crate::bucket_hash::BucketCount;
 
 /// The messages of clients, and those that move rows.
 pub(crate) const PROTOCOL: Codec = Codec { version: 3 };
-/// What outlives a process: records, the entries of a store, and the bucket map. In the store's
-/// metadata, this is also the version of its keys and of the client sessions.
+/// The codec for persistent data: records, the entries of a store, and the bucket map. In the
+/// store's metadata, this is also the version of its keys and of the client sessions.
 pub(crate) const STORED: Codec = Codec { version: 3 };
 
 pub(crate) const MAX_LIST_ITEMS: usize = 4096;
@@ -59,7 +59,7 @@ impl Codec {
 /// For `deserialize_with` on every list. It reads at most [`MAX_LIST_ITEMS`] items, and allocates only for
 /// those that are really there.
 ///
-/// An item of two bytes can take 64 in memory, so the size of a message is not enough of a limit.
+/// A two-byte item can take 64 bytes in memory, so limiting the size of a message is not enough.
 pub(crate) fn bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -101,7 +101,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for BoundedList<T> {
     }
 }
 
-/// For `serialize_with` on a reason, so that an answer never fails for the length of its text.
+/// For `serialize_with` on a reason. It truncates the text, so that encoding an answer never fails
+/// because of its length.
 pub(crate) fn truncated<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
     let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {

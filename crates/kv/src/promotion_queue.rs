@@ -24,7 +24,8 @@ struct QueueState<T> {
 /// Result of offering a request to the queue.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Offer<T> {
-    /// Queued as the first one: the caller must see to it that the queue is drained.
+    /// The request is the first in the queue, so the caller must make sure that the queue is
+    /// drained.
     QueuedFirst,
     Queued,
     /// Not queued, because the replica serves and no other request waits.

@@ -64,7 +64,7 @@ pub(crate) struct Service {
     write_admission: Admission,
     range_reads: RangeReads,
     promotion_queue: PromotionQueue<IncomingRequest>,
-    /// Set once the rows are known to follow no archive. That spares each write a lock.
+    /// Set once the shard is known not to follow an archive, so that writes can skip a lock.
     is_independent: AtomicBool,
     /// The last `recheck_epoch` that is known to be confirmed, for the same reason.
     confirmed_epoch: AtomicU64,
@@ -145,7 +145,8 @@ impl Service {
             Request::Write { client, .. } | Request::WriteAtLevel { client, .. }
                 if self.awaits_confirmation(replica, status) =>
             {
-                // A second site is confirmed only after its promotion, which no client should await.
+                // A second site is confirmed only after its promotion, so reject its clients first
+                // instead of making them wait.
                 self.check_writer(replica, ClientId(client))
                     .map_err(|text| Answer::Refused { text })?;
                 Err(Answer::Busy)
@@ -159,7 +160,7 @@ impl Service {
         }
     }
 
-    /// Returns whether the log may still lack the release of a bucket.
+    /// Returns whether the log may still be missing the release of a bucket.
     fn awaits_confirmation(&self, replica: &Replica, status: &ReplicaStatus) -> bool {
         let epoch = status.config.as_ref().map_or(0, |config| config.recheck_epoch);
         if epoch <= self.confirmed_epoch.load(Ordering::Acquire) {
@@ -174,7 +175,7 @@ impl Service {
         true
     }
 
-    /// Refuses the clients of a second site, and those that would pose as its follower.
+    /// Rejects writes at a second site, and clients that use the follower's reserved ids.
     fn check_writer(&self, replica: &Replica, client: ClientId) -> Result<(), String> {
         if client.is_reserved() {
             return Err("this client id is reserved; draw a random one".to_owned());
@@ -201,8 +202,8 @@ impl Service {
     ) -> Result<PendingAnswer, Answer> {
         self.check_writer(replica, client).map_err(|text| Answer::Refused { text })?;
 
-        // Held until the record is in the log: if the shard acquires the bucket again under a later
-        // map, that record comes after this one.
+        // The guard is held until the record is in the log, so that if the shard reacquires the
+        // bucket under a later map, the acquisition is logged after this record.
         let keys = changes.iter().map(Change::key);
         let Some((_guard, ownership)) = self.rows.bucket_ownership().may_write(keys, map_version)
         else {
@@ -342,18 +343,18 @@ impl Service {
         };
         match self.rows.write_status(client, sequence) {
             WriteStatus::Applied { end: applied_end } if applied_end == end => committed,
-            // For a write without a client session, nothing records whether it came before
-            // its bucket was released. That is certain only while the ownership has not
-            // changed.
+            // Without a client session, nothing records whether the write came before its bucket
+            // was released. That is certain only if the ownership has not changed.
             _ if client == ClientId::NONE => match ownership {
                 Some(row) if self.has_moved(&row) => Answer::InDoubt(position),
                 _ => committed,
             },
-            // The write is after the record that released its bucket, so it had no effect.
+            // The write was logged after its bucket was released, so it had no effect.
             WriteStatus::Unknown if ownership.is_some() => Answer::Moved { map_version: 0 },
             // The session ended only after this record, which may have taken effect.
             WriteStatus::SessionEnded { at } if at >= end => Answer::TooOld,
-            // A settlement, or a write that arrived twice: the first one counts.
+            // This was a settlement or a duplicate write, so the outcome of the first record
+            // applies.
             write_status => write_status_answer(replica, write_status),
         }
     }

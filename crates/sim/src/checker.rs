@@ -36,7 +36,7 @@ pub(crate) struct CorruptBlock {
     pub(crate) end: Lsn,
 }
 
-/// The end of the log that a disk has forgotten, and the epoch in which it did.
+/// The end of the log that a disk has lost in a power cut, and the epoch in which that happened.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forgotten {
     pub(crate) epoch: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Shadow {
     pub(crate) rolled_back_from: Lsn,
     /// Its disk was rolled back, and it has not caught up with a primary since.
     pub(crate) is_damaged: bool,
-    /// What its disk has forgotten, for as long as no replica knows of that.
+    /// The writes that its disk has lost, until some replica detects the loss.
     pub(crate) forgotten: Option<Forgotten>,
     pub(crate) corrupt_block: Option<CorruptBlock>,
     /// The disk failed operations. The replica may then refuse to start, but must not return wrong
@@ -358,8 +358,9 @@ impl Checker {
         }
     }
 
-    /// Checks a commit against the later epochs that have already begun. Otherwise its loss would
-    /// show only if one of them went on to commit, which a replica that knows better can prevent.
+    /// Checks a commit against the later epochs that have already begun. Without this check, a lost
+    /// commit would be noticed only if one of those epochs went on to commit, and a better-informed
+    /// replica can prevent that.
     fn check_not_superseded(&self, node: usize, to: Lsn, epoch: Epoch) -> Verdict {
         let mut later = self.began_at.range(epoch.number.saturating_add(1)..);
         match later.find(|(_, from)| **from < to) {
@@ -492,7 +493,8 @@ impl Checker {
             *end = committed_end.min(*end);
         }
 
-        // A replica that is forced back brings along the commits that an earlier loss gave up.
+        // A replica that is forced to become primary again restores the commits that an earlier
+        // accepted loss gave up.
         if next.holds_lost_commits && next.commit > committed_end {
             self.commit_up_to(next.commit, next);
         }
@@ -503,7 +505,8 @@ impl Checker {
     pub(crate) fn inherited(&self, chosen: &Shadow) -> Self {
         let mut old = self.clone();
 
-        // An accepted loss goes by what the register knew, and the log may hold more commits.
+        // An accepted loss is based on what the register knew, and the log may hold more commits
+        // than that.
         let lost = self.lost.committed.range(..=chosen.durable);
         let held = lost.take_while(|(at, hash)| chosen.boundaries.get(at) == Some(hash));
         if let Some((&end, _)) = held.last()

@@ -57,11 +57,13 @@ type Invariant<S> =
 /// Runs a state machine on simulated replicas, and compares these.
 ///
 /// All replicas apply the same commands in the same order, so they must give the same replies and
-/// reach the same state. A machine that reads a clock or iterates over a `HashMap` does not. A
-/// `HashMap` in the state is no difference by itself; the order of a `HashSet` is one.
+/// reach the same state. A machine that reads a clock or iterates over a `HashMap` does not. The
+/// order of a `HashMap` in the state is ignored when states are compared, but that of a `HashSet`
+/// is not.
 ///
 /// In the [`ApplyContext`], the epoch is always 1, and about a second passes with each block. A
-/// command is a replay on all replicas but the first, so a state that depends on that is found out.
+/// command is a replay on all replicas but the first, so a state that depends on this flag is
+/// detected.
 pub struct Simulation<S: ReplicatedState> {
     replicas: usize,
     first: Box<dyn Fn() -> Opened<S> + Send + Sync>,
@@ -140,7 +142,7 @@ impl<S: ReplicatedState> Simulation<S> {
         self
     }
 
-    /// Runs the seeds from 0 up to this number. One seed is always the same run.
+    /// Runs the seeds from 0 up to this number. A seed always produces the same run.
     ///
     /// # Errors
     /// [`SimulationFailure`] names the first seed that breaks a property, makes a command panic, or

@@ -42,8 +42,8 @@ impl Reserve {
 
 /// Creates the reserves below `root`, unless they exist.
 pub(super) fn keep(root: &Path) -> io::Result<()> {
-    // ORDER: space that was just released for a deletion refills that placeholder first, so that
-    // the next deletion can release it again.
+    // ORDER: the routine file comes first. If it takes space that was just released for a deletion,
+    // that deletion's manifest update can release the space again.
     create(root, Reserve::Routine)?;
     create(root, Reserve::Deletion)
 }

@@ -1,4 +1,4 @@
-//! The bucket map as the catalog stores it. Reading accepts only states that a bucket can reach.
+//! The catalog's encoding of the bucket map. Decoding rejects states that a bucket cannot reach.
 
 use outrigger_cluster::{MoveProgress, PartitionMap};
 use outrigger_net::CodecError;

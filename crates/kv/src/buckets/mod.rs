@@ -1,9 +1,8 @@
 //! Bucket map: assigns each row to a shard by the hash of its key.
 //!
-//! Each bucket has one owner. Every change of the map, however many buckets
-//! it affects, gets the next version. A bucket records the version since which its owner has it,
-//! and its past owners. A write may have reached any of them, so a client asks all of them for its
-//! outcome.
+//! Each bucket has one owner. Every change of the map, however many buckets it affects, gets the
+//! next version. A bucket records its past owners, and the map version at which its current owner
+//! acquired it. A write may have reached any of them, so a client asks all of them for its outcome.
 //!
 //! A migration has three states: *copying* (the old owner serves), *handoff* (nobody serves) and
 //! *moved* (the new owner serves). `migration` moves the rows.
@@ -91,8 +90,8 @@ pub struct BucketAssignment {
     /// Earlier owners, each once, without the current one.
     #[serde(deserialize_with = "bounded_list")]
     pub past_owners: Vec<ShardId>,
-    /// The other shard of a migration, and its state. The other shard is the target, and after the
-    /// move the source.
+    /// The other shard involved in a migration, and the migration's state. That shard is the target
+    /// before the move, and the source after it.
     pub moving: Option<(ShardId, MoveState)>,
 }
 
@@ -229,7 +228,7 @@ impl Buckets {
         })
     }
 
-    /// Records handoffs that have happened under a later map, which was lost with its catalog.
+    /// Records handoffs that happened under a later map, which was lost together with its catalog.
     fn adopt(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         let version = self.version.next();
         self.change(moves, |assignment, planned| {
@@ -255,8 +254,8 @@ impl Buckets {
         })
     }
 
-    /// Ends migrations. Before the handoff this cancels them; afterwards it says that the old
-    /// owners have deleted their rows.
+    /// Ends migrations. Before the handoff this cancels them; after the handoff it records that the
+    /// old owners have deleted their rows.
     fn end_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         self.change(moves, |assignment, planned| {
             let can_end = match assignment.moving {

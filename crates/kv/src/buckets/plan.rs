@@ -32,7 +32,7 @@ pub(super) fn plan_expansion(
 
     let mut open_shares = shares(&map.counts(), &shards);
 
-    // Each shard keeps its first buckets up to its share. The others go to shards that lack some.
+    // Each shard keeps its first buckets, up to its share. The rest go to shards that have too few.
     let mut surplus = Vec::new();
     for (bucket, assignment) in map.iter() {
         match open_shares.get_mut(&assignment.owner) {

@@ -141,8 +141,8 @@ fn compact(shared: &Shared) -> bool {
         return false;
     }
 
-    // A merge writes again what it reads. After a failure its output stays on disk until the store
-    // is reopened.
+    // A merge writes as much as it reads. If it fails, its output stays on disk until the store is
+    // reopened.
     let needed = shared.tree.file_bytes().min(MERGE_BYTES);
     match shared.check_free_space(needed).and_then(|()| shared.tree.compact()) {
         Ok(changed) => changed,

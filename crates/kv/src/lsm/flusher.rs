@@ -21,8 +21,8 @@ use super::compactor::Compactor;
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Free space that a flush needs in addition to the memtable, in bytes.
 ///
-/// A failed flush leaves files behind until the store is reopened. So there is no attempt without
-/// enough space. Attempts become rare where the free space is not known, as under a quota.
+/// A failed flush leaves files behind until the store is reopened, so a flush is attempted only if
+/// there is enough space. Where the free space is unknown, as under a quota, retries back off.
 const MIN_FREE_BYTES: u64 = 4 << 20;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 
@@ -30,7 +30,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(64);
 struct State {
     /// LSN and size in bytes of the sealed memtable that is to be flushed.
     sealed: Option<(Lsn, u64)>,
-    /// True from sealing until the flush is done and compaction keeps up.
+    /// True from sealing until the flush is done and compaction has caught up.
     busy: bool,
     /// Why the sealed memtable is not durable yet, if the disk is full.
     disk_full: Option<StoreError>,

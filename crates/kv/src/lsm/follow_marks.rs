@@ -1,4 +1,4 @@
-//! The marks of a second site, as its follower reads them from the store on disk.
+//! Gives a second site's follower access to the follow marks in the LSM store.
 
 use std::sync::Weak;
 

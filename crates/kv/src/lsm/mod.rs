@@ -50,8 +50,8 @@ const ROWS_END: u8 = ROW_PREFIX + 1;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LsmOptions {
-    /// Size at which the memtable is flushed, in bytes by its own count. The previous memtable may
-    /// still be in flushing. Default 12 MiB.
+    /// The size in bytes, as the memtable measures it, at which the memtable is flushed. The
+    /// previous memtable may still be flushing then. Default 12 MiB.
     pub memtable_bytes: u64,
     /// Size of the cache for blocks of tables, in bytes. Default 8 MiB.
     pub cache_bytes: u64,
@@ -90,7 +90,7 @@ struct Shared {
     options: LsmOptions,
     tree: Tree,
     writer: Mutex<Writer>,
-    /// At the applied LSN. Changes only under the lock of the writer.
+    /// The bucket ownership at the applied LSN. It changes only while the writer lock is held.
     ownership: BucketOwnership,
     checkpointed: AtomicU64,
     /// Locked while the durable state changes, and `checkpointed` with it.
@@ -164,7 +164,7 @@ impl LsmStore {
         Ok(Self { flusher, _compactor: compactor, shared })
     }
 
-    /// Returns whether a directory has the files of such a store, be they sound or not.
+    /// Returns whether a directory has the files of such a store, even if they are corrupt.
     #[must_use]
     pub fn exists(path: &Path) -> bool {
         [manifest::CURRENT, manifest::TABLES].iter().any(|name| path.join(name).exists())
@@ -284,15 +284,15 @@ impl Writer {
         Ok(bytes)
     }
 
-    /// Adds to the memtable what makes it a checkpoint, and seals it.
+    /// Writes the metadata that makes the memtable a checkpoint, and seals it.
     fn seal(
         &mut self,
         tree: &Tree,
         ownership: &BucketOwnership,
         at: Lsn,
     ) -> Result<(), StoreError> {
-        // The number of the last record before `at`, or a lower one, so that readers at `at` see
-        // these entries.
+        // Use the sequence number of the last record before `at`, or a lower one, so that readers
+        // at `at` see these entries.
         let number = seqno(at).saturating_sub(1);
         for (key, value) in self.sessions.drain_changed() {
             tree.insert(&key, value.as_deref(), number)?;

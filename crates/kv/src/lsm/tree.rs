@@ -83,7 +83,7 @@ pub(super) struct Tree {
 impl Tree {
     /// Opens the tree in a directory, which is created if it is missing.
     pub(super) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
-        // ORDER: the name of the directory is durable before anything in it matters.
+        // ORDER: the directory entry is made durable before anything is stored in the directory.
         make_dir(path).map_err(|fault| StoreError::Io {
             path: path.to_owned(),
             operation: "creating the directory",
@@ -210,8 +210,8 @@ impl Tree {
                 Err(cause) => return Err(failed(cause)),
             };
 
-            // The page cache proves nothing about the device. If the system refuses to drop the
-            // pages, the cache is read.
+            // Reading from the page cache would not test the device, so evict the pages first. If
+            // that fails, the cached data is verified.
             fadvise(&file, 0, None, Advice::DontNeed).ok();
 
             let mut hash = Xxh3Default::new();

@@ -125,7 +125,7 @@ impl MigrationHandler {
     async fn wait_committed(&self, appended: Vec<PendingCommit>) -> Result<(), MigrationError> {
         let mut end = Lsn::ZERO;
         // Waiting for the last record is not enough: it may be committed in a new epoch that has
-        // lost an earlier one.
+        // lost an earlier record.
         for pending in appended {
             end = end.max(pending.end());
             if !pending.committed().await.is_committed() {
@@ -159,7 +159,8 @@ impl MigrationHandler {
             self.wait_committed(vec![appended]).await?;
         }
 
-        // Only the result counts. An earlier request, or a later attempt, may have caused it.
+        // Only the resulting state matters, because an earlier request or a later attempt may have
+        // produced it.
         let is_applied = |bucket: &Bucket| match (self.ownership().get(bucket.number()), change) {
             (
                 Some(Ownership::NotOwned { token: current, .. }),

@@ -75,8 +75,8 @@ const MAX_CATCH_UP_ROUNDS: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Interval for checking whether a target is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The version under which a target releases buckets while they are refilled. No move releases
-/// under the first map, so a later attempt can tell that the refill is unfinished.
+/// The map version under which a target releases buckets while they are refilled. A normal move
+/// never releases under the first map, so a later attempt can recognize an unfinished refill.
 const REFILL_VERSION: u64 = MapVersion::FIRST.0;
 
 /// Changed rows; `None` means that the row was deleted.
@@ -259,7 +259,7 @@ pub(crate) struct BucketMigration {
     max_rate_bytes: u64,
     task: Option<BucketGroup>,
     check: OwnershipCheck,
-    /// Whether the last attempt was a step of the check, and has failed. A move goes first then.
+    /// Whether the last attempt was a failed step of the ownership check. If so, a move runs next.
     has_check_failed: bool,
     is_cancelled: bool,
     rechecks: Rechecks,
@@ -325,7 +325,7 @@ impl BucketMigration {
         }
 
         if std::mem::take(&mut self.has_check_failed) {
-            // A copy may take hours, which the writes to an unconfirmed shard must not wait for.
+            // A copy may take hours, and writes to an unconfirmed shard must not wait that long.
             let may_copy = self.check.unconfirmed(&self.rechecks).next().is_none();
             self.task = self.next_group(map, |shard| may_copy && ready(shard));
         }
@@ -481,7 +481,8 @@ impl BucketMigration {
                 set_ownership(OwnershipChange::Acquire { map_version: task.since(map).0 }),
             ),
             Stage::RenewSourceToken => {
-                // Only this attempt may delete: late requests of other attempts carry other tokens.
+                // Only this attempt may delete, because late requests from other attempts carry
+                // different tokens.
                 task.delete_token = delete_token;
                 let change = OwnershipChange::Release {
                     map_version: task.since(map).0,
@@ -699,7 +700,8 @@ impl BucketGroup {
     }
 }
 
-/// Returns whether a target whose log says this about a moved bucket has lost its rows.
+/// Returns whether a target has lost a moved bucket's rows, given the ownership that its log
+/// records.
 const fn needs_refill(ownership: Option<Ownership>) -> bool {
     matches!(ownership, None | Some(Ownership::NotOwned { map_version: REFILL_VERSION, .. }))
 }

@@ -1,4 +1,4 @@
-//! The comparison of the bucket map with the logs of the shards that receive or give up buckets.
+//! Compares the bucket map with the logs of the shards that receive or release buckets.
 //!
 //! Usually the map records each step before a shard takes it. Two things break that order:
 //! - A new generation takes its map from a backup, which may be older than the logs. A target may
@@ -7,7 +7,7 @@
 //!   deleted the rows by then, so the map is right, and the target acquires the bucket again.
 //!
 //! The source of a cancelled handoff gets its buckets back in the same way. A past owner that has
-//! lost its release records it again, because it would accept direct writes.
+//! lost its release records it again, because it would otherwise accept direct writes.
 //!
 //! Each shard is compared once in each of its epochs. Usually no write waits for that, because a
 //! shard refuses whatever contradicts its log. But one that may have lost commits takes no write
@@ -34,7 +34,8 @@ pub(super) struct Rechecks {
 /// The progress of the comparisons under one coordinator.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnershipCheck {
-    /// The epoch in which each shard's log has agreed with the map, and was confirmed if need be.
+    /// For each shard, the epoch in which its log agreed with the map and, if necessary, was
+    /// confirmed.
     agreed: BTreeMap<ShardId, u64>,
     /// The shards from whose logs the map has nothing more to adopt.
     compared: BTreeSet<ShardId>,
@@ -56,12 +57,13 @@ impl OwnershipCheck {
     ) -> Option<MigrationAction> {
         self.is_confirming = false;
 
-        // An answer of an earlier epoch may tell of records that were lost since.
+        // An answer from an earlier epoch may describe records that have since been lost.
         let asked = self.asked.filter(|(shard, epoch)| *epoch == epoch_of(*shard));
         if let Some((answer, (shard, epoch))) = self.answer.take().zip(asked) {
             let recheck = self.unconfirmed(rechecks).find(|(waiting, _)| *waiting == shard);
             match correction(map, shard, &answer, recheck.is_some()) {
-                // The moves are planned first, or the expansion would end with the adopted ones.
+                // Plan the moves first, because otherwise the expansion would end after the adopted
+                // ones.
                 Some(MigrationAction::Record(..)) if awaits_plan(map, shard) => return None,
                 Some(action) => return Some(action),
                 None => self.compared.insert(shard),
@@ -85,7 +87,7 @@ impl OwnershipCheck {
         due.retain(|shard| self.agreed.get(shard) != Some(&epoch_of(*shard)));
         due.extend(self.unconfirmed(rechecks).map(|(shard, _)| shard));
 
-        // The shards take turns, so one that is down does not hold up the others.
+        // The shards are asked in rotation, so that one that is down does not block the others.
         let last = self.asked.map(|(shard, _)| shard);
         let shard = *due.iter().find(|shard| Some(**shard) > last).or(due.first())?;
         self.asked = Some((shard, epoch_of(shard)));
@@ -132,7 +134,7 @@ fn participants(map: &Buckets) -> BTreeSet<ShardId> {
     owners.chain(map.moves().map(|(moving, _)| moving.to)).collect()
 }
 
-/// Returns a step that brings the map and the log of a shard closer, unless they agree.
+/// Returns a step that reconciles the map with a shard's log, or `None` if they agree.
 fn correction(
     map: &Buckets,
     shard: ShardId,
@@ -165,9 +167,10 @@ fn correction(
                 {
                     release(REFILL_VERSION);
                 }
-                // An acquisition would hide from the move that the source has the last copy.
+                // If the target acquired the bucket now, the migration would not notice that the
+                // source has the last copy.
                 Some((_, MoveState::Moved)) if needs_refill(ownership) => {}
-                // The end of the handoff may be on its way to the catalog.
+                // The record that ends the handoff may not have reached the catalog yet.
                 Some((_, MoveState::Handoff)) if is_unconfirmed && is_writable => {
                     release(map.version().0);
                 }

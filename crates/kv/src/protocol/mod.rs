@@ -8,10 +8,10 @@
 //! length allocates nothing until its bytes are there.
 //!
 //! # Exactly-once writes
-//! A write is named by its client's id and a sequence number. The number counts over all shards, so
-//! that a name means one write in the whole cluster, wherever its rows move. The sessions of a
-//! single shard therefore have gaps, which they allow for. A client keeps so few writes open that
-//! no session forgets one of them.
+//! A write is identified by its client's id and a sequence number. The number is shared by all
+//! shards, so that the pair identifies one write in the whole cluster, wherever its rows move. The
+//! sessions of a single shard therefore have gaps, which they tolerate. A client keeps so few
+//! writes open that no session forgets one of them.
 //!
 //! # Map versions
 //! A routed write names the version of the bucket map that its client knew. A shard accepts the
@@ -140,7 +140,7 @@ pub enum Request {
     },
     /// Asks for an instance's epoch and log positions.
     Status {
-        /// Shard whose primary is asked; `None` for the instance that receives the request.
+        /// Shard whose primary should answer; `None` for the instance that receives the request.
         shard: Option<i32>,
     },
     /// Asks what became of a write.
@@ -255,8 +255,9 @@ pub enum Answer {
     Unknown,
     /// The write is older than what the client's session remembers.
     TooOld,
-    /// The client's session has ended, so this request had no effect. Whether an earlier one with
-    /// the same name had can no longer be told. The client continues under a new id.
+    /// The client's session has ended, so this request had no effect. It is no longer known whether
+    /// an earlier request with the same id and sequence number took effect. The client continues
+    /// under a new id.
     SessionEnded,
     /// This replica does not serve, and nothing was done.
     NotPrimary {

@@ -179,7 +179,7 @@ impl Router {
         answers.into_iter().flatten().collect()
     }
 
-    /// Asks one shard until it answers. That its rows have moved is an answer, too.
+    /// Retries one shard until it answers. A reply that its rows have moved counts as an answer.
     async fn ask_shard(&self, shard: ShardId, body: Bytes, deadline: Instant) -> Answer {
         let mut wait = RouteWait::new(self, deadline);
         loop {

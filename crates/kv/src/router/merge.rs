@@ -85,7 +85,7 @@ pub(super) fn bucket_map(routes: &Routes) -> Answer {
 
 /// Merges what the shards that may have received a write say of it.
 pub(super) fn write_status(answers: Vec<Answer>) -> Answer {
-    // Answers that decide alone come first, those that every shard must give last.
+    // Answers that are decisive on their own take precedence over those that every shard must give.
     let precedence = |answer: &Answer| match answer {
         Answer::Committed(_) => 0,
         Answer::TooOld | Answer::SessionEnded => 2,
@@ -123,7 +123,7 @@ pub(super) fn rows(answers: Vec<Answer>, max_rows: usize) -> Answer {
     let mut merged = Vec::new();
     let mut bytes = 0_usize;
     while merged.len() < max_rows {
-        // An exhausted page may continue after its last row, so nothing is known from there on.
+        // More rows may follow a shard's last returned row, so the merge cannot go beyond that row.
         if pages.iter().any(VecDeque::is_empty) {
             break;
         }

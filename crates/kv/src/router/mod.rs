@@ -70,10 +70,11 @@ pub(crate) struct RouterOptions {
     pub(crate) request_timeout: Duration,
     /// Limit of unanswered requests per client.
     pub(crate) requests_per_client: usize,
-    /// Limit of their bytes. The request that exceeds it is still accepted.
+    /// The limit on the bytes of one client's pending requests. The request that exceeds it is
+    /// still accepted.
     pub(crate) bytes_per_client: u64,
-    /// Limit of request bytes of all clients. A client that holds little may exceed it by a
-    /// quarter.
+    /// The limit on the request bytes of all clients. A client with few pending bytes may exceed it
+    /// by a quarter.
     pub(crate) total_bytes: u64,
     /// Limit of answer bytes that all clients have not read. Beyond it, only small answers are
     /// sent.
@@ -219,8 +220,8 @@ impl Router {
 
     /// Answers a client, unless it does not read its answers.
     fn respond(&self, client: &ClientConnection, routed: RoutedRequest, answer: &Answer) {
-        // LIMIT: a client with little unread data gets small answers even then, so that clients
-        // that never read do not keep others from reading.
+        // LIMIT: a client with little unread data still gets small answers above the total limit,
+        // so that clients which never read cannot starve the others.
         let bytes = merge::row_bytes(answer);
         let is_large = bytes > SMALL_BYTES || client.unread_bytes() > SMALL_BYTES;
         let is_over_limit = || is_large && self.unread_bytes() > self.options.total_unread_bytes;

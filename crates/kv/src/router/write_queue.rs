@@ -109,7 +109,8 @@ async fn run(
             },
         }
     }
-    // The client is gone. Its primary decides what is in flight, and nobody is told.
+    // The client has disconnected. The primary decides the writes in flight, and their results are
+    // dropped.
 }
 
 /// When the first attempt to send a write is made.

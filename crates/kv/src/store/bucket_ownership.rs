@@ -1,12 +1,12 @@
 //! Bucket ownership: which buckets of rows a shard owns. It is part of the replicated state, like
 //! the rows.
 //!
-//! A shard owns every bucket that its log says nothing about. An [`OwnershipChange`] is a record of
+//! A shard owns a bucket unless its log records otherwise. An [`OwnershipChange`] is a record of
 //! the shard's own log, so every replica knows it. A replica that is promoted, rebuilt or restarted
 //! knows it before it serves.
 //!
-//! Each change names a version of the cluster's bucket map, or a migration token. Both only grow,
-//! so a change that arrives late has no effect.
+//! Each change names a version of the cluster's bucket map, or a migration token. Both only
+//! increase, so a change that arrives late has no effect.
 //!
 //! Guarantees:
 //! - A write after the record that releases its bucket has no effect and gets no status.
@@ -250,7 +250,8 @@ fn find<'a, T>(entries: &'a BTreeMap<u16, T>, key: &[u8]) -> Option<&'a T> {
     entries.get(&bucket_like(*entries.keys().next()?, key)?)
 }
 
-/// Returns the bucket of a row. A shard has no bucket map, but any bucket tells how many there are.
+/// Returns the bucket of a row. A shard has no bucket map, but the number of any other bucket
+/// implies the bucket count.
 fn bucket_like(any: u16, key: &[u8]) -> Option<u16> {
     Some(Bucket::new(any)?.count().bucket_of(key).number())
 }
@@ -412,8 +413,8 @@ impl BucketOwnership {
         let mut slot = self.tracker.lock();
         let tracker = slot.as_mut().filter(|tracker| tracker.token == token).ok_or(NotTracked)?;
 
-        // ORDER: a key stays if readers cannot see its change yet, because its row would be read in
-        // the old state.
+        // ORDER: a key stays tracked until readers can see its change, because otherwise the old
+        // value of its row would be copied.
         let due = tracker.keys.iter().filter(|(_, at)| **at < visible).take(limit);
         let due: Vec<_> = due.map(|(key, _)| key.clone()).collect();
         for key in &due {

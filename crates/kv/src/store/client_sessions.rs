@@ -1,7 +1,7 @@
 //! The client sessions of a key-value store, and the marks of a follower beside them.
 //!
 //! A status is never wrong: a write that was once reported as applied is never reported as refused,
-//! nor the other way round. At worst it can no longer be told.
+//! nor the other way round. At worst the outcome is no longer known.
 
 use std::collections::BTreeMap;
 
@@ -57,9 +57,9 @@ struct Decision {
 pub(crate) struct ClientSessions {
     limits: SessionLimits,
     sessions: Sessions<Decision>,
-    /// The highest number that each reserved id has settled, which settles all lower ones too.
-    /// Marks are no sessions: if they displaced one, a follower would decide a repeated write
-    /// differently from its source.
+    /// The highest number that each reserved id has settled, which also settles all lower numbers.
+    /// Marks are kept apart from the sessions, because if a mark evicted a session, a follower
+    /// would treat a repeated write differently from its source.
     marks: BTreeMap<ClientId, u64>,
 }
 
@@ -93,7 +93,8 @@ impl ClientSessions {
         }
     }
 
-    /// Returns whether a write of this name takes effect if it comes next in the log.
+    /// Returns whether a write with this id and sequence number would take effect if it were next
+    /// in the log.
     pub(super) fn is_new(&self, client: ClientId, sequence: u64) -> bool {
         matches!(self.sessions.find(WriteName { session: client.0, sequence }), Known::New)
     }

@@ -36,8 +36,8 @@ const SETTLE: u8 = 3;
 const MIGRATION_VERSION: u8 = STORED.version;
 const HEAD_BYTES: usize = 1 + 1 + 16 + 8 + 2;
 
-/// Random identity that a client chooses for itself. 0 stands for a client that does not name its
-/// writes.
+/// Random identity that a client chooses for itself. 0 means that the client does not use a
+/// session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClientId(pub u128);
 

@@ -54,7 +54,8 @@ pub(crate) fn decide(
         })
     };
 
-    // Evaluated before the batch is recorded, so a name that occurs twice in it is no duplicate.
+    // Evaluated before the batch is recorded, so that a name which occurs twice in the batch does
+    // not count as a duplicate.
     let is_new = |sessions: &ClientSessions, write: &Write| {
         write.client != ClientId::NONE && sessions.is_new(write.client, write.sequence)
     };

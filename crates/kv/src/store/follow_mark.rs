@@ -1,4 +1,4 @@
-//! Marks of a shard that follows an archive: numbers in its replicated state that only grow.
+//! Follow marks: monotonic counters in the replicated state of a shard that follows an archive.
 //!
 //! A mark is a settlement under a reserved client id. It can end any batch without changing its
 //! effect, so a batch and its position in the archive are committed together. The id depends on the
@@ -41,7 +41,7 @@ pub(crate) fn is_following(cluster: ClusterId, rows: &dyn Rows) -> bool {
     has_reached(FollowMark::FOLLOWING) && !has_reached(FollowMark::PROMOTED)
 }
 
-/// Returns the record which confirms that the log is right about the shard's buckets.
+/// Returns the record that confirms the bucket ownership in the shard's log.
 pub(crate) const fn confirmation(cluster: ClusterId, recheck_epoch: u64) -> Write {
     Write {
         client: reserved_client(CONFIRMATION, cluster),

@@ -22,7 +22,7 @@ use crate::store::Store;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Connections are reopened periodically, because a smart shutdown waits for them and an address
 /// may move to another server.
-const LOOKS_PER_CONNECTION: u32 = 10;
+const POLLS_PER_CONNECTION: u32 = 10;
 
 /// The system id, timeline and position of a primary. Plain SQL needs none of its few walsenders.
 const IDENTITY: &str = "
@@ -124,7 +124,7 @@ impl Watch<'_> {
             return Ok(client);
         }
 
-        self.polls_left = LOOKS_PER_CONNECTION;
+        self.polls_left = POLLS_PER_CONNECTION;
         match Client::connect(source, Purpose::Sql).await {
             // Waiting commits soon use up `max_connections`, so the old connection is worth keeping.
             Err(error) if is_rejection(&error) => open.ok_or(error),

@@ -114,7 +114,8 @@ impl Checker {
         let (committed, hash) =
             shard.history.get(&end).ok_or("the restored position was never committed")?;
 
-        // With lost commits, the history is a tree, and the next entry may be on another branch.
+        // Once commits have been lost the history is a tree, so the next entry may be on another
+        // branch.
         let next = if shard.accepts_losses { None } else { shard.history.range(end..).nth(1) };
         let problem = if hash.is_none() || *hash != fingerprint(&store) {
             "has a state that the shard never had there"

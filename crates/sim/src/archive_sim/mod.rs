@@ -2,7 +2,8 @@
 //!
 //! The shipped uploader, maintenance, verification and restore run here. The replicas are a model
 //! with real blocks and stores; [`crate::shard_sim`] proves their protocol. Each task has a thread,
-//! but only one runs at a time, in the order of simulated time. So one seed is one run.
+//! but only one runs at a time, in the order of simulated time. A seed therefore always produces
+//! the same run.
 
 mod checks;
 mod object_store;
@@ -159,8 +160,8 @@ fn simulate(sim: &Arc<Scheduler>, disabled: Option<Rule>) -> Result<(), String> 
 
 /// Draws whether a task restarts, and so forgets what it was waiting for.
 ///
-/// Restarts end with the other faults. Later ones could begin a wait again as often as they like,
-/// or rescue a task that would have been stuck for good.
+/// Restarts stop when the other faults do. Later restarts could reset a timer indefinitely, or
+/// rescue a task that would otherwise have been stuck.
 fn restarts(sim: &Scheduler) -> bool {
     let restarts = sim.chance_per_mille(20) && sim.now() < FAULTS_END;
     if restarts {

@@ -76,7 +76,8 @@ impl Bucket {
                         sim.count("swaps that lost")
                     }
                     _ => {
-                        // A probe stays out of the trace, because its name contains the real time.
+                        // A probe is left out of the trace, because its name contains the real
+                        // time.
                         if name.contains('/') {
                             sim.trace(&format!("wrote {name}"));
                         }
@@ -95,7 +96,8 @@ impl Bucket {
     }
 }
 
-/// A connection to the bucket. Without faults it takes no time, so it sees one moment.
+/// A connection to the bucket. Without faults its requests take no time, so they see a consistent
+/// state.
 pub(super) struct Client {
     pub(super) sim: Arc<Scheduler>,
     pub(super) bucket: Arc<Mutex<Bucket>>,

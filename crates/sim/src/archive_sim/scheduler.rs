@@ -1,4 +1,5 @@
-//! Simulated time for tasks that block. A task runs until it waits; then the earliest one is next.
+//! Simulated time for blocking tasks. A task runs until it waits, and then the task that is due
+//! first runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(super) struct Scheduler {
     turns: Vec<Condvar>,
 }
 
-/// Passes the turn on when a task ends, also by a panic.
+/// Schedules the next task when a task ends, even if it panics.
 struct LastTurn<'a>(&'a Scheduler);
 
 impl Drop for LastTurn<'_> {

@@ -35,7 +35,8 @@ pub(super) struct Host {
     pub(super) voter: Option<Voter>,
     /// Whether its voter still asks the others, after a start.
     pub(super) is_catching_up: bool,
-    /// Whether it has booted after the other of two hosts took over, and has had no order since.
+    /// Whether this host booted after the other one of a two-host cluster took over, and has
+    /// received no order since.
     pub(super) has_booted_too_late: bool,
     /// The latest generation and the highest coordinator epoch in it that the agent has obeyed.
     pub(super) highest_obeyed: (ClusterId, u64),

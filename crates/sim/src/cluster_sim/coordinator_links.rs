@@ -189,8 +189,8 @@ impl ClusterSim {
         }
     }
 
-    /// Returns how much of the committed log a replica holds at least, if its coordinator has heard
-    /// that and still hears it.
+    /// Returns a lower bound for the committed log that a replica holds, if it has reported that to
+    /// its coordinator and is still connected.
     pub(super) fn reported_log(&self, node: usize) -> Option<Lsn> {
         let connection = self.control.instances[node].coordinator_link.connection.as_ref()?;
         let (held, reported_at) = connection.first_report?;

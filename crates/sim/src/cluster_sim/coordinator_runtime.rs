@@ -64,7 +64,7 @@ impl ClusterSim {
         let rules = self.plan.rules;
         let Identity { cluster, instance, log, segment_bytes, .. } = own.identity;
 
-        // Like its process, it knows the addresses of the voters from its order, but not their ids.
+        // Like the real process, it gets the voters' addresses from its order, but not their ids.
         let agent = AgentState::decode(&self.control.hosts[own.host].agent_state);
         let order = agent.ok().and_then(|mut agent| agent.specs.remove(&dbid(node)));
         let voters = order.map(|order| order.voters).unwrap_or_default();
@@ -365,7 +365,8 @@ impl ClusterSim {
     fn send_order(&mut self, node: usize, name: &str, request: AgentRequest) {
         let Some(host) = (0..self.host_count).find(|host| host_name(*host) == name) else { return };
 
-        // No request outlives a start of its agent in reality. This one would revive a lost voter.
+        // In reality no request survives a restart of its agent, and a late one of this kind would
+        // revive a lost voter.
         let may_be_late = !matches!(request, AgentRequest::CreateVoter { .. });
         if may_be_late && self.happens(self.control.plan.faults.late_order) {
             self.stats.late_orders += 1;

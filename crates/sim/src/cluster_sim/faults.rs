@@ -151,7 +151,7 @@ impl ClusterSim {
         }
     }
 
-    /// Takes some hosts from the others for a while, and lets the operator give them up.
+    /// Isolates some hosts for a while, and lets the operator declare them lost.
     fn lose_hosts(&mut self, lost: &BTreeSet<usize>) {
         let survivors: Vec<_> = (0..self.host_count).filter(|host| !lost.contains(host)).collect();
         let duration = self.faults.micros(3_000_000..15_000_000);
@@ -172,7 +172,7 @@ impl ClusterSim {
         self.after(delay, Self::want_generation);
     }
 
-    /// Keeps an expansion from the agent and the standby of one host, whose other instances go on
+    /// Hides an expansion from the agent and the standby on one host, whose other instances keep
     /// working, and then leaves that host as the only survivor.
     pub(super) fn hide_expansion(&mut self) {
         let first = &self.shards[DATA_SHARDS.start];
@@ -198,7 +198,7 @@ impl ClusterSim {
         });
     }
 
-    /// Lets the operator force a recovery, if the faults last and the cluster exists.
+    /// Lets the operator force a recovery, if faults are still active and the cluster exists.
     pub(super) fn want_generation(&mut self) {
         let is_created = self.shards[DATA_SHARDS.start].commits > 0;
         self.control.recovery_admin.is_wanted |= is_created && !self.healed;

@@ -27,7 +27,8 @@ use crate::world::{CLUSTER, Exit, instance};
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which a forced recovery has to succeed once the faults have ended.
 const FORCED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Without faults the first attempt may still meet an earlier one, or a host that is starting.
+/// Even without faults, the first attempt may collide with an earlier one or find a host still
+/// starting.
 const MAX_HEALTHY_ATTEMPTS: u32 = 3;
 
 #[derive(Default)]
@@ -36,7 +37,7 @@ pub(super) struct RecoveryAdmin {
     pub(super) is_wanted: bool,
     /// Whether the last attempt was refused because a shard has no replica left.
     is_impossible: bool,
-    /// Whether a refusal has told it to name all agents, and not only the one beside it.
+    /// Whether a refusal has told the operator to list all agents, and not only the local one.
     names_all_agents: bool,
     /// The running commands, by their numbers.
     commands: BTreeMap<u64, Command>,
@@ -90,7 +91,7 @@ impl ClusterSim {
         }
     }
 
-    /// Checks that a host whose logs are about to be read can keep its promise to that forced
+    /// Checks that a host whose logs are about to be read can honour the fence of that forced
     /// recovery.
     pub(super) fn check_fence(&mut self, host: usize, generation: ClusterId) {
         if let Some(node) = self.nodes_on(host).into_iter().find(|node| self.is_up(*node)) {
@@ -157,8 +158,8 @@ impl ClusterSim {
         }
     }
 
-    /// Types the command on a host with a replica of the catalog, because only those two can have
-    /// the coordinator here.
+    /// Runs the command on a host with a replica of the catalog, because only those two hosts can
+    /// run the coordinator in this simulator.
     fn begin_forced_recovery(&mut self) {
         let answers = |from: usize, host: usize| {
             self.control.hosts[host].agent.is_some()
@@ -238,7 +239,7 @@ impl ClusterSim {
         ClusterRecovery::begin(options, unix_seconds, self.rng.next_u64(), self.plan.rules)
     }
 
-    /// Types a command again, with the options that its refusal has named.
+    /// Runs a command again, with the options that its refusal asked for.
     fn consent_to(&mut self, id: u64, plan: &ForcedRecoveryPlan) {
         let Some(mut command) = self.control.recovery_admin.commands.remove(&id) else { return };
         if command.plan.is_some() {
@@ -391,7 +392,8 @@ impl ClusterSim {
         }
     }
 
-    /// Tells the checkers of the shards, and checks that the plan has named every possible loss.
+    /// Notifies the shards' checkers of the new generation, and checks that the plan reported every
+    /// possible loss.
     fn on_generation_started(&mut self, id: u64, outcome: &ForcedRecoveryOutcome) {
         let command = self.control.recovery_admin.commands.get(&id);
         let Some(Command { lost, plan: Some(plan), parent, .. }) = command else { return };
@@ -549,8 +551,9 @@ impl ClusterSim {
         DataDirState::Replica(Box::new(state))
     }
 
-    /// Lets the parent of a forced recovery judge a replica that it has inherited, but never
-    /// started. `label` is the id that the fence has left in its control file.
+    /// Moves a replica to the checker of a forced recovery's parent generation, if that generation
+    /// inherited the replica but never started it. `label` is the id that the fence wrote to its
+    /// control file.
     fn move_to_parent(
         &mut self,
         node: usize,

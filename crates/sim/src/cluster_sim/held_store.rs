@@ -1,7 +1,7 @@
-//! The scenario in which work of an earlier epoch never lets go of an engine's store.
+//! The scenario in which work of an earlier epoch never releases an engine's store.
 //!
-//! The held replica rejoins after a short outage, and is promoted after another one. It must yield
-//! to its mirror without an administrator, and `recover` must restart it afterwards.
+//! The affected replica rejoins after a short outage, and is promoted after another one. It must
+//! yield to its mirror without an administrator, and `recover` must restart it afterwards.
 
 use std::time::Duration;
 

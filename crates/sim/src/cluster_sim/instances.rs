@@ -31,8 +31,8 @@ pub(super) struct Instance {
     is_rebuilding: bool,
     /// A rebuild is running or was interrupted.
     pub(super) is_partly_rebuilt: bool,
-    /// By the generation and the run number of an order to rebuild it: the start of the agent that
-    /// executed the order.
+    /// For each rebuild order, identified by its generation and run number, the agent process that
+    /// executed it.
     executed_rebuilds: BTreeMap<(ClusterId, u64), u64>,
     /// The generation in which its process was started.
     generation: ClusterId,
@@ -137,7 +137,7 @@ impl ClusterSim {
         AgentInput::Started { dbid: dbid(node), pid }
     }
 
-    /// Lets a new process reach the end of its first task after a while, unless it exits before.
+    /// Lets a new process finish its first task after a delay, unless it exits first.
     fn run_process(&mut self, node: usize, delay: Duration, finish: fn(&mut Self, usize)) {
         let started = &mut self.control.instances[node];
         started.duplicate_incarnation = None;
@@ -265,7 +265,8 @@ impl ClusterSim {
         self.exit(node, Exit::Completed);
     }
 
-    /// Lets a rebuilt replica count in no election until it has caught up, as a real rebuild does.
+    /// Marks a rebuilt replica as lost, so that it counts in no election until it has caught up, as
+    /// a real rebuild does.
     fn mark_files_lost(&mut self, node: usize) {
         let rebuilt = &mut self.nodes[node];
         let identity = rebuilt.identity;
@@ -285,7 +286,7 @@ impl ClusterSim {
         }
     }
 
-    /// Forgets what lived in a process that has exited, and notifies its agent.
+    /// Discards the in-memory state of a process that has exited, and notifies its agent.
     pub(super) fn report_exit(&mut self, node: usize, exit: Exit) {
         let exited = &mut self.control.instances[node];
         if std::mem::take(&mut exited.is_rebuilding) {

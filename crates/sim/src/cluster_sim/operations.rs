@@ -1,5 +1,5 @@
 //! The operations that the simulated administrator submits and cancels, and the loss of their
-//! coordinator at any step. Convergence demands that each of them gets an outcome.
+//! coordinator at any step. Convergence requires that each of them gets an outcome.
 
 use outrigger_cluster::admin::{ClusterSpec, Replacement, ReplicaPlan, Request, Task};
 use outrigger_wal::ShardId;
@@ -73,7 +73,8 @@ impl ClusterSim {
     pub(super) fn on_operation_step(&mut self, coordinator: usize) {
         if self.happens(self.control.plan.faults.kill_operation) {
             self.stats.operation_kills += 1;
-            // The short delays fall between the records of the step, the long ones into its wait.
+            // Short delays kill the coordinator between the step's records, and long ones while the
+            // step waits.
             let longest = if self.faults.chance_per_mille(700) { 10_000 } else { 500_000 };
             let delay = self.faults.micros(0..longest);
             self.kill_later(coordinator, delay);

@@ -44,7 +44,8 @@ struct Session {
 
 #[derive(Default)]
 pub(super) struct Operator {
-    /// Whether it does nothing for now, because a scenario needs the cluster to cope alone.
+    /// Whether the operator is idle for now, because a scenario requires the cluster to recover by
+    /// itself.
     pub(super) is_away: bool,
     session: Option<Session>,
     pending_requests: BTreeMap<u64, RequestKind>,

@@ -12,8 +12,8 @@ use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS, LAST_SHARD};
 use crate::world::config_order;
 
 impl ClusterSim {
-    /// Ends the faults except for one dead host, and demands commits. Then kills one more mirror,
-    /// or the standby, and demands commits again.
+    /// Ends all faults except for one dead host, and expects commits. Then kills one more mirror,
+    /// or the standby, and expects commits again.
     pub(super) fn survive_dead_host(&mut self) {
         let is_created = self.shards[DATA_SHARDS.start].commits > 0;
         if !is_created || self.control.plan.is_unattended {
@@ -42,7 +42,8 @@ impl ClusterSim {
         }
 
         if can_go_on {
-            // A slow vote matters most when no operator repeats a takeover that it delays.
+            // A slow voter matters most when there is no operator to retry the takeover that it
+            // delays.
             let has_takeover = self.control.plan.takeover_millis.is_some();
             if self.faults.chance_per_mille(if has_takeover { 800 } else { 400 }) {
                 let slow = (host + 1 + self.faults.index(self.host_count - 1)) % self.host_count;
@@ -99,8 +100,8 @@ impl ClusterSim {
         })
     }
 
-    /// Returns whether every value that may count has a majority of live voters, and a live replica
-    /// of the catalog in sync.
+    /// Returns whether every register value that could be current has a majority of live voters,
+    /// and a live catalog replica that is in sync.
     pub(super) fn can_have_coordinator(&self) -> bool {
         let rules = self.plan.rules;
         let recorded = config_order(&self.shards[0].config);

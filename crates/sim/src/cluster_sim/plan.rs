@@ -42,8 +42,8 @@ impl Bug {
         Self::TrustRole,
     ];
 
-    /// Returns whether a run is worth its time in the search for this defect. Most defects show
-    /// only in one scenario, which few seeds play.
+    /// Returns whether a run can expose this defect. Most defects appear only in one scenario,
+    /// which few seeds choose.
     #[must_use]
     pub const fn may_show_in(self, plan: &ClusterPlan) -> bool {
         match self {
@@ -57,8 +57,8 @@ impl Bug {
     }
 }
 
-/// The rates of the faults that only a cluster has, in a thousand. They are drawn for each tick
-/// unless a field names another occasion.
+/// The rates of cluster-specific faults, per mille. They are drawn on each tick unless a field says
+/// otherwise.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterFaults {
     /// Kills the process of the coordinator or the standby.
@@ -115,7 +115,7 @@ pub struct ClusterFaults {
     pub accept_loss: u32,
     /// Gives a host a vote, or takes it.
     pub move_vote: u32,
-    /// Gives the instances of a host another name. The old one leads nowhere.
+    /// Renames the host of some instances. The old name no longer resolves.
     pub rename_host: u32,
 }
 
@@ -233,7 +233,8 @@ impl ClusterPlan {
         self.world.core.store_runs_ahead && !self.is_unattended && self.world.seed.is_multiple_of(3)
     }
 
-    /// Removes the faults that would end a process, and all that would bring a failed one back.
+    /// Removes the faults that would kill a process, and everything that would restart a failed
+    /// one.
     fn use_short_outages_only(&mut self) {
         self.world.faults = Faults::default();
         self.faults = ClusterFaults::default();
@@ -306,7 +307,7 @@ impl ClusterPlan {
     }
 }
 
-/// Draws the clients, the network, and the faults that wait for an occasion.
+/// Draws the clients, the network, and the faults that are triggered by specific events.
 fn draw_world(seed: u64, rng: &mut Rng) -> Plan {
     let mut world = Plan::quiet(seed, 2);
     world.retain_whole_log();

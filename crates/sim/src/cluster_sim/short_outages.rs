@@ -1,5 +1,5 @@
-//! The scenario in which a cluster meets nothing but short outages, one at a time. No operator helps
-//! it, and after each outage every replica must be in sync again, the standby too.
+//! The scenario in which a cluster suffers only short outages, one at a time. No operator helps it,
+//! and after each outage every replica must be in sync again, the standby too.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl ClusterSim {
             let duration = self.faults.micros(200_000..longest);
             self.begin_outage(duration);
 
-            // What the outage has set in motion may be recorded only after its end.
+            // Changes that the outage has triggered may be recorded only after it has ended.
             self.run_for(duration + Duration::from_secs(1));
             self.expect_redundancy();
         }

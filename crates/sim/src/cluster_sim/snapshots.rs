@@ -1,7 +1,8 @@
 //! Agents and replicas that are restored from disk snapshots.
 //!
-//! A snapshot is restored only if something is left that shows its age: another voter, a control
-//! file on the host, or a recorded durable floor. Without any of them no rule can prevent a loss.
+//! A snapshot is restored only if some evidence of the rollback survives: another voter, a control
+//! file on the host, or a recorded durable floor. Without such evidence, no rule can prevent a
+//! loss.
 
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ struct AgentSnapshot {
 }
 
 impl Snapshots {
-    /// Drops the snapshot of an agent, because a voter that could show its age is lost.
+    /// Discards an agent's snapshot, because a voter that could reveal its rollback has been lost.
     pub(super) fn forget_agent(&mut self) {
         self.agent = None;
     }
@@ -86,7 +87,8 @@ impl ClusterSim {
 
     fn take_agent_snapshot(&mut self, host: usize) {
         let source = &self.control.hosts[host];
-        // An older snapshot would start its instances twice, which only a real disk's lock refuses.
+        // Restoring an older snapshot would start its instances twice, which only the lock on a
+        // real disk prevents.
         let orders = source.agent.as_ref().map_or(0, |agent| agent.state().specs.len());
         if self.control.snapshots.agent.is_none() && orders == self.nodes_on(host).len() {
             let state = source.agent_state.clone();
@@ -106,7 +108,7 @@ impl ClusterSim {
             other.promised() == current.promised() && other.accepted() == current.accepted()
         };
 
-        // An agent that forgets a fence counts as a lost host, which is another fault.
+        // An agent that forgets a fence is equivalent to a lost host, which is a different fault.
         let generation_state = self.generation_state_of(*host);
         let is_same_generation =
             generation_state.is_active() && generation_state.generation() == vote.cluster();
@@ -167,8 +169,8 @@ impl ClusterSim {
         self.converge();
     }
 
-    /// Rolls a replica back, if the catalog has recorded that it had more. Often all hosts lose
-    /// power first, so that nothing but that record knows it.
+    /// Rolls a replica back, if the catalog has recorded a later position for it. Often all hosts
+    /// lose power first, so that this record is the only evidence.
     fn restore_replica(&mut self) {
         let Some(DiskSnapshot { node, shadow, .. }) = &self.control.snapshots.replica else {
             return;

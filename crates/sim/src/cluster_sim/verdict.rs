@@ -1,5 +1,5 @@
-//! The check that "healthy" is true: a shard that the coordinator calls healthy for a few probe
-//! intervals takes a write, and all its replicas store it.
+//! Checks that "healthy" is true: a shard that the coordinator reports as healthy for a few probe
+//! intervals must accept a write, and all its replicas must store it.
 //!
 //! The check runs once the random faults have ended, because a steady stream of new faults could
 //! keep a write waiting although each of them is too short to be noticed. Faults that last, and
@@ -64,7 +64,7 @@ impl ClusterSim {
         DATA_SHARDS.filter(is_healthy).collect()
     }
 
-    /// Sends a write unless one is under way. Returns what keeps it from confirming the verdict.
+    /// Sends a write unless one is under way. Returns why the shard's health is not confirmed yet.
     fn confirm_verdict(&mut self, shard: usize, check: &mut VerdictCheck) -> Result<(), String> {
         let primary = self.primary(shard).ok_or("it has no primary")?;
         let epoch = self.shards[shard].config.epoch;

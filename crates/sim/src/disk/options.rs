@@ -25,8 +25,8 @@ pub struct SimDiskOptions {
     /// The probability, in a thousand, that the operating system writes a dirty page before it is
     /// overwritten. A power cut can therefore leave an older version of a page.
     pub writeback_per_mille: u32,
-    /// Whether a power cut loses only the latest changes of names, as with a journal. By default it
-    /// can lose any of them.
+    /// Whether a power cut loses only the latest changes of names, as in a journaling file system.
+    /// By default it can lose any of them.
     pub ordered_names: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Several stores of a group turn out to be corrupt at about the same time (S13).
 //!
-//! Each may be corrupt in another place, so none may be replaced by a copy of another. A corruption
-//! only marks its node here. The mark outlives restarts, and a copy of the store inherits it.
+//! Each may be corrupt in another place, so none may be replaced by a copy of another. Corruption
+//! is simulated by a flag on the node. The flag survives restarts, and a copy of the store inherits
+//! it.
 
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ impl GroupSim {
         self.converge();
     }
 
-    /// Checks the rebuild of `node` from `source`, and passes the mark on.
+    /// Checks the rebuild of `node` from `source`, and copies the corruption flag.
     pub(super) fn on_store_copied(&mut self, node: usize, source: usize) {
         let is_source_corrupt = self.control.nodes[source].is_store_corrupt;
         let rebuilt = &mut self.control.nodes[node];
@@ -98,7 +99,7 @@ impl GroupSim {
         let plan = self.control.plan;
         let has_spare = self.control.nodes.len() < plan.initial_members + plan.spares;
 
-        // The lost disk takes a vote with it, which only a majority can replace.
+        // The lost disk also held a vote, and replacing that needs a majority.
         let newest = self.newest_value(self.present_nodes());
         let can_replace_vote = newest.is_some_and(|value| value.voters.len() >= 3);
 

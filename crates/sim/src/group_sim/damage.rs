@@ -1,8 +1,8 @@
 //! Faults of a node's own files: a vote that cannot be saved, a snapshot or a log that does not
 //! open, and a state that differs from the others'.
 //!
-//! The last two only mark a node. What is simulated is how it finds that out, and gets another
-//! state while its group goes on.
+//! The last two only set a flag on the node. The simulation covers how the node detects the fault,
+//! and how it gets a new state while its group keeps running.
 
 use std::time::Duration;
 
@@ -99,8 +99,9 @@ impl GroupSim {
         self.control.nodes[node].damage = Some(Damage::Unreadable(ErrorKind::CorruptLog));
     }
 
-    /// Returns whether a damaged node has to heal. A wrong state is replaced only if the others of
-    /// its build are a majority. A faulty `apply` looks like one, until a rebuild has not helped.
+    /// Returns whether a damaged node must recover. A wrong state is replaced only if the other
+    /// nodes with the same build form a majority. A faulty `apply` looks like a wrong state until a
+    /// rebuild has failed to fix it.
     pub(super) fn must_heal(&self, node: usize) -> bool {
         let config = &self.shards[0].config;
         let members = config.members().filter_map(|member| self.node_of(member));

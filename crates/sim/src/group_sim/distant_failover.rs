@@ -1,7 +1,8 @@
 //! A failover between distant nodes, against the clock.
 //!
-//! A round of the voters takes them longer than the pause between two attempts, so two candidates
-//! can preempt each other again and again. That ends by luck, which only a short time limit notices.
+//! A voting round then takes longer than the pause between two attempts, so two candidates can
+//! preempt each other repeatedly. They eventually stop by chance, so only a short time limit
+//! detects the problem.
 
 use std::time::Duration;
 

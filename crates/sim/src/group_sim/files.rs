@@ -1,4 +1,4 @@
-//! The jobs that the core of a node gives to its files. Each takes a while, and any may fail.
+//! The file operations that a node's core requests. Each takes some time, and any of them may fail.
 
 use std::time::Duration;
 
@@ -115,7 +115,7 @@ impl GroupSim {
             _ => self.fence_files(node, &generation_state).map_err(Error::from),
         };
 
-        // A log that the forced recovery has read once stays promised, even if a second fence
+        // Once the forced recovery has read a log, the node must keep it, even if a second fence
         // excludes it.
         let read = &self.nodes[node].fenced_logs;
         let is_read = report.is_ok()

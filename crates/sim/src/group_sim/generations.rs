@@ -20,7 +20,8 @@ use crate::world::{CLUSTER, ControlPlane, NodeState, instance};
 const PATIENCE: Duration = Duration::from_secs(15);
 /// The time in which a forced recovery has to succeed once the faults have ended.
 const FORCED_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Without faults the first attempt may still meet an earlier one, or a node that is starting.
+/// Even without faults, the first attempt may collide with an earlier one or find a node still
+/// starting.
 const MAX_HEALTHY_ATTEMPTS: u32 = 3;
 
 #[derive(Default)]
@@ -41,7 +42,7 @@ pub(super) struct RecoveryAdmin {
 }
 
 impl GroupSim {
-    /// Takes some nodes from the others, who then have to go on without them.
+    /// Isolates some nodes, so that the others have to continue without them.
     pub(super) fn lose_nodes(&mut self) {
         let mut lost: Vec<_> = self.present_nodes().collect();
         lost.retain(|_| self.faults.chance_per_mille(550));
@@ -79,8 +80,8 @@ impl GroupSim {
 
         let duration = self.faults.micros(3_000_000..5_000_000);
         if let Some(deposed) = deposed {
-            // The forced recovery comes before the two can hold an election, which would level
-            // their logs.
+            // The forced recovery comes before the two can hold an election, which would make their
+            // logs equal.
             self.cut_off(&[survivor, deposed], duration);
             self.slow_down_voter(deposed, Duration::from_millis(800), duration / 2);
         } else {
@@ -139,13 +140,13 @@ impl GroupSim {
             return admin.is_wanted;
         }
 
-        // A second forced recovery ends the first, so it has to be rare for any to succeed under
-        // faults.
+        // A second forced recovery cancels the first, so it must be rare or none would succeed
+        // under faults.
         if is_under_way && !self.happens(100) {
             return true;
         }
 
-        // The administrator sits beside some node, and names whatever that does not reach.
+        // The administrator works from one node, and declares every node lost that it cannot reach.
         let is_member = |world: &Self, node: usize| {
             world.running(node).is_some() && world.control.nodes[node].acceptor().is_some()
         };

@@ -1,9 +1,10 @@
 //! Runs in which a group grows from one node, because the others add themselves (S14).
 //!
-//! All nodes have the same seeds at every start, and several join at once under the usual faults.
-//! A new node or its primary is often killed right after a step of the join. Besides, either one new
-//! node dies for good, or the administrator removes nodes, which go on running with their files. No
-//! run has both, because a removal may rightly leave a group that survives no death.
+//! All nodes have the same seeds at every start, and several join at once under the usual faults. A
+//! new node or its primary is often killed right after a step of the join. In addition, either one
+//! new node dies for good, or the administrator removes nodes, which go on running with their
+//! files. No run has both, because a removal may legitimately leave a group that cannot survive the
+//! loss of a node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub(super) struct Growth {
     fatal_stage: Option<Stage>,
     victim: Option<usize>,
     joiners: BTreeMap<usize, Joiner>,
-    /// The removed nodes, each with the order of a recorded value that lacks it.
+    /// The removed nodes, each with the ordering key of a recorded value that no longer lists it.
     removed: BTreeMap<usize, (u64, ConfigVersion)>,
 }
 
@@ -64,7 +65,8 @@ impl GroupPlan {
         let Self { mut world, nodes } = Self::swarm(seed);
         world.faults = Faults { disk_error: 0, write_error: 0, forget: 0, ..world.faults };
 
-        // These runs are about the members, and writes are what costs time.
+        // These runs test membership changes, so shorten the phase of writes, which takes most of
+        // the time.
         world.fault_phase /= 2;
         world.clients = world.clients.min(2);
         world.think_micros = 500..Rng::new(seed).fork("growth").range(50_000..300_000);
@@ -214,7 +216,8 @@ impl GroupSim {
         }
 
         if self.control.growth.has_removals && self.control.change.is_none() {
-            // A node that is held down in the middle of its join is the most telling one.
+            // Prefer a node that is held down in the middle of its join, because that tests the
+            // most.
             let held = self.dead.first().copied();
             let node = held.unwrap_or_else(|| self.random_node());
             if self.happens(if held.is_some() { 500 } else { 100 }) && self.can_remove(node) {
@@ -289,7 +292,7 @@ impl GroupSim {
         }
     }
 
-    /// The primary needs a majority for its next epoch, and the others must still stay out.
+    /// The primary needs a majority for its next epoch, and the removed nodes must not rejoin.
     fn restart_primary_and_removed_nodes(&mut self) {
         let removed: Vec<_> = self.control.growth.removed.keys().copied().collect();
         for node in removed.into_iter().chain(self.primary(0)) {
@@ -297,7 +300,7 @@ impl GroupSim {
         }
     }
 
-    /// Empties a removed node, which then joins as a new one, or else a member, above all a seed.
+    /// Empties a removed node, which then joins as a new one, or else a member, preferably a seed.
     fn replace_disks(&mut self) {
         let seeds = self.control.growth.seeds;
         let removed = self.control.growth.removed.keys().copied().find(|node| *node >= seeds);

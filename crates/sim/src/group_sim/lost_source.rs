@@ -1,7 +1,9 @@
-//! The loss of the primary while a member fetches its state, against the clock.
+//! Checks how quickly a group recovers if it loses its primary while a member is fetching its
+//! state.
 //!
-//! In a group of three, the next primary needs that member for its election and for every commit.
-//! A fetch that waits for its dead source ends by a timeout, which only a short time limit notices.
+//! In a group of three, the next primary needs that member for its election and for every commit. A
+//! fetch that waits for a dead source eventually times out, so only a short time limit detects the
+//! problem.
 
 use std::time::Duration;
 

@@ -155,7 +155,7 @@ impl GroupSim {
         }
     }
 
-    /// Makes a request of a node, unless that still works on the last one.
+    /// Sends a request to a node, unless it is still working on the previous one.
     fn ask_as_administrator(&mut self, node: usize, request: Request) {
         let Some(process) = &self.control.nodes[node].process else { return };
         let is_busy = process.callers.values().any(|caller| *caller == Caller::Administrator);

@@ -72,15 +72,16 @@ pub(crate) struct NodesPlan {
     takeover: Duration,
     /// How long the transfer of a state takes.
     transfer_time: Duration,
-    /// That the members change, for each 50 ms.
+    /// The probability per 50 ms, per mille, that the members change.
     change_per_mille: u32,
-    /// That a question or a job on the files fails, for each one.
+    /// The probability, per mille, that a request or a file operation fails.
     io_error_per_mille: u32,
-    /// That the next save of a vote fails, for each tick.
+    /// The probability per tick, per mille, that the next save of a vote fails.
     vote_error_per_mille: u32,
-    /// That the state or the log of a node is damaged, for each tick.
+    /// The probability per tick, per mille, that the state or the log of a node is damaged.
     damage_per_mille: u32,
-    /// That some nodes are lost and the others start a generation, for each tick.
+    /// The probability per tick, per mille, that some nodes are lost and the others start a new
+    /// generation.
     loss_per_mille: u32,
     /// Whether a node is restored from a disk snapshot at the end of the run.
     has_rollback: bool,
@@ -403,7 +404,8 @@ impl GroupSim {
         }
     }
 
-    /// Returns what is wrong with a node of a group that should be whole, in its own eyes too.
+    /// Returns what is wrong with a node of a group that should be healthy, including problems that
+    /// the node reports itself.
     fn problem(&self, node: usize) -> Option<String> {
         let Some(core) = self.node_core(node) else { return Some(format!("n{node} is down")) };
         if self.must_heal(node) || self.control.nodes[node].is_store_corrupt {
@@ -458,7 +460,8 @@ impl GroupSim {
         self.newest_value(live).map_or(&self.shards[0].config, |it| &it.config)
     }
 
-    /// Returns whether the nodes that are not dead are a majority in every value that may count.
+    /// Returns whether the nodes that are not dead are a majority in every register value that
+    /// could be current.
     fn has_live_majority(&self) -> bool {
         let nodes = &self.control.nodes;
         let recorded = config_order(&self.shards[0].config);

@@ -1,8 +1,8 @@
-//! Runs in which a group meets only ordinary events, one at a time.
+//! Runs in which a group experiences only routine events, one at a time.
 //!
-//! Under random faults a group may rightly need its administrator, which hides the harm that
-//! everyday operation does. Here nobody helps once the group is set up. After each event every node
-//! has to be ready and every replica a member again, and no acknowledged write may be lost.
+//! Under random faults a group may legitimately need its administrator, which would hide problems
+//! caused by everyday operation. Here nobody helps once the group is set up. After each event every
+//! node has to be ready and every replica a member again, and no acknowledged write may be lost.
 
 use std::time::Duration;
 
@@ -176,7 +176,8 @@ impl GroupSim {
         }
     }
 
-    /// Checks the word of a node against the truth. `committed` is from before its start.
+    /// Checks that a node which reports itself ready really is. `committed` is the commit LSN from
+    /// before it started.
     fn check_ready(&mut self, node: usize, committed: Lsn) {
         let address = &self.control.nodes[node].address;
         let mut replicas = self.shards[0].config.replicas.iter();

@@ -1,7 +1,8 @@
 //! The process of a simulated node: the production core, and what its control task does for it.
 //!
-//! A node outlives its replica. It has none while it is empty, is rebuilt or has failed, and votes
-//! and answers all the same. So the exit of a replica ends the node only if it was killed.
+//! A node outlives its replica. It has no replica while it is empty, being rebuilt or failed, but
+//! it still votes and answers requests. The replica's exit therefore ends the node's process only
+//! if it was killed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -30,13 +31,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct GroupNode {
     pub(super) address: String,
     pub(super) previous_address: Option<String>,
-    /// As what it adds itself, if it has opted in to joins.
+    /// The kind of member as which it adds itself, if it has opted in to joins.
     pub(super) join: Option<MemberKind>,
     /// The files of the vote.
     pub(super) slots: MemorySlots,
     /// The vote as its latest process had it; `None` while the node is empty.
     pub(super) voter: Option<Voter>,
-    /// What it has saved when it left its generation, until it enters another one.
+    /// The generation state that it saved when it left its generation, until it enters another one.
     pub(super) generation_state: Option<GenerationState>,
     pub(super) damage: Option<Damage>,
     /// Whether its store is marked as corrupt. Unlike a damaged one, it opens and works.
@@ -77,7 +78,7 @@ pub(super) struct NodeProcess {
 
 type Event = Box<dyn FnOnce(&mut GroupSim)>;
 
-/// Names one process of a node, so that events for it do not reach its successor.
+/// Identifies one process of a node, so that its events do not reach the next process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NodeId {
     pub(super) node: usize,
@@ -430,7 +431,8 @@ impl GroupSim {
                 };
                 self.deliver(node, ReplicaInput::Switchover(request));
             }
-            // The clients try linearizable reads, so the truth can stand in for one here.
+            // The clients already test linearizable reads, so the simulator's own knowledge
+            // replaces one here.
             ReplicaOrder::ConfirmPrimary { id, .. } => {
                 let is_primary = self.primary(0) == Some(node);
                 let result = if is_primary {
@@ -497,7 +499,7 @@ impl GroupSim {
             return self.after_in_node(Duration::ZERO, id, move |world| world.on_only_copy(node));
         }
 
-        // Only the last replica of a group has nobody from whom it could fetch a state.
+        // Only the last replica of a group has no peer from which to fetch a state.
         let is_explained = matches!(failure, Failure::Unusable(_)) && damage.is_some();
         if !failure.can_restart_help() && !is_explained {
             return self.record_violation(format!("n{node} fails for good: {failure}"));

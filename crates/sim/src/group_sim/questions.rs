@@ -1,4 +1,4 @@
-//! The way of a request to the core of a node, and of its response back.
+//! Delivers requests to the core of a node, and returns its responses.
 //!
 //! Each question of a node has a connection of its own. So it is answered, is refused at once, or
 //! times out, but it is never repeated.

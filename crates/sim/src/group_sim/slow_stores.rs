@@ -1,5 +1,5 @@
-//! What a healthy group has to do when the store of its primary is slow or faulty: nothing while no
-//! other replica could do better, and a change of the primary as soon as one could.
+//! How a healthy group must react when its primary's store is slow or faulty: it keeps the primary
+//! while no other replica could do better, and changes it as soon as one could.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl GroupSim {
         }
     }
 
-    /// Lets all stores fail to supply snapshots, and then cures that of one mirror.
+    /// Lets all stores fail to supply snapshots, and then repairs that of one mirror.
     pub(super) fn survive_faulty_stores(&mut self) {
         let Some(primary) = self.replaceable_primary() else { return };
         let Some(mirror) = self.pick_node(Self::is_member_mirror) else { return };

@@ -15,7 +15,7 @@ pub struct ModelPlan {
     pub start: StartState,
     /// The bounds of the explored states.
     pub bounds: Bounds,
-    /// The budget of work: how many steps are tried in all, not how long a path may be.
+    /// The work limit: the total number of steps tried, as opposed to the length of a path.
     pub steps: usize,
 }
 

@@ -391,7 +391,8 @@ impl World {
                     ));
                 }
             }
-            // A candidate that is overtaken may begin its epoch late, and then commits nothing.
+            // A candidate that has been superseded may still begin its epoch, but commits nothing
+            // in it.
             Event::BecamePrimary { epoch, .. } if epoch == self.config().epoch => {
                 let (end, hash) = self.committed.last().copied().unwrap_or_default();
                 if end > Lsn::ZERO && self.nodes[node].hash_at(end) != Some(hash) {

@@ -30,13 +30,13 @@ impl Swap {
     }
 }
 
-/// The place in which the register survives the restarts of its coordinator.
+/// Where the register is stored, so that it survives restarts of its coordinator.
 pub(crate) trait DurableRegister {
     fn create_shard(&mut self, config: ShardConfig) -> Verdict;
 
     fn read(&self) -> Register;
 
-    /// Applies a record that has become durable. A proposal that loses is no violation.
+    /// Applies a record that has become durable. A rejected proposal is not a violation.
     fn record(&mut self, swap: Swap, rules: Rules) -> Verdict;
 
     fn checkpoint(&mut self) -> Verdict {

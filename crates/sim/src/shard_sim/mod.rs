@@ -1,8 +1,8 @@
 //! The scripted control plane: one shard whose configuration the production register records, while
 //! a test or the seed decides when a replica is promoted.
 //!
-//! No failure detector and no agent stand between a fault and the replicas, so this control plane
-//! reaches orders of events that a real coordinator would take thousands of runs to produce.
+//! There is no failure detector and no agent, so this control plane quickly reaches interleavings
+//! that a real coordinator would take thousands of runs to produce.
 
 #[cfg(feature = "simulators")]
 mod catalog;
@@ -83,7 +83,8 @@ impl ControlPlane for ScriptedCoordinator {
         let may_need_base_backup =
             shadow.rolled_back_from > Lsn::ZERO || has_lost_commits || is_primary_corrupt;
 
-        // A member that does not leave the set is excused only once it has been turned away.
+        // A member that stays in the set may lag only once it has been told that it needs a base
+        // backup.
         let is_out = !world.is_member(node) || world.control.turned_away.contains(&node);
         shadow.corrupt_block.is_some()
             || world.nodes[node].state == NodeState::Corrupt

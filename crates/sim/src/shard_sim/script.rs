@@ -1,4 +1,4 @@
-//! What a scripted test can see of a shard, and the steps that only a script takes.
+//! The queries and actions that scripted tests use on a shard.
 
 use std::time::Duration;
 

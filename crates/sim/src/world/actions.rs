@@ -52,7 +52,8 @@ impl<C: ControlPlane> World<C> {
             Action::SwitchoverFailed { .. } => self.stats.switchovers_refused += 1,
             Action::Apply(blocks) => self.apply_blocks(node, &blocks),
             Action::ReopenStore => {
-                // Every run that was handed to the store takes less than the shortest delay.
+                // The store finishes every run that it was given within the shortest of these
+                // delays.
                 let delay = self.rng.micros(2_000..300_000);
                 let id = self.process_id(node);
                 self.after_if_alive(delay, id, move |world| world.close_store(node));
@@ -72,7 +73,8 @@ impl<C: ControlPlane> World<C> {
         let shadow = &mut self.nodes[node].shadow;
         match message {
             Message::Joined => shadow.on_caught_up(),
-            // These are sent only when the mark is durable, so the loss is detected for good.
+            // These messages are sent only once the mark is durable, so the loss cannot be
+            // forgotten again.
             Message::Welcome { .. } | Message::Ready { .. } if is_lost => shadow.forgotten = None,
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! Simulated clients, and the way of their writes: committed, applied, answered, in doubt, or sent
-//! again.
+//! Simulated clients, and the stages of their writes: committed, applied, answered, in doubt, or
+//! resent.
 //!
 //! A write is answered when the node that committed it has applied it. The answer is the status
 //! that the store has for its [`WriteId`]. After an interruption the client asks for the status,
@@ -200,7 +200,7 @@ impl<C: ControlPlane> World<C> {
             self.begin_read(self.clients[number].target);
         }
 
-        // A client stays with a host that was named as lost for a while, but not for good.
+        // A client keeps using a host that was declared lost for a while, but eventually moves on.
         let target = self.clients[number].target;
         if !self.is_of_latest_generation(target) && self.clients[number].rng.chance_per_mille(30) {
             let nodes = self.shard_of(target).nodes.clone();

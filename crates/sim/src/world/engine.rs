@@ -1,7 +1,7 @@
 //! An engine that runs ahead on the primary, behind the adapter that a node puts around it.
 //!
 //! Its state is the digest of each record. It executes a client's write when that is appended, and
-//! takes it for committed when it is advanced past it. The rows of the same replica only ever get
+//! treats it as committed when it is advanced past it. The rows of the same replica only ever get
 //! committed records, so the two must agree.
 
 use std::cell::Cell;

@@ -28,7 +28,7 @@ impl<C: ControlPlane> World<C> {
         C::inject_faults(self);
     }
 
-    /// Draws how long a fault lasts. That is limited in ticks, so that faults last longer under a
+    /// Draws how long a fault lasts. The limit is in ticks, so that faults last longer under a
     /// control plane that reacts more slowly.
     fn fault_duration(&mut self, shortest_micros: u64, max_ticks: u64) -> Duration {
         self.faults.micros(shortest_micros..max_ticks * self.plan.tick_micros)

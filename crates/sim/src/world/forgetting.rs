@@ -28,8 +28,8 @@ impl<C: ControlPlane> World<C> {
 
     /// Cuts the power of a node, whose disk then lacks the log that was written since a snapshot.
     ///
-    /// Nothing happens if it has promised another epoch since. No protocol survives a forgotten
-    /// promise.
+    /// Does nothing if the node has promised another epoch since, because no protocol survives a
+    /// forgotten promise.
     pub(crate) fn forget_since(&mut self, snapshot: DiskSnapshot) {
         let node = snapshot.node;
         let shadow = &self.nodes[node].shadow;
@@ -48,7 +48,7 @@ impl<C: ControlPlane> World<C> {
     }
 
     /// Returns whether a log that begins an epoch at `from` may lack commits, because its election
-    /// has trusted a disk that forgot them unnoticed and has heard no other one that holds them.
+    /// relied on a disk that lost them undetected, and reached no other replica that holds them.
     pub(super) fn relies_on_forgetful_disk(
         &self,
         primary: usize,

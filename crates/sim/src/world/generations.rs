@@ -1,9 +1,9 @@
 //! Generations of a shard (S11).
 //!
 //! Hosts that were named as lost may keep running, so several generations can commit at once. Each
-//! has a checker of its own, which begins as a copy of its parent's. Between them one promise holds:
-//! whatever a survivor has acknowledged, and the old generation commits at any time, is in the log
-//! with which the new one began.
+//! has a checker of its own, which begins as a copy of its parent's. One guarantee links them: if a
+//! survivor has acknowledged a record, and the old generation commits it at any time, the record is
+//! in the log with which the new generation began.
 
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ impl Node {
     /// Returns the generation and the log that this survivor brings into a forced recovery.
     fn log_before(&self, successor: ClusterId) -> (ClusterId, &Shadow) {
         match self.fenced_logs.get(&successor) {
-            // A later forced recovery has overtaken this one, and keeps what was committed since.
+            // A later forced recovery has superseded this one, and keeps what was committed since.
             Some((parent, log)) if self.identity.cluster.is_later_than(successor) => (*parent, log),
             _ => (self.identity.cluster, &self.shadow),
         }
@@ -86,7 +86,7 @@ impl<C: ControlPlane> World<C> {
         report
     }
 
-    /// Brings a stopped replica into the generation of the primary that has told its history.
+    /// Moves a stopped replica into the generation of the primary that has reported this history.
     pub(crate) fn admit_files(
         &mut self,
         node: usize,
@@ -178,7 +178,8 @@ impl<C: ControlPlane> World<C> {
         let refusals = disk.refusals();
         let mut result = work(disk);
         if result.is_err() && disk.refusals() > refusals {
-            // A node repeats refused work, on what the first attempt has left, until it is done.
+            // A node retries refused work until it succeeds, starting from whatever the first
+            // attempt left behind.
             disk.set_refusals(0);
             result = work(disk);
         }
@@ -216,8 +217,8 @@ impl<C: ControlPlane> World<C> {
             let (own, held) = self.nodes[survivor].log_before(generation);
             let held = held.clone();
 
-            // What a replica has from an earlier generation, or from before an accepted loss, was
-            // given up then.
+            // Whatever a replica has from an earlier generation, or from before an accepted loss,
+            // was given up at that time.
             if own >= parent && !held.holds_lost_commits {
                 let chosen = chosen.clone();
                 let inheritance = Inheritance { successor: generation, chosen, survivor, held };
@@ -272,7 +273,8 @@ impl<C: ControlPlane> World<C> {
         self.add_generation(shard, generation);
     }
 
-    /// Checks that the heirs of a node's generation have all of its commits that a survivor held.
+    /// Checks that the successors of a node's generation have all of its commits that a survivor
+    /// held.
     pub(super) fn check_inheritances(&mut self, node: usize) {
         let Shard { checker, inheritances, .. } = self.shard_of(node);
         let broken =

@@ -65,8 +65,8 @@ use crate::checker::Verdict;
 use crate::rng::Rng;
 use crate::stats::Stats;
 
-/// What decides the configuration of the shards. The defaults describe one shard whose nodes have a
-/// host each, and whose processes are restarted by a supervisor.
+/// The part of a simulation that decides the shards' configuration. The defaults describe one shard
+/// whose nodes each have their own host, and whose processes are restarted by a supervisor.
 pub(crate) trait ControlPlane: Sized + 'static {
     /// How long convergence may take after the last fault.
     const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,7 +85,7 @@ pub(crate) trait ControlPlane: Sized + 'static {
     /// Returns whether a node need not catch up, because nothing here could rebuild it.
     fn may_lag(world: &World<Self>, node: usize) -> bool;
 
-    /// Returns whether enough is left of a shard that it must commit while the dead stay dead.
+    /// Returns whether enough replicas are alive that the shard must commit without the dead ones.
     fn must_progress(world: &World<Self>, shard: usize) -> bool {
         world.has_live_replicas(&world.shards[shard].config)
     }
@@ -257,7 +257,7 @@ impl<C: ControlPlane> World<C> {
     /// Writes a line to the trace. The trace hash depends only on `mix_into_hash`.
     pub(crate) fn trace(&self, line: impl FnOnce() -> String) {
         if self.plan.trace {
-            // A reader that has seen enough, such as `head`, must not change the run.
+            // The run must not change if the reader, such as `head`, closes the pipe.
             drop(writeln!(std::io::stderr(), "{:>10} {}", self.now.0, line()));
         }
     }

@@ -38,7 +38,7 @@ pub(crate) const fn instance(node: usize) -> InstanceId {
     InstanceId(node as u128 + 1)
 }
 
-/// Names one process of a node, so that events for it do not reach its successor.
+/// Identifies one process of a node, so that its events do not reach the next process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ProcessId {
     pub(crate) node: usize,
@@ -57,7 +57,7 @@ pub(crate) enum NodeState {
     Absent,
 }
 
-/// Disk operations whose interruption has its own row in the fault table.
+/// Disk operations whose interruptions are counted separately in the statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DiskActivity {
     /// A segment is created, renamed or removed.
@@ -246,8 +246,9 @@ impl Node {
         }
     }
 
-    /// Returns whether its disk has gone back, and has not got all of the lost log again. A torn
-    /// write of that log can show the loss to recovery, which then rightly reports corruption.
+    /// Returns whether its disk was rolled back and has not yet regained all of the lost log. A
+    /// torn write of that log can reveal the loss to recovery, which then correctly reports
+    /// corruption.
     pub(crate) fn lacks_acknowledged_log(&self) -> bool {
         self.was_rolled_back && self.shadow.durable < self.shadow.rolled_back_from
     }

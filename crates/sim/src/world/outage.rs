@@ -1,8 +1,8 @@
 //! The phase between the faults and the return of all nodes: a minority stays dead, disks may be
 //! slow, and the rest must commit.
 //!
-//! Once every node is back, a primary needs no change of its configuration. So only this phase
-//! shows a primary, or a coordinator, that cannot record one.
+//! Once every node is back, a primary needs no change of its configuration. Only this phase can
+//! therefore expose a primary, or a coordinator, that cannot record one.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use crate::disk::Latency;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<C: ControlPlane> World<C> {
-    /// Ends the faults of a single shard except for some dead nodes, and demands commits. Then
-    /// kills one more mirror and demands commits again. `has_quorum` tells whether the control
+    /// Ends the faults of a single shard except for some dead nodes, and expects commits. Then
+    /// kills one more mirror and expects commits again. `has_quorum` tells whether the control
     /// plane works without the dead nodes.
     pub(crate) fn survive_dead_nodes(
         &mut self,

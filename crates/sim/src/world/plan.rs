@@ -14,7 +14,7 @@ use super::network::NetworkConditions;
 use super::topology::Topology;
 use crate::rng::Rng;
 
-/// Fault rates in a thousand, for each tick unless a field names another occasion.
+/// Fault rates per mille, drawn on each tick unless a field says otherwise.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// Kills the process of a replica that holds rows.

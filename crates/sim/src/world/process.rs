@@ -1,5 +1,5 @@
-//! The life of a replica's process: it opens its log, steps its core under the eyes of the checker,
-//! is paused, and exits.
+//! The lifecycle of a replica's process: it opens its log, steps its core while the checker
+//! watches, is paused, and exits.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -116,7 +116,7 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
-    /// Returns whether the planned crash has happened, and calls it off otherwise.
+    /// Returns whether the planned crash has happened, and cancels it otherwise.
     pub(super) fn has_disk_crashed(&self, node: usize) -> bool {
         let disk = &self.nodes[node].disk;
         if !disk.is_crashed() {
@@ -188,7 +188,7 @@ impl<C: ControlPlane> World<C> {
         let node = &mut self.nodes[node];
         let Some(Process { core, .. }) = &node.process else { return };
 
-        // While its files are being truncated, a core still tells the old end of its log.
+        // While its files are being truncated, a core still reports the old end of its log.
         if core.log().durable() < node.shadow.durable {
             node.shadow.truncate(core.log().durable());
         }

@@ -18,7 +18,7 @@ pub(super) struct PendingRead {
 }
 
 impl<C: ControlPlane> World<C> {
-    /// Sends a read to a node, if that takes itself for the primary.
+    /// Sends a read to a node, if that node believes itself to be the primary.
     pub fn begin_read(&mut self, node: usize) {
         let committed = self.shard_of(node).checker.committed_end();
         if !self.is_serving(node) {

@@ -1,4 +1,4 @@
-//! The passing of simulated time, and the convergence that ends every run.
+//! The event loop that advances simulated time, and the convergence check that ends every run.
 //!
 //! A shard has converged when its recorded primary serves and its replicas are in sync. Their logs
 //! end at one LSN with one hash, and everything is committed and applied. The stores are equal and
@@ -78,7 +78,8 @@ impl<C: ControlPlane> World<C> {
         let disks = self.nodes.iter().map(|node| node.disk.trace_hash().to_le_bytes());
         let trace_hash = disks.fold(self.hash, |hash, disk| xxh3_64_with_seed(&disk, hash));
 
-        // The only violation of a run that has ended at the documented limit is that very end.
+        // If a run has stopped at the documented limit, that stop is its only violation and is
+        // ignored.
         let violation = self.violation.filter(|_| self.stats.unnoticed_losses == 0);
         Outcome { seed: self.plan.seed, stats: self.stats, trace_hash, violation, panicked: false }
     }

@@ -224,7 +224,8 @@ impl<C: ControlPlane> World<C> {
             }
         }
 
-        // What a generation has lost at its beginning is settled by the forced recovery.
+        // The forced recovery, and not this check, accounts for what a generation lost when it
+        // began.
         if let Some(loss) = config.accepted_loss
             && config.accepted_loss != before.accepted_loss
             && !before.replicas.is_empty()

@@ -1,5 +1,5 @@
-//! Stores that are slow and have not failed: a long transaction or checkpoint, a long reader, and an
-//! engine that takes long to open. Each of these ends with its process at the latest.
+//! Stores that are slow but have not failed: a long transaction or checkpoint, a long reader, and
+//! an engine that is slow to open. Each delay ends when its process exits, if not before.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use crate::rng::Rng;
 /// One-way delays between a host and others: a nearby site, a region, and another continent.
 const DISTANCES_MILLIS: [u64; 3] = [4, 15, 75];
 
-/// What stays slow in a world. The default is one rack with fast disks.
+/// The delays that last for a whole run. The default is one rack with fast disks.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
     /// The time that a message takes between a remote host and any other one.

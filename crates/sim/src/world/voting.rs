@@ -1,4 +1,4 @@
-//! The way of a request from a quorum client to a voter and back, for the control planes that vote.
+//! Carries requests from a quorum client to a voter and back, for the control planes that vote.
 //!
 //! Requests and replies are lost, duplicated and delayed. A vote is durable as soon as it is given,
 //! but its voter answers nobody for as long as the save would take.
