@@ -406,7 +406,7 @@ fn checked(object: &ObjectRef, payload: Bytes) -> Result<Bytes> {
     Err(ArchiveError::corrupt(&object.name, "is not the object that the manifest names"))
 }
 
-/// Refuses to write what no restore would read.
+/// Rejects a payload that is too large for a restore to read.
 fn check_size(payload: &[u8]) -> Result<()> {
     if payload.len() as u64 <= MAX_PAYLOAD_BYTES {
         return Ok(());

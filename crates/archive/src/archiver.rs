@@ -35,7 +35,7 @@ const START_INTERVAL: Duration = Duration::from_millis(250);
 const START_TIME: Duration = Duration::from_secs(10);
 /// The longest pause after a failed round, so that a long interval does not prolong an outage.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The longest pause of maintenance that keeps failing.
+/// The longest pause between attempts when maintenance keeps failing.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the final check that a replica is the primary is attempted. No later round repeats

@@ -72,7 +72,7 @@ impl Layout {
 pub struct ConsistentCut {
     /// The cut has all commits before this time.
     pub began: Time,
-    /// It has none after this time.
+    /// The cut has no commits after this time.
     pub ended: Time,
     /// By shard. In a period, it includes new shards that have no rows yet.
     pub positions: BTreeMap<i32, Position>,
@@ -404,7 +404,8 @@ mod tests {
         manifest.observe(&Layout { map, ..Layout::default() }, is_open, cut.as_ref());
     }
 
-    /// The source of a move deletes its rows at LSN 35. Its clock decides nothing about the map.
+    /// The source of a move deletes its rows at LSN 35. Its clock must not affect which map is
+    /// restored.
     #[test]
     fn no_clock_takes_a_shard_beyond_its_partition_map() {
         let mut manifest = ClusterManifest::default();

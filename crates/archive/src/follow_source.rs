@@ -120,7 +120,7 @@ impl FollowSource {
         Ok(Some(Self { layout: plan.layout.fingerprint(), shards }))
     }
 
-    /// Returns the source's signs of life.
+    /// Samples the source's activity.
     ///
     /// # Errors
     /// The archive does not have this history.

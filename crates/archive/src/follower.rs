@@ -27,7 +27,7 @@ use crate::log_reader::records;
 use crate::target::Time;
 use crate::worker::{Failure, block_on, spawn};
 
-/// The pause between two looks at the archive.
+/// The pause between two polls of the archive.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How many bytes of log are appended before waiting for their commit.
 const WINDOW_BYTES: u64 = 2 << 20;
@@ -85,7 +85,7 @@ pub trait StoredMarks: Send + Sync {
     fn read(&self, mark: FollowMark, cluster: ClusterId) -> std::result::Result<u64, StoreError>;
 }
 
-/// The order that a follower has.
+/// What a follower has been told to do.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub enum FollowMode {
     /// Follow, and refuse the writes of clients.
@@ -95,7 +95,7 @@ pub enum FollowMode {
     PreparePromotion,
     /// Take the rest of the archive, then become independent.
     Promote,
-    /// Become independent without a look at the archive.
+    /// Become independent without reading the archive again.
     PromoteNow,
 }
 

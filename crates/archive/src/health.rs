@@ -31,7 +31,7 @@ pub(crate) struct HealthRecord {
     read_sound_at: Option<Time>,
     /// The hashes of the names of missing and corrupt objects.
     lost: BTreeSet<u64>,
-    /// Those of them that an administrator knows of.
+    /// The subset of those losses that an administrator has accepted.
     accepted: BTreeSet<u64>,
 }
 

@@ -68,7 +68,7 @@ impl ShardPlan {
     }
 }
 
-/// The way to one state of a cluster.
+/// How to restore one state of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Plan {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::error::Result;
 
-/// No stored object is larger, in bytes.
+/// The maximum size of a stored object, in bytes.
 pub(crate) const MAX_OBJECT_BYTES: u64 = 64 << 20;
 
 /// The manifest of the cluster, which every archive has from its beginning.

@@ -13,7 +13,7 @@ use crate::redact;
 /// The limit of [`ArchiveOptions::index_entries`].
 pub(crate) const MAX_LOG_INDEX_ENTRIES: usize = 4096;
 
-/// The place of an archive, and its key.
+/// The location of an archive, and its key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Location {
     /// `file:///directory`, `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`.

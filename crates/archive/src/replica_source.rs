@@ -58,7 +58,7 @@ impl Source for ReplicaSource {
         View {
             start: self.replica.log_start(),
             commit: status.commit,
-            // What was truncated since then was never committed.
+            // Anything that was truncated since then was never committed.
             fuzzy_until: self.first_end.min(status.end),
             is_preferred,
             accepted_loss_epoch: loss.map_or(0, |loss| loss.epoch),

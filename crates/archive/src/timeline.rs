@@ -57,7 +57,7 @@ pub(crate) struct Snapshot {
     /// The earliest LSN that it can restore, which is the commit LSN after the files were captured.
     /// A checkpoint may be fuzzy, so the files may hold parts of any record before that.
     pub(crate) at: u64,
-    /// No block before `at` is later than this.
+    /// No block before `at` was sealed after this time.
     pub(crate) sealed: Time,
     pub(crate) taken: Time,
     /// The uptime of the manifest when the snapshot entered it.
@@ -245,7 +245,7 @@ impl Timeline {
             let (end, until) = match run {
                 Some((first, last)) if first.from <= snapshot.from => (last.to, last.sealed),
                 _ if snapshot.from == snapshot.at => (snapshot.at, Time::default()),
-                // The log that completes its files is lost.
+                // The log that is needed to make the snapshot's files consistent is lost.
                 _ => return None,
             };
             let until = if end == self.tip.lsn { self.complete } else { until.min(self.complete) };

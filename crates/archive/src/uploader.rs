@@ -127,7 +127,7 @@ fn count_unindexed(extents: &[Extent], mut end: u64) -> usize {
 pub struct Uploader {
     archive: Archive,
     options: ArchiveOptions,
-    /// As the last round left it.
+    /// The manifest at the end of the last round.
     pub(crate) manifest: Option<Manifest>,
     stalled: Option<Stall>,
     gap: Option<GapWait>,
@@ -392,7 +392,7 @@ impl Uploader {
     /// that log. This distinguishes it from an abandoned log whose primary may still be running.
     /// Earlier timelines stay restorable.
     fn replace_log(&mut self, source: &dyn Source, seen: &Manifest) -> Result<bool> {
-        // Without a coordinator, no shard ever begins again.
+        // Only a coordinator can restart a shard from an empty log.
         let period = self.archive.cluster_manifest()?.periods.pop();
         let period = period.filter(|it| it.layout.map.is_some()).ok_or(ArchiveError::Foreign)?;
 

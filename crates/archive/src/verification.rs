@@ -36,7 +36,7 @@ type Findings = BTreeMap<String, ArchiveError>;
 pub struct Verification {
     /// Each is an [`ArchiveError::Corrupt`].
     pub findings: Vec<ArchiveError>,
-    /// The sound part of the archive.
+    /// The part of the archive that is intact.
     pub sound: Inventory,
     /// The shards whose latest state is lost.
     pub(crate) broken: Vec<i32>,

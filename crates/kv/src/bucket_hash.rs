@@ -54,7 +54,7 @@ impl BucketCount {
         (self.first_number()..self.first_number() + self.0).map(Bucket)
     }
 
-    /// The ranges of all smaller counts add up to this.
+    /// The bucket numbers of all smaller counts come before this one.
     const fn first_number(self) -> u16 {
         self.0 - Self::MIN.0
     }
@@ -91,7 +91,7 @@ impl Bucket {
         self.0
     }
 
-    /// Returns how many buckets the cluster of this one has.
+    /// Returns the number of buckets in this bucket's cluster.
     #[must_use]
     pub const fn count(self) -> BucketCount {
         BucketCount(1 << (self.0 + BucketCount::MIN.0).ilog2())

@@ -24,7 +24,7 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for another replica that is tried because the current one does not answer.
 const ALTERNATIVE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Way of a client's requests to the data.
+/// How a client's requests are routed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Route {
     /// Through the coordinator's port, which forwards each request to the shard of its row.

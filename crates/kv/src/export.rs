@@ -1,4 +1,4 @@
-//! Rows as lines of text that keep every byte.
+//! A lossless text format for rows, with one row per line.
 //!
 //! A line is the key, a tab and the value, or a JSON object if they do not fit into that. JSON has
 //! no bare tab and there is no header, so exports can be filtered and joined with any tool.

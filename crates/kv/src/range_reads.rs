@@ -89,7 +89,7 @@ impl RangeRead {
             Self::Count { buckets: Some(buckets) } => {
                 count(rows, buckets, is_wanted).map(Answer::Count)
             }
-            // The count is of one moment, and cannot be interrupted.
+            // This count reads a single snapshot, and cannot be interrupted.
             Self::Count { buckets: None } => rows.count().map(Answer::Count),
         };
 

@@ -602,7 +602,7 @@ fn append(
         Err(ReplicaError::Log(error @ outrigger_wal::Error::RecordTooLarge { .. })) => {
             Err(Answer::TooLong { text: error.to_string() })
         }
-        // The log has ended under the write; another primary will serve.
+        // The log was closed while the write was pending. Another primary will serve.
         Err(_) => Err(Answer::NotPrimary { hint: String::new() }),
     }
 }

@@ -1,4 +1,4 @@
-//! The warning that comes before a certificate expires.
+//! Warnings about certificates that expire soon.
 
 use std::path::Path;
 use std::time::Duration;

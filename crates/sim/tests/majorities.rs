@@ -115,8 +115,8 @@ fn slow_down_disk(shard: &ShardSim, node: usize, sync_time: Duration) {
     shard.disk(node).set_latency(Latency { sync_micros: micros..micros + 1, ..Latency::default() });
 }
 
-/// Lets node 1 serve with the promise of node 2, while node 0 still takes itself for the primary.
-/// Then node 2 is down, and node 0 is the only one that can reach it.
+/// Lets node 1 serve with the promise of node 2, while node 0 still believes that it is the
+/// primary. Then node 2 is down, and node 0 is the only one that can reach it.
 fn leave_deposed_primary_to_node_2(shard: &mut ShardSim) {
     isolate(shard, 0);
     shard.promote_to(1);
@@ -671,7 +671,7 @@ fn a_candidate_that_lags_far_behind_gives_way_and_still_wins_if_nobody_else_stan
         matches!(shard.core(2).unwrap().fitness(), Fitness::SteppedDown(_))
     });
 
-    // A restart lets the recorded primary stand again, as the voters of a group would.
+    // A restart lets the recorded primary run for election again, as the voters of a group would.
     let has_won = (0..20).any(|_| {
         shard.kill(2);
         shard.restart(2);
@@ -754,7 +754,7 @@ fn an_unreachable_primary_gives_way_for_a_mirror_that_cannot_fetch_its_base_back
         shard.run_for(Duration::from_millis(20));
     }
 
-    // One mirror alone could not commit, so the primary is still the best that the set has.
+    // One mirror alone could not commit, so the primary is still the best choice.
     shard.deliver_host_fault(0, HostFault::Unreachable);
     shard.run_for(PATIENCE);
     assert!(shard.is_serving(0));

@@ -456,7 +456,7 @@ fn an_idle_primary_wakes_up_when_its_keepalive_is_due() {
     assert!((1..=3).contains(&deadlines.len()), "{deadlines:?}");
 }
 
-/// Nothing is written during a switchover, so the old primary owes only keepalives. One that is
+/// Nothing is written during a switchover, so the old primary sends only keepalives. One that is
 /// late by less than the grace period must not cost the shard its second copy.
 #[test]
 fn a_late_keepalive_during_a_switchover_leaves_the_old_primary_in_sync() {

@@ -249,7 +249,7 @@ mod tests {
             assert_eq!(upload.unwrap_err().kind(), ErrorKind::StorageFull);
         }
 
-        // The other program takes what a routine manifest has freed.
+        // Another program consumes the space that a routine manifest update has released.
         reserve::release(root, Reserve::Routine);
         fs::write(root.join("more of it"), vec![0; 4 << 20]).unwrap_err();
         let replace = || write(root, "manifest", &[4], &Condition::Unchanged(version(&[3])));

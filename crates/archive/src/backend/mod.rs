@@ -186,7 +186,7 @@ impl Backend {
         extra: Duration,
         request: &mut impl AsyncFnMut(Attempt<'_>) -> Result<T>,
     ) -> Option<Result<T>> {
-        // A mount repeats lost requests by itself.
+        // A mounted file system retries lost requests by itself.
         if self.directory.is_some() {
             return self.attempt(self.timeout + extra, request);
         }

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Clone, Copy)]
 pub(super) enum Reserve {
-    /// Freed by any manifest that finds no room.
+    /// Released for any manifest update that finds the disk full.
     Routine,
     /// Freed only for a manifest that lets objects be deleted.
     Deletion,

@@ -124,7 +124,7 @@ pub fn unstage(data_dir: &Path) -> Result<()> {
 
     let _lock = DirLock::acquire(data_dir).map_err(ArchiveError::lock)?;
 
-    // ORDER: the store goes before the marker.
+    // ORDER: the store is removed before the marker.
     prepare(&dir, b"no plan")?;
     remove_all(&dir).map_err(ArchiveError::disk)
 }

@@ -93,7 +93,7 @@ struct Shared {
     /// The bucket ownership at the applied LSN. It changes only while the writer lock is held.
     ownership: BucketOwnership,
     checkpointed: AtomicU64,
-    /// Locked while the durable state changes, and `checkpointed` with it.
+    /// `checkpointed` is updated under this lock, together with the durable state.
     durable: Mutex<()>,
     failed: OnceLock<StoreError>,
 }

@@ -195,7 +195,7 @@ fn correction(
     if let Some((map_version, mut buckets)) = unreleased.pop_first() {
         buckets.truncate(MAX_LIST_ITEMS);
 
-        // No attempt has this token, so it lets nobody delete rows.
+        // No attempt has this token, so it authorizes no deletion.
         let token = MoveToken::default();
         let change = OwnershipChange::Release { map_version, token };
         let request = MigrationRequest::SetOwnership { buckets, change };

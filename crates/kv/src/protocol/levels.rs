@@ -88,7 +88,7 @@ pub struct ForeignToken {
     pub row_shard: i32,
 }
 
-/// A text is no [`ReadConsistency`].
+/// The text is not a valid [`ReadConsistency`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("expected local, lsn=LSN, token=TOKEN (as a put prints it) or linearizable")]
 pub struct InvalidConsistency;

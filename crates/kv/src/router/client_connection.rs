@@ -96,7 +96,7 @@ impl ClientConnection {
         self.connection.hang_up();
     }
 
-    /// Drops the client's writes that were not sent on.
+    /// Drops the client's writes that have not been forwarded yet.
     pub(super) fn on_closed(&self) {
         self.closed.store(true, Ordering::SeqCst);
         self.write_queues.lock().clear();

@@ -91,7 +91,7 @@ pub(super) fn write_status(answers: Vec<Answer>) -> Answer {
         Answer::TooOld | Answer::SessionEnded => 2,
         Answer::Unknown => 3,
         Answer::Refused { .. } => 4,
-        // A shard that could not answer may know better.
+        // A shard that could not answer may have applied the write.
         _ => 1,
     };
     answers.into_iter().min_by_key(precedence).unwrap_or(Answer::TooOld)

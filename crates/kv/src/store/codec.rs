@@ -91,7 +91,7 @@ pub enum Op {
     Settle,
     /// Changes the ownership of a bucket. The record has no client id.
     ChangeOwnership {
-        /// Number of the bucket, less than 1,024.
+        /// The number of the [`Bucket`].
         bucket: u16,
         change: OwnershipChange,
     },

@@ -15,7 +15,7 @@ use super::{ClientId, Op, Rows, Write, WriteStatus};
 /// How a key-value store keeps the marks of a follower.
 pub const FOLLOW_MARKS: MarkCodec = MarkCodec { record };
 
-/// The kind of mark that no [`FollowMark`] has.
+/// A kind of mark that is distinct from every [`FollowMark`].
 const CONFIRMATION: u128 = 3;
 
 pub(crate) const fn client(mark: FollowMark, cluster: ClusterId) -> ClientId {
@@ -30,7 +30,7 @@ const fn reserved_client(kind: u128, cluster: ClusterId) -> ClientId {
 
 fn record(mark: FollowMark, cluster: ClusterId, value: u64) -> Bytes {
     let write = Write { client: client(mark, cluster), sequence: value, op: Op::Settle };
-    // Only a settlement without a client has no encoding.
+    // Encoding fails only for a settlement without a client id.
     write.encode().unwrap_or_default()
 }
 

@@ -51,7 +51,7 @@ impl CommitGuarantee {
         }
 
         match others.cmp(&needed) {
-            // No commit is released without the group.
+            // Every commit waits for the group.
             Ordering::Less => Self::InGroup,
             // A commit that is released without the group is on every one of the others.
             Ordering::Equal => Self::InGroupOrOnStandby,

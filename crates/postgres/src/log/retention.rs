@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The settings that decide what stays.
+/// The settings that decide which log is retained.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Policy {
     pub(crate) max_log_bytes: u64,

@@ -46,7 +46,7 @@ const RM_XLOG_ID: u64 = 0;
 const RMGR_INFO_MASK: u64 = 0xF0;
 const XLOG_SWITCH: u64 = 0x40;
 
-/// What `initdb` has fixed for a database.
+/// The parameters that `initdb` has fixed for a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct System {
     pub(crate) id: u64,

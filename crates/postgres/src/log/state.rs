@@ -51,7 +51,7 @@ pub(crate) enum Command {
     Retain { node: String, policy: Policy, members: Vec<String> },
     /// Records the position from which a listed server needs the log.
     Need { resets: u32, server: String, from: u64 },
-    /// Obeys an administrator, and closes the session.
+    /// Executes an administrator's order, and closes the session.
     Order(Order),
     /// Opens or closes a switchover request, or records a mirror's claim to it.
     SwitchoverRequest(SwitchoverRequestChange),
@@ -280,7 +280,7 @@ impl State {
                 log.fence != Fence::SourceToo && log.catch_up != CatchUp::PrimaryUnknown
             }),
             Order::Reset { resets } => self.resets > resets,
-            // These are obeyed any number of times.
+            // These orders are idempotent.
             Order::SetMode(_) | Order::Fence { .. } => false,
         }
     }

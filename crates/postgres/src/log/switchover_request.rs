@@ -29,7 +29,7 @@ pub(crate) enum PrimaryTask {
     Archive,
 }
 
-/// How the group's primary does at a task.
+/// Whether the group's primary succeeds at a task.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TaskHealth {
     Failing,

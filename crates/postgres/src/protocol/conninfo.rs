@@ -16,7 +16,7 @@ use tokio_postgres::config::{Config, Host};
 /// Settings under the names of libpq's environment variables, such as `PGUSER`.
 pub(crate) type Environment = BTreeMap<String, String>;
 
-/// The keys that are kept from `tokio-postgres`.
+/// The keys that we parse ourselves, and do not pass to `tokio-postgres`.
 const OWN_KEYS: [&str; 8] = [
     "sslmode",
     "sslrootcert",

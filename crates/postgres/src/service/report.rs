@@ -112,7 +112,7 @@ impl Report {
         report
     }
 
-    /// Returns whether commits neither wait nor go unprotected.
+    /// Returns whether commits are neither blocked nor unprotected.
     pub(super) fn is_healthy(&self) -> bool {
         self.findings.iter().all(|finding| finding.kind > Kind::NotProtected)
     }

@@ -1,4 +1,4 @@
-//! What a client tells a server when it logs in.
+//! Tests of the client's login messages.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! What comes from servers, clients and administrators is understood, and never causes a panic.
+//! Tests that input from servers, clients and administrators is parsed correctly and never causes a
+//! panic.
 
 use super::inputs::run_inputs;
 use crate::config::Config;

@@ -1,4 +1,5 @@
-//! What stays for the archive and for the listed servers, and what the budget does to that.
+//! Tests of which log is retained for the archive and the listed servers, and of how the budget
+//! limits that.
 
 use super::{first, holding, stream};
 use crate::log::{Checkpoint, Command, LogLocation, Policy, PrimaryTask, Refusal, Server, State};
@@ -66,7 +67,7 @@ fn a_server_whose_log_the_budget_has_taken_is_known_until_it_has_caught_up() {
     assert_eq!(state.log().unwrap().start, 3 * SEGMENT);
     assert_eq!(reach_of(&state, "b"), LogLocation::Discarded);
 
-    // An archive that comes too late does not have that log either.
+    // An archive that is added too late does not have that log either.
     state.apply(&retain(with_archive(&["b"]))).unwrap();
     assert_eq!(reach_of(&state, "b"), LogLocation::Discarded);
     assert_eq!(state.log().unwrap().archived, 3 * SEGMENT);

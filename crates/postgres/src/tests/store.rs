@@ -1,4 +1,4 @@
-//! The files of the log through random histories, crashes and snapshots.
+//! Tests of the log's files under random histories, crashes and snapshots.
 
 use std::os::unix::fs::FileExt;
 

@@ -1,4 +1,4 @@
-//! When the state allows a promotion, and what a failed one may take back.
+//! Tests of when the state allows a promotion, and of what a failed promotion may undo.
 
 use super::{first, holding, stream};
 use crate::log::{

@@ -115,7 +115,7 @@ impl Client {
             && self.sim.chance_per_mille(self.bucket.lock().fault_rate)
     }
 
-    /// Lets the request travel, or its process stand still.
+    /// Waits for the request's network delay, or for a pause of its process.
     fn send(&self) -> Result<(), ArchiveError> {
         if !self.is_faulty {
             return Ok(());

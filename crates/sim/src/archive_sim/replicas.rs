@@ -145,7 +145,7 @@ pub(super) struct Shard {
     replicas: [Arc<Replica>; REPLICAS],
     primary: usize,
     epoch: Epoch,
-    /// The epoch in which the other replica believes to be primary.
+    /// The epoch in which the other replica believes that it is the primary.
     deposed: Option<Epoch>,
     /// Whether that replica has commits that were given up.
     is_forked: bool,

@@ -10,7 +10,7 @@ use super::agents::Host;
 use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS};
 use crate::clock::Pause;
 
-/// The longest pause, which stands for a suspended process.
+/// The longest pause, which simulates a suspended process.
 const LONG_PAUSE: Duration = Duration::from_secs(30);
 const HANGING_SYNC_MICROS: u64 = 3_000_000;
 
@@ -96,7 +96,7 @@ impl ClusterSim {
             self.pause_agent(host, duration);
         }
 
-        // Two lost voters at a time may be a majority.
+        // Lose only one voter at a time, because two may be a majority.
         if self.happens(faults.lose_voter_file) && self.are_votes_settled() {
             let host = self.random_host();
             self.lose_voter_file(host);

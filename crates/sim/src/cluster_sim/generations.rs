@@ -48,13 +48,13 @@ pub(super) struct RecoveryAdmin {
 struct Command {
     recovery: ClusterRecovery,
     options: ForcedRecoveryOptions,
-    /// The host on which it was typed.
+    /// The host on which the command runs.
     host: usize,
     lost: BTreeSet<usize>,
     plan: Option<Box<ForcedRecoveryPlan>>,
     /// The generation that its fence continues.
     parent: ClusterId,
-    /// Counts its steps, so that a late answer belongs to none.
+    /// Counts the command's steps, so that late answers can be ignored.
     step: u64,
     answers: Vec<Option<Result<AgentResponse, String>>>,
 }

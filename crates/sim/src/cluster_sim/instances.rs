@@ -20,7 +20,7 @@ use crate::checker::Shadow;
 use crate::disk::{SimDisk, SimDiskOptions};
 use crate::world::{Exit, NodeState, OpenError, Store, instance};
 
-/// What a node has in a cluster, beside its replica.
+/// A node's cluster-specific state, in addition to its replica.
 #[derive(Default)]
 pub(super) struct Instance {
     pub(super) address: String,

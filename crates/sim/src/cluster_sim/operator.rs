@@ -53,7 +53,7 @@ pub(super) struct Operator {
     no_coordinator_since: Option<Micros>,
     /// When it last recovered replicas.
     last_recovery: Micros,
-    /// The only host whose vote it takes.
+    /// The only host whose vote the operator removes.
     host_without_vote: Option<String>,
     /// The hosts that it has renamed, with their present names in the network.
     new_names: BTreeMap<usize, String>,

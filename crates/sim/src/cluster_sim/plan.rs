@@ -97,7 +97,7 @@ pub struct ClusterFaults {
     pub duplicate_process: u32,
     /// Takes the snapshot of an agent or a replica, or restores it.
     pub snapshot: u32,
-    /// Takes some hosts from the others, who then start a generation.
+    /// Isolates some hosts, so that the others start a new generation.
     pub lose_hosts: u32,
     /// Kills the command that forces a recovery, drawn at each of its steps.
     pub kill_forced_recovery: u32,
@@ -113,7 +113,7 @@ pub struct ClusterFaults {
     pub force_recovery: u32,
     /// Accepts a loss while a replica with all commits is unavailable (S10).
     pub accept_loss: u32,
-    /// Gives a host a vote, or takes it.
+    /// Gives a host a vote, or removes its vote.
     pub move_vote: u32,
     /// Renames the host of some instances. The old name no longer resolves.
     pub rename_host: u32,

@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Twice the default `fts_probe_timeout`, which the coordinator needs to notice a new fault.
 const LONGEST_FALSE_VERDICT: Duration = Duration::from_secs(1);
 
-/// The attempt to confirm a verdict.
+/// An attempt to confirm that a shard which is reported as healthy accepts writes.
 #[derive(Clone, Copy)]
 pub(super) struct VerdictCheck {
     /// Since when the shard has been called healthy without a confirmation.

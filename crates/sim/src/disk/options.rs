@@ -14,7 +14,7 @@ pub struct SimDiskOptions {
     pub latency: Latency,
     /// How often operations fail.
     pub faults: FaultRates,
-    /// The probability, in a thousand, that an operation which may have to open a file is refused,
+    /// The probability, per mille, that an operation which may have to open a file is refused,
     /// as in a process without free descriptors.
     pub refusal_per_mille: u32,
     /// The capacity in bytes; `None` means unlimited.
@@ -22,7 +22,7 @@ pub struct SimDiskOptions {
     /// Whether all queued operations complete when they are reaped, in random order. Otherwise the
     /// simulator completes them with [`super::SimDisk::advance`].
     pub immediate: bool,
-    /// The probability, in a thousand, that the operating system writes a dirty page before it is
+    /// The probability, per mille, that the operating system writes a dirty page before it is
     /// overwritten. A power cut can therefore leave an older version of a page.
     pub writeback_per_mille: u32,
     /// Whether a power cut loses only the latest changes of names, as in a journaling file system.
@@ -73,7 +73,7 @@ pub struct Latency {
     pub sync_micros: Range<u64>,
     /// Creations, renames and removals.
     pub name_micros: Range<u64>,
-    /// The probability that an operation is slow, in a thousand.
+    /// The probability that an operation is slow, per mille.
     pub slow_per_mille: u32,
     /// The additional duration of a slow operation.
     pub slow_micros: Range<u64>,
@@ -92,7 +92,7 @@ impl Default for Latency {
     }
 }
 
-/// The probability that an operation fails, in a thousand, by kind.
+/// The probability that an operation fails, per mille, by kind.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct FaultRates {
     /// See [`OpKind::Read`].

@@ -28,7 +28,7 @@ pub struct CrashReport {
 pub(super) enum Survival {
     Nothing,
     Everything,
-    /// Each page independently, with this probability in a thousand.
+    /// Each page independently, with this probability per mille.
     Pages(u32),
     /// Each sector independently.
     Sectors,
@@ -44,7 +44,7 @@ pub(super) enum Survival {
     End(u64),
 }
 
-/// The probability that a page is torn although pages survive as a whole, in a thousand.
+/// The probability that a page is torn although pages survive as a whole, per mille.
 const TORN_PER_MILLE: u32 = 60;
 
 impl Survival {

@@ -1,4 +1,4 @@
-//! A failover between distant nodes, against the clock.
+//! Checks how quickly a group of distant nodes fails over.
 //!
 //! A voting round then takes longer than the pause between two attempts, so two candidates can
 //! preempt each other repeatedly. They eventually stop by chance, so only a short time limit

@@ -60,7 +60,7 @@ pub(crate) struct GroupPlan {
     pub(crate) nodes: NodesPlan,
 }
 
-/// The parameters of the nodes. Probabilities are in a thousand.
+/// The parameters of the nodes. Probabilities are per mille.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct NodesPlan {
     /// The number of nodes at the beginning. [`Plan::replicas`] of them hold the data.

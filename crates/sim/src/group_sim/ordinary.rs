@@ -20,7 +20,7 @@ use crate::world::{Faults, Outcome, Plan, instance};
 const EVENTS_PER_RUN: usize = 3;
 /// The time in which a node has to stop or to become ready, and a group to recover from an event.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest round trip for which the documentation vouches.
+/// The longest round trip that the documentation supports.
 const FAR_ROUND_TRIP: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,7 +67,7 @@ impl GroupPlan {
         let rng = &mut Rng::new(seed).fork("ordinary");
         world.faults = Faults::default();
         world.network = Plan::quiet(seed, world.replicas).network;
-        // These runs are long, and writes are what costs time.
+        // These runs are long, and writes take most of their time.
         world.clients = 2;
         world.think_micros = 500..rng.range(50_000..300_000);
 

@@ -50,7 +50,7 @@ pub(super) struct GroupNode {
     pub(super) is_inbound_blocked: bool,
     /// Counts its starts.
     process_number: u64,
-    /// That of its latest process.
+    /// The command version of its latest process.
     pub(super) command_version: u32,
     pub(super) process: Option<NodeProcess>,
 }

@@ -46,7 +46,7 @@ impl GroupSim {
             self.cut_power(other);
         }
         self.roll_back(snapshot);
-        // A forgotten promise could break Paxos itself, which is another matter.
+        // A forgotten promise could break Paxos itself, which this scenario does not cover.
         if self.control.nodes[node].acceptor().is_some_and(|it| it.promised() == vote.promised()) {
             self.roll_back_vote(node, vote);
         }

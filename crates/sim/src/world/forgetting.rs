@@ -77,7 +77,7 @@ impl<C: ControlPlane> World<C> {
         })
     }
 
-    /// Ends the run without a verdict on what would follow.
+    /// Ends the run at a documented limit, without checking what would follow.
     pub(super) fn end_at_limit(&mut self) {
         if self.violation.is_none() {
             self.stats.unnoticed_losses += 1;

@@ -255,7 +255,7 @@ impl<C: ControlPlane> World<C> {
         self.shard_in_mut(shard, generation)
     }
 
-    /// Lets another generation judge a stopped replica from now on.
+    /// Moves a stopped replica to the checker of another generation.
     pub(crate) fn move_to_generation(&mut self, node: usize, generation: ClusterId) {
         if self.nodes[node].identity.cluster == generation {
             return;

@@ -235,7 +235,7 @@ impl<C: ControlPlane> World<C> {
         }
     }
 
-    /// Draws whether a fault happens that has this probability in a thousand.
+    /// Draws whether a fault happens that has this probability per mille.
     pub(crate) fn happens(&mut self, per_mille: u32) -> bool {
         self.faults.chance_per_mille(per_mille) && !self.healed
     }

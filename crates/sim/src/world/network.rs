@@ -136,7 +136,7 @@ pub(super) const fn reverse(direction: usize) -> usize {
     direction ^ 1
 }
 
-/// The behaviour of the network. Times are in microseconds, probabilities in a thousand.
+/// The behaviour of the network. Times are in microseconds, probabilities per mille.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkConditions {
     /// The delay of a packet.

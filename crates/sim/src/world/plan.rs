@@ -98,7 +98,7 @@ pub struct Plan {
     /// The number of addresses of each replica. A stalled connection is replaced by one to another
     /// address.
     pub networks: usize,
-    /// What stays slow when the faults have ended.
+    /// The delays that remain after the faults have ended.
     pub topology: Topology,
     /// How long faults are injected; zero in a scripted run.
     pub fault_phase: Duration,
@@ -106,7 +106,7 @@ pub struct Plan {
     pub tick_micros: u64,
     /// The fault rates.
     pub faults: Faults,
-    /// The probability that the supervisor restarts a process soon instead of late, in a thousand.
+    /// The probability that the supervisor restarts a process soon instead of late, per mille.
     pub quick_restart_per_mille: u32,
     /// Whether the supervisor repairs a corrupt log from another replica.
     pub repairs: bool,

@@ -13,7 +13,7 @@ impl<C: ControlPlane> World<C> {
         C::start(self, node);
     }
 
-    /// Starts a process that is nothing but a replica.
+    /// Starts a process that runs only a replica.
     pub(super) fn start_replica(&mut self, node: usize) {
         match self.open_log(node) {
             Ok(()) => {}

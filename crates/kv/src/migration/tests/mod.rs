@@ -247,7 +247,7 @@ fn a_past_owner_that_has_lost_its_release_takes_no_write() {
         world.begin_moves(12);
         world.run_to_completion(STEPS);
 
-        // The second loss takes the corrections after the first one with it.
+        // The second loss also removes the corrections that followed the first.
         for mut states in stale {
             world.accept_loss(0, states.remove(0));
             for step in 0..40 {
