@@ -35,13 +35,12 @@ pub use outrigger_net::TcpOptions;
 #[cfg(feature = "clap")]
 pub use outrigger_node::NodeArgs;
 pub use outrigger_node::large_map;
-pub use outrigger_node::settings::ReplicaSettings;
 pub use outrigger_node::{
     ApplyContext, Blocking, ChangeFeed, CommandEncoding, Engine, Error, ErrorKind, External,
     ExternalStateMachine, Failure, JoinRefusal, MemberKind, MemberStatus, NewGeneration, NoCommand,
     Node, NodeConfig, NodeRole, NodeStatus, NotCompared, OnDisk, OnDiskStateMachine, PrimaryGuard,
-    Readiness, ReplicatedState, Staleness, StateHandle, StateMachine, StateMismatch, StoreRef,
-    Waiting, WaitingFor, WriteError, WriteOptions, Written,
+    Readiness, ReplicaSettings, ReplicatedState, Staleness, StateHandle, StateMachine,
+    StateMismatch, StoreRef, Waiting, WaitingFor, WriteError, WriteOptions, Written,
 };
 pub use outrigger_replica::{
     AtLimit, CommitOutcome, ControlError, InvalidToken, PendingCommit, ReadLevel, ReadToken,
@@ -62,16 +61,13 @@ pub mod store {
 
 /// A durable log for one process, without replication. Start with [`Wal`](wal::Wal).
 pub mod wal {
-    pub use outrigger_wal::disk::{
-        Backend, Dir, DiskError, FileId, MethodConstraints, Shortage, SyncMode, UnknownBackend,
-        WriteMethod,
-    };
-    pub use outrigger_wal::format::{EpochEntry, MIN_SEGMENT_BYTES, Record, RecordFlag, RecordRef};
     pub use outrigger_wal::{
-        BlockIndex, Continuity, CorruptRange, DurableRange, DurableWait, Epoch, Error, Finding,
-        Gap, InstanceId, InvalidLsn, LogId, LogOptions, Lsn, LsnRange, Micros, Part, ReadOnlyWal,
-        Reader, RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId, Subscription,
-        TornTail, VerifyReport, Wal, WalOptions,
+        Backend, Continuity, CorruptRange, Dir, DiskError, DurableRange, DurableWait, Epoch,
+        EpochEntry, Error, FileId, Finding, Gap, InstanceId, InvalidLsn, LogId, LogOptions, Lsn,
+        LsnRange, MIN_SEGMENT_BYTES, MethodConstraints, Micros, Part, ReadOnlyWal, Reader, Record,
+        RecordFlag, RecordRef, RecoveredLog, Run, RunningHash, SalvageReport, SavedRange, ShardId,
+        Shortage, Subscription, SyncMode, TornTail, UnknownBackend, VerifyReport, Wal, WalOptions,
+        WriteMethod,
     };
 }
 

@@ -9,7 +9,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use outrigger_node::{CertificateAuthority, Subject};
+use outrigger_node::Subject;
+use outrigger_node::internals::CertificateAuthority;
 use outrigger_testkit::{TIMEOUT, eventually};
 
 use crate::support::Group;

@@ -5,11 +5,10 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use bytes::Bytes;
-use outrigger_wal::format::{
-    Block, BlockBuilder, BlockError, BlockHeader, COMPRESSION_ZSTD, CompressingSealer,
-    MAX_BLOCK_BYTES, RecordFlag, Seal,
+use outrigger_wal::internals::format::{
+    BlockHeader, COMPRESSION_ZSTD, CompressingSealer, MAX_BLOCK_BYTES,
 };
-use outrigger_wal::{LogId, Lsn, RunningHash};
+use outrigger_wal::{Block, BlockBuilder, BlockError, LogId, Lsn, RecordFlag, RunningHash, Seal};
 
 const LOG: LogId = LogId(1);
 

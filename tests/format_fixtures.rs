@@ -10,8 +10,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use outrigger_wal::format::{Block, BlockError, CleanMark, Record, RecordFlag, SegmentHead};
-use outrigger_wal::{Epoch, LogId, Lsn, RunningHash};
+use outrigger_wal::internals::format::{CleanMark, SegmentHead};
+use outrigger_wal::{Block, BlockError, Epoch, LogId, Lsn, Record, RecordFlag, RunningHash};
 
 #[path = "fixtures/encoder.rs"]
 mod encoder;

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger::{Node, NodeConfig, StateMachine, WriteOptions};
-use outrigger_node::{CertificateAuthority, Subject};
+use outrigger_node::Subject;
+use outrigger_node::internals::CertificateAuthority;
 use outrigger_replica::PairStore;
 use outrigger_testkit::{LoopbackNetwork, TIMEOUT, eventually};
 use serde::{Deserialize, Serialize};

@@ -201,6 +201,23 @@ fn a_server_with_its_own_failover_needs_only_the_facade() {
     assert_none(&violations);
 }
 
+/// Users copy these, so they must show only what the changelog promises.
+#[test]
+fn examples_and_guides_use_no_internals() {
+    let mut shown = files(".md");
+    shown.extend(files(".rs").into_iter().filter(|file| file.path.contains("examples/")));
+
+    let mut violations = Vec::new();
+    for file in shown {
+        for (number, line) in (1..).zip(file.text.lines()) {
+            if line.contains("::internals") || line.contains("internals::") {
+                violations.push(format!("{}:{number}: {}", file.path, line.trim()));
+            }
+        }
+    }
+    assert_none(&violations);
+}
+
 /// Returns, for each top module of a crate, the other names that it takes from the crate's root.
 fn module_uses(sources: &[File], crate_name: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

@@ -6,10 +6,8 @@
 #![expect(missing_docs, reason = "criterion generates a public function")]
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use outrigger_wal::format::{
-    Block, BlockBuilder, CompressingSealer, HEADER_BYTES, RecordFlag, Seal, record_frame_bytes,
-};
-use outrigger_wal::{LogId, Lsn, RunningHash};
+use outrigger_wal::internals::format::{CompressingSealer, HEADER_BYTES, record_frame_bytes};
+use outrigger_wal::{Block, BlockBuilder, LogId, Lsn, RecordFlag, RunningHash, Seal};
 
 const LOG: LogId = LogId(7);
 const BLOCK_BYTES: usize = 256 << 10;

@@ -9,11 +9,11 @@
 //! checksum of the header, or of a clean-close mark.
 
 use bytes::Bytes;
-use outrigger_wal::format::{
-    Block, BlockBuilder, BlockHeader, CLEAN_MARK_BYTES, CleanMark, CompressingSealer, EpochEntry,
-    HEADER_BYTES, Kind, MAGIC, Seal, SegmentHead,
+use outrigger_wal::internals::format::{
+    BlockHeader, CLEAN_MARK_BYTES, CleanMark, CompressingSealer, HEADER_BYTES, Kind, MAGIC,
+    SegmentHead,
 };
-use outrigger_wal::{LogId, Lsn};
+use outrigger_wal::{Block, BlockBuilder, EpochEntry, LogId, Lsn, Seal};
 
 /// The log id of all inputs, as in `tests/fixtures/v1/small`.
 const LOG: LogId = LogId(0x736D_616C_6C00_1111_2222_3333_4444_5555);

@@ -8,8 +8,10 @@
 //! fourth the length of the first slot.
 
 use bytes::Bytes;
-use outrigger_replica::{ControlError, ControlFile, MAX_EPOCHS};
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk};
+use outrigger_replica::ControlError;
+use outrigger_replica::internals::{ControlFile, MAX_EPOCHS};
+use outrigger_wal::FileId;
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, MemoryDisk};
 
 /// Magic, version, body length, generation, checksum.
 const HEADER_BYTES: usize = 26;

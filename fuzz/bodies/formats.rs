@@ -2,7 +2,7 @@
 //! target, so that the fixtures are a corpus as they are.
 
 use bytes::Bytes;
-use outrigger_replica::format_check::Format;
+use outrigger_replica::internals::format_check::Format;
 
 /// Runs a target once.
 pub(crate) fn run(formats: &[Format], input: &[u8]) {
@@ -13,30 +13,30 @@ pub(crate) fn run(formats: &[Format], input: &[u8]) {
 }
 
 pub(crate) fn request() -> Vec<Format> {
-    let mut formats = outrigger_replica::formats::requests();
-    formats.extend(outrigger_node::formats::requests());
-    formats.extend(outrigger_cluster::formats::requests());
+    let mut formats = outrigger_replica::internals::formats::requests();
+    formats.extend(outrigger_node::internals::formats::requests());
+    formats.extend(outrigger_cluster::internals::formats::requests());
     formats
 }
 
 pub(crate) fn stored() -> Vec<Format> {
-    let mut formats = outrigger_replica::formats::stored();
-    formats.extend(outrigger_node::formats::stored());
-    formats.extend(outrigger_cluster::formats::stored());
+    let mut formats = outrigger_replica::internals::formats::stored();
+    formats.extend(outrigger_node::internals::formats::stored());
+    formats.extend(outrigger_cluster::internals::formats::stored());
     formats
 }
 
 pub(crate) fn snapshot() -> Vec<Format> {
-    let mut formats = outrigger_node::formats::snapshots();
-    formats.extend(outrigger_cluster::formats::snapshots());
-    formats.extend(outrigger_kv::formats::snapshots());
+    let mut formats = outrigger_node::internals::formats::snapshots();
+    formats.extend(outrigger_cluster::internals::formats::snapshots());
+    formats.extend(outrigger_kv::internals::formats::snapshots());
     formats
 }
 
 pub(crate) fn archive() -> Vec<Format> {
-    outrigger_archive::formats::objects()
+    outrigger_archive::internals::formats::objects()
 }
 
 pub(crate) fn kv() -> Vec<Format> {
-    outrigger_kv::formats::messages()
+    outrigger_kv::internals::formats::messages()
 }

@@ -4,10 +4,10 @@
 //! must survive its encoding. Buffers must not grow beyond the limits.
 
 use bytes::{Buf, BytesMut};
-use outrigger_net::{
-    FRAME_HEAD_BYTES, FRAME_MAGIC, Frame, FrameDecoder, FrameLimits, Message, body_bytes,
-    encode_frame, split_blocks,
+use outrigger_net::internals::{
+    FRAME_HEAD_BYTES, FRAME_MAGIC, FrameDecoder, body_bytes, split_blocks,
 };
+use outrigger_net::{Frame, FrameLimits, Message, encode_frame};
 use outrigger_wal::LogId;
 use tokio_util::codec::Decoder;
 

@@ -4,12 +4,13 @@
 //! reason. Histories are generated as epochs produce them, so their divergence point is known. The
 //! verdict must name that point or none, and never one below the commit LSN of the replica.
 
-use outrigger_net::{
-    Capabilities, Envelope, History, LocalIdentity, Message, Negotiated, RebuildReason,
-    RefusalReason, Role, Verdict, check_hello, check_welcome, compare_histories,
+use outrigger_net::internals::{
+    LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome,
+    compare_histories,
 };
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId};
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{ClusterId, Epoch, EpochEntry, InstanceId, LogId, Lsn, RunningHash, ShardId};
 
 /// Runs the target once.
 pub(crate) fn run(input: &[u8]) {

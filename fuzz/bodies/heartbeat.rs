@@ -1,7 +1,7 @@
 //! Decodes arbitrary bytes as heartbeat datagrams. Nothing may panic, and a decoded datagram must
 //! encode to the same bytes.
 
-use outrigger_cluster::{Heartbeat, HeartbeatRequest};
+use outrigger_cluster::internals::{Heartbeat, HeartbeatRequest};
 
 /// Runs the target once. Bit 0 of the first byte selects whether the checksum at the end is
 /// corrected.

@@ -8,11 +8,10 @@
 //! the fixed header fields, bit 1 the lengths and the payload's checksum, bit 2 the header's
 //! checksum. Bit 3 gives the page the name of the next segment.
 
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::{Block, HEADER_BYTES, MAGIC, Seal, SegmentHead};
-use outrigger_wal::{
-    Error, LogId, Lsn, RecoverOptions, RunningHash, VerifyOptions, recover, verify,
-};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, MemoryDisk};
+use outrigger_wal::internals::format::{HEADER_BYTES, MAGIC, SegmentHead};
+use outrigger_wal::internals::{RecoverOptions, VerifyOptions, recover, verify};
+use outrigger_wal::{Block, Error, FileId, LogId, Lsn, RunningHash, Seal};
 
 const PAGE: usize = 4096;
 /// The directory is opened only up to this segment size, because scanning larger segments takes too

@@ -9,7 +9,7 @@ mod directory;
 #[path = "../bodies/directory/mutation.rs"]
 mod mutation;
 
-const SEGMENT_BYTES: u64 = outrigger_wal::format::MIN_SEGMENT_BYTES;
+const SEGMENT_BYTES: u64 = outrigger_wal::MIN_SEGMENT_BYTES;
 /// The mutator makes no longer histories.
 const MAX_EVENTS: usize = 100;
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use outrigger_node::GroupState;
+use outrigger_node::internals::GroupState;
 use outrigger_testkit::{Process, TIMEOUT, ensure, eventually};
 use rustix::process::{Pid, Signal};
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_node::build_runtime;
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{Error, Load, WritePath};
 use serde::Serialize;
 use tokio::time::sleep;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::Role;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::Role;
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, acting_replica,
 };

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::Role;
-use outrigger_node::build_runtime;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::Role;
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, WritePath, ensure, find_shard,
     longest_pause, retry, signal, switched_shards,

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_replica::{FileSource, Snapshot, StateStore, StoreError, StoreFile};
 use outrigger_testkit::{Error, ensure};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 
 const DATA_FILE: &str = "data";

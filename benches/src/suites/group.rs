@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use outrigger_kv::{ClientId, MemoryStore, Op, Write};
+use outrigger_kv::internals::{ClientId, MemoryStore, Op, Write};
 use outrigger_node::NodeRole::{self, Mirror, Primary};
-use outrigger_node::{Node, NodeConfig, NodeStatus, StateMachine, WriteOptions, build_runtime};
+use outrigger_node::internals::build_runtime;
+use outrigger_node::{Node, NodeConfig, NodeStatus, StateMachine, WriteOptions};
 use outrigger_replica::{LocalCluster, Replica};
 use outrigger_testkit::{Error, Process, error_at, signal};
 use rustix::process::Signal;

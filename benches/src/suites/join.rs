@@ -9,9 +9,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use outrigger_node::{Engine, MemberKind, Node, NodeConfig, NodeRole, build_runtime};
+use outrigger_node::internals::build_runtime;
+use outrigger_node::{Engine, MemberKind, Node, NodeConfig, NodeRole};
 use outrigger_testkit::{Error, ensure};
-use outrigger_wal::disk::evict;
+use outrigger_wal::internals::disk::evict;
 
 use super::comparison::median;
 use super::file_store::{FileStore, cp_and_sync};

@@ -13,7 +13,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum, value_parser};
-use outrigger_node::{MemberKind, Node, NodeConfig, StateMachine, build_runtime};
+use outrigger_node::internals::build_runtime;
+use outrigger_node::{MemberKind, Node, NodeConfig, StateMachine};
 use outrigger_testkit::{Error, Process, ensure};
 use rpds::RedBlackTreeMapSync;
 use rustix::process::{Pid, getpid};

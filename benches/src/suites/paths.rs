@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_node::build_runtime;
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{
     Ack, Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, longest_pause,
 };

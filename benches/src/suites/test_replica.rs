@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, Tls};
+use outrigger_replica::internals::CoreOptions;
 use outrigger_replica::{
-    ConfigSink, ConfigStore, CoreOptions, Identity, Replica, ReplicaOptions, Snapshot, StateStore,
-    StoreError,
+    ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, Snapshot, StateStore, StoreError,
 };
 use outrigger_testkit::{Error, error_at};
-use outrigger_wal::format::Record;
-use outrigger_wal::{ClusterId, Compress, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{
+    ClusterId, Compress, DurableMark, Epoch, InstanceId, LogId, Lsn, Record, ShardId,
+};
 use parking_lot::Mutex;
 
 /// The default size of a segment.

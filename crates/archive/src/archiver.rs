@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use outrigger_replica::{Replica, StateStore};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{PlainDisk, PlainOptions};
+use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +109,8 @@ struct Shared {
 /// Drop it before the replica is closed. That uploads the rest of the log, for at most 3 s.
 ///
 /// ```no_run
-/// # use outrigger_archive::*;
+/// # use outrigger_archive::ArchiveError;
+/// # use outrigger_archive::internals::{Archive, ArchiveOptions, Archiver};
 /// # fn run(replica: outrigger_replica::Replica, archive: Archive,
 /// #        store: std::sync::Arc<dyn outrigger_replica::StateStore>)
 /// #        -> Result<(), ArchiveError> {

@@ -13,7 +13,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Shortage, read_key};
+use outrigger_wal::Shortage;
+use outrigger_wal::internals::disk::read_key;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::SystemRandom;

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use outrigger_replica::{ReplicaError, StoreError, VolumeError};
-use outrigger_wal::disk::{DiskError, LockError};
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::LockError;
 
 pub(crate) type Result<T> = std::result::Result<T, ArchiveError>;
 
@@ -16,7 +17,10 @@ pub enum ArchiveError {
     Config(String),
     /// The URL names an object store, and this build has no clients for those.
     #[error("{url} needs the feature `cloud`, which this program was built without")]
-    NeedsCloud { url: String },
+    NeedsCloud {
+        /// The URL of the archive.
+        url: String,
+    },
     /// A request failed. A write may still take effect.
     #[error("the archive is not available: {0}; check its address, credentials and free space")]
     Unavailable(String),
@@ -56,6 +60,7 @@ pub enum ArchiveError {
     Corrupt {
         /// Its name below the archive's URL.
         object: String,
+        /// What is wrong with it.
         cause: String,
     },
     /// The archive does not contain the requested state.

@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_replica::{PendingCommit, ReadLevel, ReadToken, Replica, StoreError};
-use outrigger_wal::format::{Block, RecordFlag};
-use outrigger_wal::{ClusterId, Epoch};
+use outrigger_wal::{Block, ClusterId, Epoch, RecordFlag};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 

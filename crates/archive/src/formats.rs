@@ -4,11 +4,10 @@
 //! fuzzer reaches each layer and a zstd upgrade changes no fixture.
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{
+use outrigger_replica::internals::format_check::{
     Format, Outcome, Samples, Version, numbered, sample, samples,
 };
-use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
-use outrigger_wal::{LogId, Lsn};
+use outrigger_wal::{Block, BlockBuilder, LogId, Lsn, RecordFlag, Seal};
 use serde::Serialize;
 
 use crate::cluster_manifest::ClusterManifest;

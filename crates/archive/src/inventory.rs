@@ -126,7 +126,7 @@ pub struct Inventory {
     pub(crate) shards: BTreeMap<i32, Manifest>,
     /// The manifests and copies that are missing or corrupt.
     pub(crate) lost: Vec<String>,
-    accepts_nearest: bool,
+    pub(crate) accepts_nearest: bool,
     /// A warning to show to every user of this inventory.
     pub warning: Option<&'static str>,
 }
@@ -138,18 +138,6 @@ impl Inventory {
     /// There is no archive, it cannot be read, or the key is wrong.
     pub fn read(archive: &Archive) -> Result<Self> {
         Self::check(archive, &mut Vec::new())
-    }
-
-    /// As [`Self::read`]. With `accepts_nearest` it verifies the archive, and [`Self::plan`] then
-    /// gives the nearest sound state.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
-    pub fn for_restore(archive: &Archive, accepts_nearest: bool) -> Result<Self> {
-        if !accepts_nearest {
-            return Self::read(archive);
-        }
-        Ok(Self { accepts_nearest, ..crate::verify(archive, &mut |_| {})?.sound })
     }
 
     pub(crate) fn check(archive: &Archive, findings: &mut Vec<ArchiveError>) -> Result<Self> {

@@ -1,19 +1,19 @@
 //! Continuous archiving of replicas to a directory or an object store, and point-in-time restore.
 //!
-//! Open an [`Archive`], and start an [`Archiver`] beside every replica of a shard. To restore, read
-//! the [`Inventory`], ask it for a [`Plan`] that reaches your [`Target`], and pass each shard's
-//! plan to [`restore::into_directory`]. [`verify`] reads every object, and reports what can be
-//! restored.
+//! Use it through the module `outrigger::archive`, which re-exports these types: a [`Location`] says
+//! where an archive is, an [`ArchiveStatus`] how far it reaches, and a [`Target`] what to restore.
 //!
 //! An archive consists of immutable objects, and of manifests that list them. It needs no lock,
-//! because its [`Rule`]s make deposed primaries and delayed or repeated requests harmless. All
-//! functions block, so an async program should call them in `spawn_blocking`.
+//! because its rules make deposed primaries and delayed or repeated requests harmless.
 //!
 //! The default feature `directory` supports `file://` URLs. The feature `cloud` adds `s3://`,
 //! `gs://` and `az://`.
-#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+
+// An `Archiver` runs beside every replica of a shard. A restore reads the `Inventory`, asks it for
+// a `Plan`, and passes each shard's plan to `restore::into_directory`. `verify` reads every object,
+// and reports what can be restored. All functions block.
 
 mod archive;
 mod archiver;
@@ -30,12 +30,13 @@ mod error;
 mod follow_source;
 mod follower;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod formats;
+mod formats;
 mod health;
+#[expect(missing_docs, reason = "internal")]
 mod inventory;
 mod listing;
 mod log_reader;
+#[expect(missing_docs, reason = "internal")]
 mod maintenance;
 mod manifest;
 mod objects;
@@ -43,36 +44,59 @@ mod options;
 mod owner;
 mod redact;
 mod replica_source;
-pub mod restore;
+mod restore;
 mod restore_point;
 mod retention;
 mod snapshot;
+#[expect(missing_docs, reason = "internal")]
 mod source;
 mod target;
 #[cfg(test)]
 #[cfg(feature = "directory")]
 mod tests;
+#[expect(missing_docs, reason = "internal")]
 mod timeline;
 mod uploader;
 mod verification;
 mod worker;
 
-pub use archive::{Archive, Rule};
-pub use archiver::{ArchiveInitializer, ArchiveStatus, Archiver};
-pub use cluster_manifest::{ConsistentCut, Layout, RestorePoint, RowMap};
-pub use detached::detached;
+pub use archiver::ArchiveStatus;
 pub use error::ArchiveError;
-pub use follow_source::{FollowSource, SourceActivity};
-pub use follower::{FollowMark, FollowMode, FollowStatus, Follower, MarkCodec, StoredMarks};
-pub use health::Health;
-pub use inventory::{Inventory, Plan, ShardPlan, ShardSummary};
-pub use maintenance::Maintenance;
-pub use objects::{Condition, Objects, Version};
-pub use options::{ArchiveOptions, Location};
-pub use replica_source::confirmed_position;
-pub use source::{Source, View};
+pub use options::Location;
 pub use target::{Target, Time};
-pub use timeline::Position;
-pub use uploader::Uploader;
-pub use verification::{Verification, verify};
 pub use worker::Failure;
+
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::archive::{Archive, Rule};
+    pub use crate::archiver::{ArchiveInitializer, Archiver};
+    pub use crate::cluster_manifest::{ConsistentCut, Layout, RestorePoint, RowMap};
+    pub use crate::detached::detached;
+    pub use crate::follow_source::{FollowSource, SourceActivity};
+    pub use crate::follower::{
+        FollowMark, FollowMode, FollowStatus, Follower, MarkCodec, StoredMarks,
+    };
+    pub use crate::health::Health;
+    pub use crate::inventory::{Inventory, Plan, ShardPlan, ShardSummary};
+    pub use crate::maintenance::Maintenance;
+    pub use crate::objects::{Condition, Objects, Version};
+    pub use crate::options::ArchiveOptions;
+    pub use crate::replica_source::confirmed_position;
+    pub use crate::source::{Source, View};
+    pub use crate::timeline::Position;
+    pub use crate::uploader::Uploader;
+    pub use crate::verification::verify;
+
+    #[cfg(feature = "testing")]
+    pub mod formats {
+        pub use crate::formats::objects;
+    }
+
+    pub mod restore {
+        pub use crate::restore::{
+            OpenStore, STAGING_DIR, create_replica, has_begun, into_directory, into_memory,
+            is_staged, stage, unstage,
+        };
+    }
+}

@@ -6,8 +6,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread::Builder;
 
 use bytes::{Buf, Bytes};
-use outrigger_wal::format::{Block, Record, RecordFlag};
-use outrigger_wal::{LogId, Lsn};
+use outrigger_wal::{Block, LogId, Lsn, Record, RecordFlag};
 
 use crate::archive::{Archive, ObjectRef};
 use crate::error::{ArchiveError, Result};

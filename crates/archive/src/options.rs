@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_wal::disk::check_key;
+use outrigger_wal::internals::disk::check_key;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
@@ -36,6 +36,7 @@ impl Location {
     /// # Errors
     /// [`ArchiveError::Config`], or [`ArchiveError::NeedsCloud`] if this build cannot reach the
     /// store. Neither repeats a password of the URL.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<()> {
         self.check_url()?;
         self.check_key_file()

@@ -5,10 +5,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use outrigger_replica::{Identity, ReadLevel, Replica, RetainReason, Snapshot, StateStore};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskExt, FileId, PlainDisk};
-use outrigger_wal::format::{Block, BlockError};
+use outrigger_replica::internals::RetainReason;
+use outrigger_replica::{Identity, ReadLevel, Replica, Snapshot, StateStore};
+use outrigger_wal::internals::disk::{DiskExt, PlainDisk};
+use outrigger_wal::{Block, BlockError, FileId, Lsn};
 
 use crate::error::{ArchiveError, Result};
 use crate::source::{Source, View};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_replica::is_safe_name;
+use outrigger_replica::internals::is_safe_name;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::{Archive, ObjectRef};

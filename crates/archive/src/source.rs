@@ -1,8 +1,7 @@
 //! The interface to the replica that is archived.
 
 use outrigger_replica::{Identity, Snapshot, StateStore};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Block;
+use outrigger_wal::{Block, Lsn};
 
 use crate::error::Result;
 use crate::target::Time;

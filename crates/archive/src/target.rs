@@ -70,6 +70,7 @@ impl Target {
     ///
     /// # Errors
     /// [`ArchiveError::Config`] if it could be taken for another target.
+    #[doc(hidden)]
     pub fn check_name(name: &str) -> Result<()> {
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
         let is_word = name.starts_with(|c: char| c.is_ascii_alphabetic()) && name != "latest";

@@ -9,8 +9,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use outrigger_replica::Identity;
-use outrigger_wal::format::Block;
-use outrigger_wal::{ClusterId, Epoch, Lsn};
+use outrigger_wal::{Block, ClusterId, Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
 use crate::archive::ObjectRef;

@@ -8,7 +8,8 @@
 
 use std::time::Duration;
 
-use outrigger_wal::{Lsn, PAGE_BYTES};
+use outrigger_wal::Lsn;
+use outrigger_wal::internals::PAGE_BYTES;
 
 use crate::archive::{Archive, ObjectRef};
 use crate::clock::{MAX_SKEW, Uptime};

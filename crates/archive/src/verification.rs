@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use outrigger_replica::{FingerprintJob, StateStore};
-use outrigger_wal::disk::remove_all;
+use outrigger_wal::internals::disk::remove_all;
 
 use crate::archive::{Archive, ObjectRef, name_hash};
 use crate::cluster_manifest::RestorePoint;
@@ -50,6 +50,20 @@ pub struct Verification {
 /// The archive cannot be read, or the key is wrong. Corruption is a finding.
 pub fn verify(archive: &Archive, progress: &mut dyn FnMut(u64)) -> Result<Verification> {
     check(archive, Depth::Contents, &mut BTreeSet::new(), progress)
+}
+
+impl Inventory {
+    /// As [`Self::read`]. With `accepts_nearest` it verifies the archive, and [`Self::plan`] then
+    /// gives the nearest sound state.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub fn for_restore(archive: &Archive, accepts_nearest: bool) -> Result<Self> {
+        if !accepts_nearest {
+            return Self::read(archive);
+        }
+        Ok(Self { accepts_nearest, ..verify(archive, &mut |_| {})?.sound })
+    }
 }
 
 /// Which log objects and chunks are read. Manifests and indexes always are.

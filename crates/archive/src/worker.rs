@@ -2,7 +2,7 @@
 
 use std::thread::JoinHandle;
 
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::DiskError;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ArchiveError, Result};
@@ -22,9 +22,9 @@ pub struct Failure {
     pub is_over: bool,
 }
 
+#[doc(hidden)]
 impl Failure {
     /// Records the result of an attempt, and logs the start and the end of a series of errors.
-    #[doc(hidden)]
     pub fn record(last: &mut Option<Self>, task: &str, error: Option<&ArchiveError>) {
         let open = last.as_mut().filter(|last| !last.is_over);
         let cause = error.map(|error| error.to_string().chars().take(MAX_CAUSE_CHARS).collect());

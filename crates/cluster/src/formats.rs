@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{self, Call, Encoding};
-use outrigger_replica::format_check::{Format, Outcome, Version, numbered, sample, samples};
+use outrigger_net::internals::rpc::{self, Call, Encoding};
+use outrigger_replica::internals::format_check::{
+    Format, Outcome, Version, numbered, sample, samples,
+};
 use outrigger_wal::Lsn;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -3,123 +3,144 @@
 //!
 //! ## What is in this crate
 //!
-//! Most programs need only [`ClusterInstance`] and [`Locator`]. A server that also routes requests
-//! and moves rows between shards, as `outrigger-kv` does, supplies an [`Application`] and a
-//! [`ClientRouter`].
-//!
-//! The rest is the control plane. A [`Coordinator`] stores every shard's configuration in its
-//! [`Catalog`], and starts a failover when the [`Detector`] reports a dead primary. An [`Agent`]
-//! starts and watches the instances that [`placement`] has assigned to its host. These types use
-//! no I/O, clock or randomness, so that the simulator can run them. [`run_coordinator`],
-//! [`run_agent`] and [`run_instance`] are the processes around them.
+//! A server runs as a [`ClusterInstance`], and its clients find it with a [`Locator`]. The server can
+//! also check its [health](process_health), [count its commits](record_commit), and find its
+//! [directory](instance_data_dir). The agents and the coordinator are run by the `outrigger` command.
 //!
 //! The in-sync set and its configuration store follow Kafka's ISR and PacificA.
-#![expect(missing_docs, reason = "a comment that would only repeat a name is left out")]
 #![forbid(unsafe_code)]
 
-pub mod admin;
+#[expect(missing_docs, reason = "internal")]
+mod admin;
+#[expect(missing_docs, reason = "internal")]
 mod agent;
+#[expect(missing_docs, reason = "internal")]
 mod archive;
+#[expect(missing_docs, reason = "internal")]
 mod catalog;
 mod client;
 mod config;
+#[expect(missing_docs, reason = "internal")]
 mod coordinator;
 mod daemon;
+#[expect(missing_docs, reason = "internal")]
 mod failover;
+#[expect(missing_docs, reason = "internal")]
 mod forced_recovery;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod formats;
-pub mod placement;
+mod formats;
+#[expect(missing_docs, reason = "internal")]
+mod placement;
 mod service;
 mod small_file;
 mod timers;
 
-pub use agent::{
-    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
-    DataDirState, ExitCause, InstanceInventory, InstanceSpec, InstanceStatus, LastUpload,
-    NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
-};
-pub use archive::restore::{
-    HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, RestoreRequest, ask_restore,
-    run_restore,
-};
-pub use archive::{
-    ArchiveReport, ArchiveSettings, FollowSettings, Relay, ShardReport, VerificationReport,
-    unarchived,
-};
-pub use catalog::addresses::{ReaddressError, addresses_in_use, readdressed};
-pub use catalog::state::SegmentStatus;
-pub use catalog::tables::{
-    ClusterRunState, ClusterSpec, Dbid, DesiredState, HistoryEntry, Host, Instance, MAX_HISTORY,
-    MAX_ROW_TEXT_BYTES, Rebuild, STATUS_ROW_PREFIX,
-};
-pub use catalog::{
-    Catalog, CatalogBackup, CatalogError, CatalogState, Change, ChangeOutcome, InSyncSet,
-    MoveProgress, Operation, PartitionMap, Record, ShardEntry, Ticket,
-};
-pub use client::admin_rpc::{ask_coordinator, ask_coordinator_once, locate_shard};
-pub use client::agent_rpc::{AgentTarget, VoterAnswer, ask_agent, read_voters};
-pub use client::comparison::compare_replicas;
 pub use client::locator::{BlockingLocator, Locator};
-pub use client::machine_rpc::{
-    MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
-};
 pub use client::routes::{Primary, Routes};
-pub use config::settings::{
-    AutoRejoin, ClusterSettings, CoordinatorFailover, LAYOUT, MirroringPolicy, RESTORED_EPOCH,
-    RESTORED_SHARDS, listed_settings, setting_number, settings_table,
-};
-pub use config::{
-    AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, InvalidValue, Key,
-    describe_archive_error, key_help, read_config,
-};
-pub use coordinator::{
-    Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Counters,
-    Event, Input, first_voters,
-};
-pub use daemon::agent::reload::check_reload;
-pub use daemon::agent::run_agent;
 pub use daemon::cluster_instance::{ClusterInstance, instance_data_dir};
-pub use daemon::coordinator::run_coordinator;
-pub use daemon::exit_report::{ExitReport, is_child_of_agent, requested_exit_report};
-pub use daemon::instance::{run_instance, short_id};
-pub use daemon::monitoring::{
-    ClusterReport, HISTORY_ENTRIES, Unhealthy, cluster_report, process_health,
-};
-pub use daemon::rebuild::run_rebuild;
-pub use daemon::signals::{Signals, Stop, die_with};
-pub use daemon::{INIT_VARIABLE, StartMode};
-pub use failover::detect::{
-    DetectOptions, Detector, DetectorAction, DetectorCounters, DetectorInput, DiskVerdict,
-    FailureReason, Health, Observation,
-};
-pub use failover::heartbeat::{
-    DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
-    HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary,
-};
-pub use failover::readiness::{Readiness, WaitReason};
-pub use failover::{
-    Decision, Mirrors, PrimaryChange, ReplicaFault, ReplicaView, ShardView, SwitchoverAnswer,
-    decide_failover,
-};
-pub use forced_recovery::{
-    ArchiveLead, ArchivedContent, ClusterRecovery, ClusterRecoveryError, ContentRisk,
-    ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
-    ForcedRecoveryPlan, Survivor,
-};
+pub use daemon::monitoring::{Unhealthy, process_health};
 pub use outrigger_wal::ShardId;
-pub use service::announcer::Announcer;
-pub use service::application::{
-    Application, ApplicationRequests, ClientRouter, OnListening, OpenApplication, StartRouter,
-};
-pub use service::client_port::{ClientPort, RoutedRequests};
-pub use service::partition_map_writer::{PartitionMapError, PartitionMapWriter};
-pub use service::routing_table::{
-    MoveConditions, PrimaryRoute, RoutingTable, RoutingTablePublisher,
-};
-pub use service::usage::{Usage, record_commit};
+pub use service::usage::record_commit;
 
-/// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
-/// activations.
-pub const EVENT_TARGET: &str = "outrigger::event";
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::agent::{
+        Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
+        DataDirState, ExitCause, InstanceInventory, InstanceSpec, InstanceStatus, NetworkView,
+        ProcessState, ResolvedAddress, StoredCatalogBackup,
+    };
+    pub use crate::archive::restore::{
+        HostJob, RESTORE_COMMAND, RestoreRequest, ask_restore, run_restore,
+    };
+    pub use crate::archive::{
+        ArchiveReport, ArchiveSettings, FollowSettings, Relay, ShardReport, unarchived,
+    };
+    pub use crate::catalog::addresses::{addresses_in_use, readdressed};
+    pub use crate::catalog::state::SegmentStatus;
+    pub use crate::catalog::tables::{
+        ClusterRunState, ClusterSpec, Dbid, DesiredState, HistoryEntry, Host, Instance,
+        MAX_HISTORY, Rebuild, STATUS_ROW_PREFIX,
+    };
+    pub use crate::catalog::{
+        Catalog, CatalogBackup, CatalogError, CatalogState, Change, InSyncSet, MoveProgress,
+        PartitionMap, Record, ShardEntry, Ticket,
+    };
+    pub use crate::client::admin_rpc::{ask_coordinator, locate_shard};
+    pub use crate::client::agent_rpc::{AgentTarget, ask_agent, read_voters};
+    pub use crate::client::comparison::compare_replicas;
+    pub use crate::client::machine_rpc::{
+        MachineReport, MachineRequest, PROBE_TIMEOUT, ask_machine, find_neighbours,
+    };
+    pub use crate::config::settings::{
+        ClusterSettings, LAYOUT, MirroringPolicy, RESTORED_EPOCH, RESTORED_SHARDS, listed_settings,
+        setting_number, settings_table,
+    };
+    pub use crate::config::{
+        AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, describe_archive_error, key_help,
+        read_config,
+    };
+    pub use crate::coordinator::{
+        Action, AlarmKind, CATALOG, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event,
+        Input, first_voters,
+    };
+    pub use crate::daemon::agent::reload::check_reload;
+    pub use crate::daemon::agent::run_agent;
+    pub use crate::daemon::coordinator::run_coordinator;
+    pub use crate::daemon::exit_report::{is_child_of_agent, requested_exit_report};
+    pub use crate::daemon::instance::{run_instance, short_id};
+    pub use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, cluster_report};
+    pub use crate::daemon::rebuild::run_rebuild;
+    pub use crate::daemon::signals::{Signals, Stop, die_with};
+    pub use crate::daemon::{EVENT_TARGET, INIT_VARIABLE, StartMode};
+    pub use crate::failover::detect::{
+        DetectOptions, Detector, DetectorAction, DetectorInput, DiskVerdict, FailureReason, Health,
+        Observation,
+    };
+    pub use crate::failover::heartbeat::{
+        DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
+        HeartbeatRequest, InstancePhase, ReplicaProgress, StoreFaultSummary,
+    };
+    pub use crate::failover::readiness::{Readiness, WaitReason};
+    pub use crate::failover::{
+        Decision, Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer, decide_failover,
+    };
+    pub use crate::forced_recovery::{
+        ArchiveLead, ArchivedContent, ClusterRecovery, ClusterRecoveryError, ContentRisk,
+        ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
+        ForcedRecoveryPlan, Survivor,
+    };
+    pub use crate::service::announcer::Announcer;
+    pub use crate::service::application::{Application, ApplicationRequests, ClientRouter};
+    pub use crate::service::client_port::{ClientPort, RoutedRequests};
+    pub use crate::service::partition_map_writer::PartitionMapWriter;
+    pub use crate::service::routing_table::{
+        MoveConditions, PrimaryRoute, RoutingTable, RoutingTablePublisher,
+    };
+    pub use crate::service::usage::Usage;
+
+    pub mod admin {
+        pub use crate::admin::{
+            Answer, ArchiveChange, ArchiveRequest, CertificateEnd, CertificateReport, ClusterSpec,
+            ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, FailedReload,
+            HostState, Incident, InstanceCondition, InstanceState, Journal, LossPolicy,
+            OperationId, OperationState, Outcome, RecoverMode, Replacement, ReplicaPlan,
+            ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, Task,
+            VoteState, VoteStatus,
+        };
+    }
+
+    #[cfg(feature = "testing")]
+    pub mod formats {
+        pub use crate::formats::{requests, snapshots, stored};
+    }
+
+    pub mod placement {
+        pub use crate::placement::{
+            CATALOG, CoordinatorPlacement, DataLoss, Dbid, Directories, FailureImpact,
+            HOST_PLACEHOLDER, HostLoss, HostSpec, InstanceLocation, Layout, LayoutRequest,
+            MAX_INSTANCES, MirrorMove, Mirroring, PlacedInstance, PlacementError, Ports, Role,
+            add_mirrors, expand, failure_impact, move_mirrors, plan, recovery_target,
+        };
+    }
+}

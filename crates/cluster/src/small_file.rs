@@ -5,10 +5,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_net::rpc::Codec;
+use outrigger_net::internals::rpc::Codec;
 use outrigger_node::{Error, ErrorKind};
-use outrigger_replica::{SlotError, SlotFormat};
-use outrigger_wal::disk::{replace, write_private};
+use outrigger_replica::internals::{SlotError, SlotFormat};
+use outrigger_wal::internals::disk::{replace, write_private};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, CATALOG,
     CatalogBackup, ControlState, DataDirState, Dbid, DesiredState, ExitCause, InstanceInventory,
     InstanceSpec, ProcessState, Rebuild, StoredCatalogBackup,
 };
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Fence, FencedLog, GenerationState};
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
-use outrigger_replica::{Denial, first_config};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::{Fence, FencedLog, GenerationState};
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::internals::{Denial, first_config};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::support::{self, CLUSTER};
@@ -717,7 +717,7 @@ fn the_only_voter_starts_nothing_until_another_host_shows_that_it_has_not_taken_
     let later = CLUSTER.next_generation(1, 0);
     let mut fenced = GenerationState::new(CLUSTER);
     let fence = Fence { parent: CLUSTER, generation: later, ..Fence::default() };
-    fenced.fence(fence, outrigger_replica::Rules::all()).unwrap();
+    fenced.fence(fence, outrigger_replica::internals::Rules::all()).unwrap();
 
     for (answers, starts) in [
         (vec![], false),

@@ -1,11 +1,12 @@
 //! Tests of authorization: every command for every principal.
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request, Task};
-use outrigger_cluster::{AgentRequest, Dbid};
-use outrigger_net::rpc::{Call, Encoding, Principal, Service};
-use outrigger_net::{PeerIdentity, Role};
-use outrigger_replica::generation::Fence;
+use outrigger_cluster::internals::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request, Task};
+use outrigger_cluster::internals::{AgentRequest, Dbid};
+use outrigger_net::Role;
+use outrigger_net::internals::PeerIdentity;
+use outrigger_net::internals::rpc::{Call, Encoding, Principal, Service};
+use outrigger_replica::internals::generation::Fence;
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
 const PRINCIPALS: [(Principal, char); 4] = [

@@ -4,13 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_cluster::{Catalog, CatalogError, Change};
+use outrigger_cluster::internals::{Catalog, CatalogError, Change};
 use outrigger_net::ConfigVersion;
-use outrigger_replica::{
-    Conflict, DurableReport, FileSlots, Initiator, MemorySlots, Rules, StateStore,
-};
-use outrigger_wal::format::RecordFlag;
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_replica::internals::{FileSlots, MemorySlots, Rules};
+use outrigger_replica::{Conflict, DurableReport, Initiator, StateStore};
+use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, RecordFlag, ShardId};
 use proptest::prelude::*;
 
 use crate::support::{
@@ -47,7 +45,7 @@ fn sample_log() -> Log {
             shard: ShardId(7),
             log: LogId(7),
             segment_bytes: 1 << 26,
-            config: outrigger_replica::first_config(InstanceId(7), vec![]),
+            config: outrigger_replica::internals::first_config(InstanceId(7), vec![]),
         },
     );
     log
@@ -124,7 +122,7 @@ fn invalid_changes_are_refused_and_change_nothing() {
         shard: ShardId(shard),
         log: LogId(1),
         segment_bytes,
-        config: outrigger_replica::first_config(instance, vec![]),
+        config: outrigger_replica::internals::first_config(instance, vec![]),
     };
 
     log.change(20, Change::CreateCluster { cluster: outrigger_wal::ClusterId(2) });

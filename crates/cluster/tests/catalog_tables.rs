@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{
     Catalog, CatalogError, CatalogState, Change, ClusterRunState, Dbid, DesiredState, Host,
     Instance, MAX_HISTORY, MoveProgress, PartitionMap, Rebuild,
 };
 use outrigger_net::{ConfigVersion, MinInSync, ShardConfig};
-use outrigger_replica::{Initiator, MemorySlots, Rules, StateStore};
+use outrigger_replica::internals::{MemorySlots, Rules};
+use outrigger_replica::{Initiator, StateStore};
 use outrigger_wal::{Epoch, InstanceId, ShardId};
 
 use crate::support::{A, B, Log, SHARD, catalog, create, next, pair};

@@ -3,23 +3,24 @@
 //! Every value round-trips, and no input makes a decoder panic.
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     Answer, CertificateEnd, CertificateReport, ClusterSpec, ClusterState, ConsistencyWarning,
     ConsistencyWarningKind, Diagnostics, FailedReload, HostState, Incident, InstanceCondition,
     InstanceState, LossPolicy, RecoverMode, ReplicaState, Request, ShardCondition, ShardLocation,
     ShardState, Subject, Task, VoteState, VoteStatus,
 };
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{
     Catalog, Change, ClusterRunState, Dbid, DesiredState, ExitCause, HistoryEntry, Host, Instance,
     ProcessState, Rebuild, Record, SegmentStatus, Ticket,
 };
-use outrigger_net::rpc::{Encoding, VERSION};
+use outrigger_net::internals::rpc::{Encoding, VERSION};
 use outrigger_net::{
     AcceptedDataLoss as AcceptedLoss, CodecError, ConfigVersion, MinInSync, ReplicaInfo,
     ReplicaKind, ShardConfig,
 };
-use outrigger_replica::{DualSlotFile, DurableReport, FileKind, Initiator, MemorySlots, Rules};
+use outrigger_replica::internals::{DualSlotFile, FileKind, MemorySlots, Rules};
+use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -306,7 +307,10 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                 text.clone(),
                 CertificateReport {
                     end: Some(CertificateEnd { at_seconds: at.into(), name: text.clone() }),
-                    revocations: outrigger_node::Revocations { count: 1, digest: at.into() },
+                    revocations: outrigger_node::internals::Revocations {
+                        count: 1,
+                        digest: at.into(),
+                    },
                     failed_reload: Some(FailedReload { since_seconds: at.into(), reason: text }),
                 },
             )],
@@ -362,7 +366,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         condition: InstanceCondition::Suspect,
         is_silent: false,
         store_fault: None,
-        readiness: Some(outrigger_cluster::Readiness::SERVING),
+        readiness: Some(outrigger_cluster::internals::Readiness::SERVING),
         health_text: seen,
         unreachable_addresses: silent_at,
     });

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, LossPolicy, Request};
-use outrigger_cluster::{CATALOG, Input, placement};
-use outrigger_net::rpc::{Encoding, Service};
+use outrigger_cluster::internals::admin::{Answer, LossPolicy, Request};
+use outrigger_cluster::internals::{CATALOG, Input, placement};
+use outrigger_net::internals::rpc::{Encoding, Service};
 use outrigger_net::{ConfigVersion, Envelope, Message, Role};
-use outrigger_replica::{Denial, LinkId};
+use outrigger_replica::internals::{Denial, LinkId};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, ShardId};
 
 use crate::support::{
@@ -121,7 +121,7 @@ fn promotion_without_a_candidate_is_refused() {
 
     let unknown = Request::Promote { shard: ShardId(8), loss: LossPolicy::None };
     assert!(world.denied(&unknown).contains("no content 8"));
-    let single = outrigger_replica::first_config(A, vec!["a:1".to_owned()]);
+    let single = outrigger_replica::internals::first_config(A, vec!["a:1".to_owned()]);
     let mut world = World::new(vec![create(single)]);
     assert!(world.denied(&PROMOTE).contains("no other replica"));
 }
@@ -225,7 +225,7 @@ fn a_request_that_failed_to_append_is_refused_with_the_cause() {
     world.waiting.clear();
 
     let ticket = world.out.iter().find_map(|out| match out {
-        outrigger_cluster::Action::Append { ticket, .. } => Some(*ticket),
+        outrigger_cluster::internals::Action::Append { ticket, .. } => Some(*ticket),
         _ => None,
     });
     world

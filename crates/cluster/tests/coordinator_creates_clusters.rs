@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::Request;
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::Request;
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{
     Action, AgentResponse, ClusterRunState, DesiredState, Event, Input, Mirrors,
 };
 use outrigger_wal::InstanceId;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, Change, Input, Mirrors};
+use outrigger_cluster::internals::admin::{Answer, LossPolicy, RecoverMode, Request, Task};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{Action, Change, Input, Mirrors};
 use outrigger_net::{ConfigVersion, Envelope, Role, ShardConfig};
-use outrigger_replica::{Denial, Initiator, LinkId};
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::{Denial, LinkId};
 use outrigger_wal::ShardId;
 
 use crate::support::fleet::{Fleet, cluster_spec, dbid_of, instance_of};
@@ -186,7 +187,7 @@ fn a_double_fault_heals_when_the_primary_returns() {
     assert!(
         fleet.orders.iter().all(|(dbid, wanted, _)| {
             *dbid != dbid_of(0, Primary)
-                || !matches!(wanted, outrigger_cluster::DesiredState::Rebuild(_))
+                || !matches!(wanted, outrigger_cluster::internals::DesiredState::Rebuild(_))
         }),
         "the last replica is never rebuilt: {:?}",
         fleet.orders

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::Request;
-use outrigger_cluster::placement::Role::Mirror;
-use outrigger_cluster::{Action, AgentRequest, AgentResponse, Input};
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterChange, VoterId, VoterList};
+use outrigger_cluster::internals::admin::Request;
+use outrigger_cluster::internals::placement::Role::Mirror;
+use outrigger_cluster::internals::{Action, AgentRequest, AgentResponse, Input};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{
+    Acceptor, RegisterValue, VoterChange, VoterId, VoterList,
+};
 
 use crate::support::CLUSTER;
 use crate::support::fleet::{Fleet, host, instance_of, own};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
     Task,
 };
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{
     Change, Dbid, DesiredState, ExitCause, Host, Input, Instance, MoveProgress, PartitionMap,
     ProcessState, StoreFaultSummary,
 };
@@ -178,7 +178,7 @@ fn an_expansion_cannot_be_cancelled_by_a_map_that_comes_from_a_backup() {
     state.has_inherited_expansion = true;
 
     let cancel = Change::CancelExpansion(OperationId(1));
-    assert!(state.apply(0, &cancel, outrigger_replica::Rules::all()).is_err());
+    assert!(state.apply(0, &cancel, outrigger_replica::internals::Rules::all()).is_err());
 }
 
 #[test]

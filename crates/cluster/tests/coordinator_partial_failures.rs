@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{InstanceCondition, RecoverMode, Request, ShardCondition, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, DiskVerdict, FlappingReplica};
+use outrigger_cluster::internals::admin::{
+    InstanceCondition, RecoverMode, Request, ShardCondition, Task,
+};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{Action, DiskVerdict, FlappingReplica};
 use outrigger_net::Message;
-use outrigger_net::rpc::Encoding;
+use outrigger_net::internals::rpc::Encoding;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};
 use crate::support::next;
@@ -19,7 +21,7 @@ fn the_primary_is_told_that_the_disk_of_its_mirror_hangs() {
     let link = fleet.fake(0, Primary).link.unwrap();
     let verdict = Message::Request {
         op: 0,
-        service: outrigger_net::rpc::Service::DiskVerdict,
+        service: outrigger_net::internals::rpc::Service::DiskVerdict,
         body: DiskVerdict(instance_of(0, Mirror)).encode().unwrap(),
     };
     assert!(!fleet.world.sent(link).contains(&verdict));

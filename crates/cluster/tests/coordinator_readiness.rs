@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outrigger_cluster::WaitReason;
-use outrigger_cluster::admin::{RecoverMode, Request, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::WaitReason;
+use outrigger_cluster::internals::admin::{RecoverMode, Request, Task};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
 use outrigger_net::Message;
-use outrigger_net::rpc::{Call, Encoding};
-use outrigger_replica::ServingBlocker;
+use outrigger_net::internals::rpc::{Call, Encoding};
+use outrigger_replica::internals::ServingBlocker;
 use outrigger_wal::ShardId;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};

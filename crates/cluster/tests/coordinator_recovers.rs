@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, RecoverMode, ReplicaPlan, Request, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{Answer, RecoverMode, ReplicaPlan, Request, Task};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, Dbid, DesiredState, ExitCause, Input,
     ProcessState, Rebuild,
 };
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::{DurableMark, InstanceId, ShardId};
 use proptest::prelude::*;
 
@@ -453,7 +453,7 @@ fn a_member_whose_source_dies_is_started_instead_of_rebuilt() {
     assert_eq!(orders_of(&fleet, mirror), [DesiredState::Up]);
 }
 
-fn third_replica() -> (Dbid, outrigger_cluster::Instance) {
+fn third_replica() -> (Dbid, outrigger_cluster::internals::Instance) {
     let mut third = row(0, Mirror, "sdw3");
     third.instance = InstanceId(0x3333);
     third.data_dir = "/data/third".to_owned();
@@ -772,9 +772,10 @@ fn a_new_coordinator_continues_adding_a_standby() {
 }
 
 /// Reports that the store of a mirror is corrupt, and asks for its rebuild.
-fn recover_corrupt_mirror(fleet: &mut Fleet) -> outrigger_cluster::admin::OperationId {
+fn recover_corrupt_mirror(fleet: &mut Fleet) -> outrigger_cluster::internals::admin::OperationId {
     let call = outrigger_replica::StoreCall::Verify;
-    let fault = outrigger_cluster::StoreFaultSummary { call, calls_for_switchover: true };
+    let fault =
+        outrigger_cluster::internals::StoreFaultSummary { call, calls_for_switchover: true };
     fleet.fake(0, Mirror).store_fault = Some(fault);
     fleet.settle();
     fleet.orders.clear();

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::{Action, Event, Input};
-use outrigger_net::rpc::Encoding;
+use outrigger_cluster::internals::{Action, Event, Input};
+use outrigger_net::internals::rpc::Encoding;
 use outrigger_net::{Envelope, Message, RefusalReason, Role, SessionId, ShardConfig};
-use outrigger_replica::LinkId;
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, LogId, Lsn, ShardId};
 
 use crate::support::{A, B, C, SHARD, World, create, epoch, hello, next, pair};
@@ -339,7 +339,7 @@ fn the_coordinator_serves_only_while_its_own_replica_is_primary() {
 
 #[test]
 fn a_coordinator_over_the_catalog_of_another_cluster_does_not_serve() {
-    let created = outrigger_cluster::Change::CreateCluster { cluster: ClusterId(0xBAD) };
+    let created = outrigger_cluster::internals::Change::CreateCluster { cluster: ClusterId(0xBAD) };
     let mut world = World::not_serving(vec![created, create(pair())]);
     world.step(Input::Serving(Some(epoch(3))));
     assert_eq!((world.alarms(), world.coordinator.serving()), (1, None));
@@ -394,7 +394,7 @@ fn a_swap_that_failed_to_append_can_be_retried() {
 
 #[test]
 fn an_instance_may_look_up_but_not_administer() {
-    use outrigger_cluster::admin::{Answer, LossPolicy, Request};
+    use outrigger_cluster::internals::admin::{Answer, LossPolicy, Request};
 
     let mut world = World::with_pair();
     let a = world.connect(A);

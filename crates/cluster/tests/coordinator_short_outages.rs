@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::FlappingReplica;
-use outrigger_cluster::admin::{LossPolicy, RecoverMode, Request, Task};
-use outrigger_cluster::placement::Role::{self, Mirror, Primary};
+use outrigger_cluster::internals::FlappingReplica;
+use outrigger_cluster::internals::admin::{LossPolicy, RecoverMode, Request, Task};
+use outrigger_cluster::internals::placement::Role::{self, Mirror, Primary};
 use outrigger_wal::ShardId;
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};

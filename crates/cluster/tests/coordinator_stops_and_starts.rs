@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{LossPolicy, Request, ShardCondition, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Action, ClusterRunState, Dbid, DesiredState, Input, ProcessState};
+use outrigger_cluster::internals::admin::{LossPolicy, Request, ShardCondition, Task};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{
+    Action, ClusterRunState, Dbid, DesiredState, Input, ProcessState,
+};
 use outrigger_wal::ShardId;
 
 use crate::support::OPERATOR;
@@ -341,7 +343,9 @@ fn unbalanced() -> Fleet {
     }
 
     fleet.run(Duration::from_secs(2));
-    fleet.done(&Request::Submit(Task::Recover(outrigger_cluster::admin::RecoverMode::Auto)));
+    fleet.done(&Request::Submit(Task::Recover(
+        outrigger_cluster::internals::admin::RecoverMode::Auto,
+    )));
     fleet.run(Duration::from_secs(3));
     assert!((0..4).all(|shard| fleet.note(shard) == "ok"));
     assert_eq!(fleet.primary(0), instance_of(0, Mirror));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     DetectOptions, Detector, DetectorAction, DetectorInput, FailureReason, Health, Heartbeat,
     InstancePhase, ReplicaProgress,
 };

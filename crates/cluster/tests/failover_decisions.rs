@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     Decision, DetectOptions, DetectorInput, FailureReason, Health, Heartbeat, Mirrors,
     PrimaryChange, Readiness, ReplicaView, ShardView, StoreFaultSummary, SwitchoverAnswer,
     WaitReason, decide_failover,
 };
 use outrigger_net::ShardConfig;
-use outrigger_replica::{ServingBlocker, StoreCall};
+use outrigger_replica::StoreCall;
+use outrigger_replica::internals::ServingBlocker;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 use proptest::prelude::*;
 

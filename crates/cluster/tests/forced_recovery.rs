@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_archive::{Layout, Location, RowMap, Time};
-use outrigger_cluster::admin::{OperationId, Request};
-use outrigger_cluster::placement::{MAX_INSTANCES, Role};
-use outrigger_cluster::{
+use outrigger_archive::internals::{Layout, RowMap};
+use outrigger_archive::{Location, Time};
+use outrigger_cluster::internals::admin::{OperationId, Request};
+use outrigger_cluster::internals::placement::{MAX_INSTANCES, Role};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, ArchiveLead, ArchiveSettings, ArchivedContent, CATALOG,
     CatalogBackup, CatalogError, CatalogState, Change, ClusterRecovery, ClusterRecoveryError,
     ClusterRunState, ControlState, DataDirState, Dbid, DesiredState, ForcedRecoveryAction,
@@ -17,12 +18,14 @@ use outrigger_cluster::{
     InSyncSet, Instance, InstanceInventory, InstanceSpec, MoveProgress, PartitionMap, ProcessState,
     ShardEntry, StoredCatalogBackup, Survivor,
 };
-use outrigger_net::rpc::{Codec, Encoding};
+use outrigger_net::internals::rpc::{Codec, Encoding};
 use outrigger_net::{ConfigVersion, History, ShardConfig};
-use outrigger_replica::generation::{Fence, FencedLog, ForcedRecoveryError, GenerationState};
-use outrigger_replica::{Identity, Register, Rules, first_config};
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_replica::internals::generation::{
+    Fence, FencedLog, ForcedRecoveryError, GenerationState,
+};
+use outrigger_replica::internals::{Rules, first_config};
+use outrigger_replica::{Identity, Register};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, EpochEntry, InstanceId, LogId, Lsn, ShardId};
 
 const CLUSTER: ClusterId = ClusterId(7);
 /// The dbid, the content and the host of each instance.

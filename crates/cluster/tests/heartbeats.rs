@@ -3,7 +3,7 @@
 #[path = "../../../fuzz/bodies/heartbeat.rs"]
 mod body;
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
     HeartbeatRequest, InstancePhase, Readiness, ReplicaProgress, StoreFaultSummary, Usage,
     WaitReason,
@@ -158,7 +158,7 @@ fn ages() -> impl Strategy<Value = Option<u64>> {
 }
 
 fn readiness() -> impl Strategy<Value = Readiness> {
-    use outrigger_replica::ServingBlocker::{Log, Replay, StoreInUse, StoreOpening};
+    use outrigger_replica::internals::ServingBlocker::{Log, Replay, StoreInUse, StoreOpening};
 
     let mut reasons = vec![
         WaitReason::Repair,

@@ -1,6 +1,6 @@
 //! Tests of layout changes: expansions, added mirrors and moved mirrors.
 
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::placement::{
     Dbid, HostSpec, InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role,
     add_mirrors, expand, move_mirrors, plan, recovery_target,
 };

@@ -1,7 +1,7 @@
 //! Tests of the planned layouts for each kind of mirroring, of invalid requests, and of the effect
 //! of losing hosts.
 
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::placement::{
     CoordinatorPlacement, DataLoss, Dbid, HostSpec, Layout, LayoutRequest, Mirroring,
     PlacementError, Role, failure_impact, plan,
 };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::placement::{
     CATALOG, InstanceLocation, Layout, LayoutRequest, MirrorMove, Mirroring, Role, add_mirrors,
     expand, failure_impact, move_mirrors, plan, recovery_target,
 };

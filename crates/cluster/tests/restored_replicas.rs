@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{ConsistencyWarningKind, RecoverMode, Request, Task};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{Dbid, DesiredState, ExitCause, placement};
+use outrigger_cluster::internals::admin::{ConsistencyWarningKind, RecoverMode, Request, Task};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{Dbid, DesiredState, ExitCause, placement};
 use outrigger_net::{Envelope, Message, Role, SessionId};
-use outrigger_replica::LinkId;
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{Epoch, Lsn, ShardId};
 
 use crate::support::fleet::{Fleet, dbid_of, instance_of};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_net::ConnectionId;
+use outrigger_net::internals::ConnectionId;
 use parking_lot::Mutex;
 
 /// LIMIT: the waiting requests of one connection. A router sends no more than this on one.

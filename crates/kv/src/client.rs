@@ -29,10 +29,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, RpcConnection, Service};
-use outrigger_net::{Backoff, Tls};
+use outrigger_net::Tls;
+use outrigger_net::internals::Backoff;
+use outrigger_net::internals::rpc::{PendingResponse, RpcConnection, Service};
 use outrigger_replica::{ReadToken, SyncLevel};
-use outrigger_wal::format::record_frame_bytes;
+use outrigger_wal::internals::format::record_frame_bytes;
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -445,6 +446,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Unavailable`] if no primary answers in time, [`ClientError::Refused`] or
     /// [`ClientError::TooLong`] if the request can never be answered.
+    #[doc(hidden)]
     pub async fn read(&self, request: &Request) -> Result<Answer, ClientError> {
         let deadline = Instant::now() + self.shared.request_timeout;
         let body = request.encode().map_err(|error| ClientError::TooLong(error.to_string()))?;

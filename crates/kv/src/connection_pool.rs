@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_cluster::{PrimaryRoute, RoutingTable};
-use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
-use outrigger_net::{Role, Tls, first_success};
+use outrigger_cluster::internals::{PrimaryRoute, RoutingTable};
+use outrigger_net::internals::first_success;
+use outrigger_net::internals::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::{Role, Tls};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::timeout;

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use outrigger_cluster::admin::ShardLocation;
-use outrigger_cluster::{CATALOG, locate_shard};
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
-use outrigger_net::{RefusalReason, Role, Tls, first_success};
+use outrigger_cluster::internals::admin::ShardLocation;
+use outrigger_cluster::internals::{CATALOG, locate_shard};
+use outrigger_net::internals::first_success;
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::{RefusalReason, Role, Tls};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};

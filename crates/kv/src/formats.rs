@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::format_check::{
     Format, Outcome, Samples, Version, in_scratch, numbered, sample, samples,
 };
-use outrigger_replica::{StateStore, is_safe_name};
-use outrigger_wal::disk::{make_dir, write_private};
-use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_replica::internals::is_safe_name;
+use outrigger_wal::internals::disk::{make_dir, write_private};
+use outrigger_wal::{Lsn, Record, RecordFlag, ShardId};
 
 use crate::buckets::{BucketAssignment, Buckets};
 use crate::encoding::STORED;

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use outrigger_cluster::RoutingTable;
+use outrigger_cluster::internals::RoutingTable;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -1,6 +1,6 @@
 //! The error of an exchange with one of several servers, which says which server failed.
 
-use outrigger_net::rpc::RpcError;
+use outrigger_net::internals::rpc::RpcError;
 use outrigger_wal::ShardId;
 
 #[derive(Clone, Debug, thiserror::Error)]

@@ -19,14 +19,17 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::{ApplicationRequests, record_commit};
-use outrigger_net::rpc::{ClientHandle, RequestHandler, Service as ServiceNumber, Services};
+use outrigger_cluster::internals::ApplicationRequests;
+use outrigger_cluster::record_commit;
+use outrigger_net::internals::rpc::{
+    ClientHandle, RequestHandler, Service as ServiceNumber, Services,
+};
 use outrigger_replica::{
     CommitOutcome, PendingCommit, ReadLevel, Replica, ReplicaError, Role, Status as ReplicaStatus,
     SyncLevel,
 };
 use outrigger_wal::Lsn;
-use outrigger_wal::format::record_frame_bytes;
+use outrigger_wal::internals::format::record_frame_bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admission::{Admission, AdmissionPermit};
@@ -411,7 +414,7 @@ impl Service {
 }
 
 impl ApplicationRequests for Service {
-    fn set_replica(&self, replica: &Replica, _: outrigger_cluster::Announcer) {
+    fn set_replica(&self, replica: &Replica, _: outrigger_cluster::internals::Announcer) {
         Self::set_replica(self, replica);
     }
 
@@ -646,10 +649,10 @@ pub(crate) fn respond(caller: &ClientHandle, op: u64, answer: &Answer) {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::rpc::{PendingResponse, RpcConnection, RpcTarget};
+    use outrigger_net::internals::rpc::{PendingResponse, RpcConnection, RpcTarget};
     use outrigger_replica::{ClientService, LocalCluster, StateStore, StoreError};
     use outrigger_testkit::eventually_async;
-    use outrigger_wal::format::MIN_SEGMENT_BYTES;
+    use outrigger_wal::MIN_SEGMENT_BYTES;
     use outrigger_wal::{ClusterId, ShardId};
     use parking_lot::Mutex;
     use tempfile::TempDir;

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{Format, Version};
+use outrigger_replica::internals::format_check::{Format, Version};
 
 /// Returns each format with the directory of its fixtures.
 fn all_formats() -> impl Iterator<Item = (Format, PathBuf)> {

@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write};
+use outrigger_kv::internals::{
+    ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write,
+};
 use outrigger_replica::StateStore;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use crate::store_support::{record, state_of};
 

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_kv::{
-    ClientId, LsmOptions, LsmStore, MAX_KEY_BYTES, MemoryStore, Op, Rows, SessionLimits, Write,
-    WriteStatus,
+use outrigger_kv::MAX_KEY_BYTES;
+use outrigger_kv::internals::{
+    ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write, WriteStatus,
 };
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use tempfile::TempDir;
 
 const CLIENT: ClientId = ClientId(0xC1);

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_kv::{LsmOptions, LsmStore, MemoryStore};
+use outrigger_kv::internals::{LsmOptions, LsmStore, MemoryStore};
 use outrigger_replica::StoreError;
 use outrigger_replica::conformance::{self, Harness};
 

@@ -6,10 +6,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_kv::{LsmOptions, LsmStore, MemoryStore};
+use outrigger_kv::internals::{LsmOptions, LsmStore, MemoryStore};
 use outrigger_replica::StateStore;
 use outrigger_testkit::Process;
-use outrigger_wal::format::Record;
+use outrigger_wal::Record;
 
 use crate::store_support::{put, record, state_of};
 

@@ -6,11 +6,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use outrigger_kv::{ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write};
+use outrigger_kv::internals::{
+    ClientId, LsmOptions, LsmStore, MemoryStore, Op, Rows, SessionLimits, Write,
+};
 use outrigger_replica::{StateStore, StoreError};
 use outrigger_testkit::eventually;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 
 use crate::store_support::{copy_dir, put, record, state_of};
 

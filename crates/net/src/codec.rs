@@ -5,8 +5,9 @@
 //! nothing for an unverified length.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{
+    ClusterId, DurableMark, Epoch, EpochEntry, InstanceId, LogId, Lsn, RunningHash, ShardId,
+};
 
 use crate::shard_config::{
     AcceptedDataLoss, ConfigVersion, MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_REPLICAS, MinInSync,

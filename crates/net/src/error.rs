@@ -6,8 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::BlockError;
+use outrigger_wal::{BlockError, Lsn};
 
 use crate::codec::CodecError;
 

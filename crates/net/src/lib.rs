@@ -1,8 +1,4 @@
-//! The protocol between Outrigger's processes: frames, TLS, requests and the replication stream.
-//!
-//! Accept connections with a [`Listener`] and make them with [`dial`]. Both report what arrives
-//! as [`PeerEvent`]s, and give you an [`Outbox`] through which any thread can send. For requests
-//! with typed responses, register handlers in [`Services`] and call them with an [`RpcClient`].
+//! The protocol between Outrigger's processes: messages, their frames, and the replication stream.
 //!
 //! Everything travels as a [`Message`] in a checksummed frame. A [`Connection`] carries frames over
 //! any stream of bytes:
@@ -38,11 +34,8 @@
 //! They pass blocks exactly as they are on disk. To stream a log to a mirror, start with the crate
 //! `outrigger-replica`, which drives them for you.
 //!
-//! Connections are plaintext unless they are given a [`Tls`], which needs the feature `tls`.
-//! Without that feature, the crate does not link rustls.
-//!
-//! [`RpcClient`]: crate::rpc::RpcClient
-//! [`Services`]: crate::rpc::Services
+//! The optional feature `tls` adds the mutual TLS that nodes and clients use. Without that feature,
+//! the crate does not link rustls.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -56,44 +49,58 @@ mod path_monitor;
 mod peer_identity;
 mod platform;
 mod receiver;
-pub mod rpc;
+mod rpc;
 mod sender;
 mod service;
 mod shard_config;
 mod transport;
 
-pub use codec::{CodecError, FieldReader, FieldWriter, truncated};
+pub use codec::CodecError;
 pub use error::Error;
-pub use frame::{
-    FRAME_HEAD_BYTES, FRAME_MAGIC, FRAME_VERSION, Frame, FrameDecoder, FrameLimits, MAX_ADDRESSES,
-    MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES, MAX_REPLICAS, body_bytes, encode_frame,
-    encode_response, split_blocks,
-};
-pub use handshake::{
-    Divergence, LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome,
-    compare_histories, find_divergence, naming,
-};
-#[doc(hidden)]
-pub use log_limit::LogLimit;
+pub use frame::{Frame, FrameLimits, encode_frame};
 pub use message::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role, SessionId,
 };
-pub use path_monitor::{PathAction, PathMonitor, PathOptions};
-pub use peer_identity::{
-    IdentityError, MAX_NAME_BYTES, Names, PeerIdentity, agent_id, is_valid_name,
-};
+pub use peer_identity::Names;
 pub use receiver::{Receiver, ReceiverStage};
 pub use sender::{AckError, Sender, SenderStage, WelcomeOutcome};
 pub use shard_config::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 pub use transport::tls::Tls;
-#[cfg(feature = "tls")]
-pub use transport::tls::{Credentials, NameLists, SecureStream, Trust, certificate_uri};
-pub use transport::{
-    Backoff, Connection, ConnectionId, Dialer, ExpectedPeers, LastReceived, Listener, OnEvent,
-    Outbox, OutboxFull, PathFailover, PeerEvent, Port, Reader, ReceivePermit, Resolver, Side,
-    TcpOptions, TransportConfig, TransportCounters, Writer, connect_to_any, connect_to_any_with,
-    dial, first_success, join_address, redial_delay, run_connection, run_tcp_connection,
-    split_address,
-};
+pub use transport::{Connection, Reader, TcpOptions, Writer};
+
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::codec::{FieldReader, FieldWriter, truncated};
+    pub use crate::frame::{
+        FRAME_HEAD_BYTES, FRAME_MAGIC, FRAME_VERSION, FrameDecoder, MAX_ADDRESSES, MAX_BODY_BYTES,
+        MAX_EPOCHS, MAX_GREETING_BYTES, body_bytes, encode_response, split_blocks,
+    };
+    pub use crate::handshake::{
+        Divergence, LocalIdentity, Negotiated, RebuildReason, Verdict, check_hello, check_welcome,
+        compare_histories, find_divergence, naming,
+    };
+    pub use crate::log_limit::LogLimit;
+    pub use crate::path_monitor::{PathAction, PathMonitor, PathOptions};
+    pub use crate::peer_identity::{
+        IdentityError, MAX_NAME_BYTES, PeerIdentity, agent_id, is_valid_name,
+    };
+    #[cfg(feature = "tls")]
+    pub use crate::transport::tls::{Credentials, NameLists, Trust, certificate_uri};
+    pub use crate::transport::{
+        Backoff, ConnectionId, Dialer, ExpectedPeers, Listener, OnEvent, Outbox, OutboxFull,
+        PeerEvent, Port, ReceivePermit, Resolver, Side, TransportConfig, connect_to_any,
+        connect_to_any_with, dial, first_success, join_address, redial_delay, run_connection,
+        run_tcp_connection, split_address,
+    };
+
+    pub mod rpc {
+        pub use crate::rpc::{
+            Call, ClientHandle, Codec, ConnectionHandle, ConnectionHandler, Encoding, Naming,
+            PendingResponse, Principal, Reply, RequestHandler, RpcClient, RpcConnection, RpcError,
+            RpcTarget, Service, Services, VERSION, addresses, decode, encode, hello, path_failover,
+        };
+    }
+}

@@ -18,7 +18,7 @@ const MAX_LINES: u64 = 20;
 #[macro_export]
 macro_rules! limited {
     (tracing::$level:ident!($($line:tt)*)) => {{
-        static LIMIT: ::std::sync::LazyLock<$crate::LogLimit> =
+        static LIMIT: ::std::sync::LazyLock<$crate::internals::LogLimit> =
             ::std::sync::LazyLock::new(Default::default);
         let report = |suppressed: u64| {
             tracing::$level!(suppressed, place = line!(), "suppressed repetitions of a line");

@@ -3,8 +3,9 @@
 //! Every message travels in an [`Envelope`] with cluster, shard and epoch (S0). [`crate::frame`]
 //! encodes them.
 
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{
+    ClusterId, DurableMark, Epoch, EpochEntry, InstanceId, LogId, Lsn, RunningHash, ShardId,
+};
 
 use crate::service::Service;
 use crate::shard_config::{ConfigVersion, ShardConfig};
@@ -74,7 +75,7 @@ impl Capabilities {
         required_features: 0,
         optional_features: Self::READ_INDEX,
         block_formats: (1, 1),
-        max_block_bytes: outrigger_wal::format::MAX_BLOCK_BYTES,
+        max_block_bytes: outrigger_wal::internals::format::MAX_BLOCK_BYTES,
     };
 }
 
@@ -101,6 +102,7 @@ pub struct History {
 impl History {
     /// Returns the key by which an election ranks logs: the number of the last epoch that has a
     /// block in the log, then its end.
+    #[doc(hidden)]
     #[must_use]
     pub fn rank(&self) -> DurableMark {
         let epoch = self.epochs.last().map_or(0, |entry| entry.epoch.number);
@@ -364,6 +366,7 @@ pub enum Message {
         last_read: u64,
     },
     /// A request to a service of the process; see [`crate::rpc`].
+    #[doc(hidden)]
     Request {
         /// Id of the request; the answer repeats it.
         op: u64,
@@ -373,6 +376,7 @@ pub enum Message {
         body: bytes::Bytes,
     },
     /// Answers `Request`.
+    #[doc(hidden)]
     Response {
         /// Id of the request.
         op: u64,

@@ -43,7 +43,7 @@ pub fn agent_id(host: &str) -> InstanceId {
 /// An authenticated party.
 ///
 /// ```
-/// use outrigger_net::PeerIdentity;
+/// use outrigger_net::internals::PeerIdentity;
 /// let agent = PeerIdentity::from_uri("outrigger:host:h1", Some("outrigger:host:h1"));
 /// assert_eq!(agent, Ok(PeerIdentity::Host("h1".to_owned())));
 /// // A host signs only itself and its instances.

@@ -10,7 +10,7 @@ use socket2::{Domain, Socket};
 
 pub(crate) fn platform() -> &'static dyn Platform {
     #[cfg(target_os = "linux")]
-    if !outrigger_wal::is_portable_forced() {
+    if !outrigger_wal::internals::is_portable_forced() {
         return &linux::Linux;
     }
     &Portable

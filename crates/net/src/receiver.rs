@@ -6,8 +6,7 @@
 //! (`crates/replica`) appends them to the log, which checks their continuity.
 
 use bytes::Bytes;
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, RunningHash};
+use outrigger_wal::{Block, Epoch, InstanceId, LogId, Lsn, RunningHash};
 
 use crate::error::Error;
 use crate::frame::split_blocks;
@@ -27,7 +26,8 @@ pub enum ReceiverStage {
     Streaming,
 }
 
-/// Replication stream from the primary of one epoch.
+/// The mirror's end of the replication stream from the primary of one epoch. It does no I/O.
+/// [`Sender`](crate::Sender) has an example.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub struct Receiver {
@@ -135,6 +135,7 @@ impl Receiver {
 #[cfg(feature = "model")]
 impl Receiver {
     /// Hashes the state that determines the stream's behaviour, for the model checker.
+    #[doc(hidden)]
     pub fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
         use std::hash::Hash;
 

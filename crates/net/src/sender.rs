@@ -12,8 +12,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use outrigger_wal::format::Block;
-use outrigger_wal::{InstanceId, Lsn, Micros, RunningHash};
+use outrigger_wal::{Block, InstanceId, Lsn, Micros, RunningHash};
 
 use crate::handshake::{Verdict, compare_histories, find_divergence};
 use crate::message::{History, Message, RebuildRisk, SessionId};
@@ -88,7 +87,54 @@ pub enum WelcomeOutcome {
     },
 }
 
-/// Replication stream to one replica.
+/// The primary's end of the replication stream to one replica. It does no I/O: you report what
+/// arrives, and send the messages that it returns.
+///
+/// This example passes one block to a [`Receiver`](crate::Receiver), and its acknowledgement back.
+///
+/// ```
+/// use outrigger_net::{History, Message, Receiver, ReceiverStage, Sender, SessionId, WelcomeOutcome};
+/// use outrigger_wal::{BlockBuilder, Epoch, EpochEntry, InstanceId, LogId, Lsn, Micros};
+/// use outrigger_wal::{RecordFlag, RunningHash, Seal};
+///
+/// let (primary, mirror, log, now) = (InstanceId(1), InstanceId(2), LogId(7), Micros(0));
+/// let epoch = Epoch { number: 1, nonce: 42 };
+/// let mut sender = Sender::new(mirror, SessionId(1), 1 << 20, now);
+/// let mut receiver = Receiver::new(primary, SessionId(1), epoch);
+///
+/// // Both logs have the same history, so the stream starts at their end.
+/// let epochs = vec![EpochEntry { epoch, start: Lsn::ZERO, instance: primary }];
+/// let end = Lsn(4096);
+/// let history = History { epochs, end, ..History::default() };
+/// assert_eq!(sender.on_welcome(&history, &history), WelcomeOutcome::Start(end));
+/// receiver.set_stage(ReceiverStage::Streaming);
+/// sender.on_ready(end)?;
+///
+/// let mut builder = BlockBuilder::new();
+/// builder.push(b"a record", RecordFlag::Record);
+/// let block = builder.seal(&Seal {
+///     log,
+///     lsn: end,
+///     epoch: epoch.number,
+///     hash_before: RunningHash(0),
+///     durable: end,
+///     commit: end,
+///     sealed_micros: 0,
+/// });
+/// let body = block.stored().clone();
+/// let Message::Data { start, lens, .. } = sender.ship(now, &[block], end, Lsn::ZERO) else {
+///     unreachable!()
+/// };
+///
+/// // A real mirror syncs the block to its disk before it acknowledges it.
+/// let block = receiver.blocks(log, start, &lens, &body)?.remove(0);
+/// let ack = receiver.next_ack(block.end(), block.end(), block.hash_after(), end, false);
+/// let Some(Message::Ack { received, durable, hash, applied }) = ack else { unreachable!() };
+///
+/// sender.on_ack(received, durable, hash, applied, true)?;
+/// assert_eq!(sender.durable(), block.end());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub struct Sender {
@@ -389,7 +435,8 @@ impl Sender {
         self.commit_due_since
     }
 
-    /// Processes an acknowledgement. Tests clear `checked` to switch off rule S1.
+    /// Processes an acknowledgement. Pass `true` for `checked`; only the tests that switch off
+    /// rule S1 accept an acknowledgement without comparing it with what was sent.
     ///
     /// # Errors
     /// [`AckError`]; nothing is acknowledged then.
@@ -443,6 +490,7 @@ impl Sender {
 impl Sender {
     /// Hashes the state that determines the stream's behaviour, for the model checker. Times and
     /// counters are left out.
+    #[doc(hidden)]
     pub fn fingerprint<H: std::hash::Hasher>(&self, into: &mut H) {
         use std::hash::Hash;
 

@@ -8,7 +8,7 @@
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 /// Largest number of replicas in a configuration.
-pub const MAX_REPLICAS: usize = 64;
+pub(crate) const MAX_REPLICAS: usize = 64;
 /// Largest number of addresses of one replica.
 pub const MAX_ADDRESSES: usize = 16;
 /// Longest address in bytes.
@@ -79,6 +79,7 @@ impl ReplicaKind {
     }
 
     /// Returns the kind that such a replica has once it is a member.
+    #[doc(hidden)]
     #[must_use]
     pub const fn as_member(self) -> Self {
         if self.is_learner() { Self::Full } else { self }
@@ -166,6 +167,7 @@ impl ShardConfig {
 
     /// Returns up to which LSN a durable floor of `instance` from `epoch` counts after an accepted
     /// data loss (S10). Returns `None` if no accepted loss affects it.
+    #[doc(hidden)]
     #[must_use]
     pub fn accepted_loss_end(&self, instance: InstanceId, epoch: u64) -> Option<Lsn> {
         let loss =
@@ -180,6 +182,7 @@ impl ShardConfig {
     }
 
     /// Returns a copy in which the replica of `instance` has this kind.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_kind(&self, instance: InstanceId, kind: ReplicaKind) -> Self {
         let mut new = self.clone();
@@ -190,6 +193,7 @@ impl ShardConfig {
     }
 
     /// Returns a copy without the replica of `instance`. Its replacement becomes a full replica.
+    #[doc(hidden)]
     #[must_use]
     pub fn without_replica(&self, instance: InstanceId) -> Self {
         let mut new = self.clone();
@@ -203,6 +207,7 @@ impl ShardConfig {
     }
 
     /// Returns how many members must hold a record for it to commit, the primary included.
+    #[doc(hidden)]
     #[must_use]
     pub fn write_quorum(&self) -> usize {
         self.members().count() / 2 + 1
@@ -210,18 +215,21 @@ impl ShardConfig {
 
     /// Returns how many intact members a new primary must hear, itself included. One of that many
     /// holds every commit.
+    #[doc(hidden)]
     #[must_use]
     pub fn election_quorum(&self) -> usize {
         self.members().count().div_ceil(2)
     }
 
     /// Returns whether a commit waits for every member, which is so in a set of one or two.
+    #[doc(hidden)]
     #[must_use]
     pub fn commits_on_all_members(&self) -> bool {
         self.election_quorum() == 1
     }
 
     /// Returns whether a mirror that fails leaves the recorded set.
+    #[doc(hidden)]
     #[must_use]
     pub fn shrinks_on_failure(&self) -> bool {
         self.min_in_sync == MinInSync::One && self.commits_on_all_members()
@@ -229,18 +237,21 @@ impl ShardConfig {
 
     /// Returns whether this replica may be rebuilt from the primary. The mirror of a pair that
     /// shrinks has to leave first, while any other member is rebuilt in its place.
+    #[doc(hidden)]
     #[must_use]
     pub fn may_rebuild(&self, instance: InstanceId) -> bool {
         instance != self.primary && !(self.is_member(instance) && self.shrinks_on_failure())
     }
 
     /// Returns how many replicas have to be up for writes to go on.
+    #[doc(hidden)]
     #[must_use]
     pub fn required_copies(&self) -> usize {
         if self.shrinks_on_failure() { 1 } else { self.write_quorum() }
     }
 
     /// Returns whether the primary may make this replica a member.
+    #[doc(hidden)]
     #[must_use]
     pub fn may_join(&self, instance: InstanceId) -> bool {
         let Some(replica) = self.replica(instance) else { return false };
@@ -252,6 +263,7 @@ impl ShardConfig {
     }
 
     /// Returns whether the replacement of this replica is a member.
+    #[doc(hidden)]
     #[must_use]
     pub fn is_replaced(&self, instance: InstanceId) -> bool {
         let replacement = ReplicaKind::Replacement { of: instance };
@@ -259,6 +271,7 @@ impl ShardConfig {
     }
 
     /// Returns the member that leaves the recorded set when this replica joins it.
+    #[doc(hidden)]
     #[must_use]
     pub fn displaced_by(&self, instance: InstanceId) -> Option<InstanceId> {
         match self.kind(instance)? {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bytes::Bytes;
-use outrigger_net::{Message, Outbox, Side, TransportConfig, run_tcp_connection};
+use outrigger_net::Message;
+use outrigger_net::internals::{Outbox, Side, TransportConfig, run_tcp_connection};
 use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 use tokio::net::{TcpListener, TcpStream};

@@ -2,13 +2,13 @@
 //! caps.
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::rpc::Service;
-use outrigger_net::{
-    Error, FRAME_HEAD_BYTES, Frame, FrameDecoder, FrameLimits, MAX_BODY_BYTES, MAX_EPOCHS,
-    MAX_GREETING_BYTES, Message, RefusalReason, encode_frame, encode_response, split_blocks,
+use outrigger_net::internals::rpc::Service;
+use outrigger_net::internals::{
+    FRAME_HEAD_BYTES, FrameDecoder, MAX_BODY_BYTES, MAX_EPOCHS, MAX_GREETING_BYTES,
+    encode_response, split_blocks,
 };
-use outrigger_wal::format::BlockError;
-use outrigger_wal::{LogId, Lsn};
+use outrigger_net::{Error, Frame, FrameLimits, Message, RefusalReason, encode_frame};
+use outrigger_wal::{BlockError, LogId, Lsn};
 use tokio_util::codec::Decoder;
 
 use crate::samples::{self, LOG, MAX_BLOCK_BYTES, blocks, data, envelope, on_wire};

@@ -1,9 +1,7 @@
 //! Decision tables of the handshake in docs/design/replication.md: one test for each row.
 
-use outrigger_net::{
-    Capabilities, Envelope, History, LocalIdentity, Message, Negotiated, RefusalReason, Role,
-    SessionId, check_hello, check_welcome,
-};
+use outrigger_net::internals::{LocalIdentity, Negotiated, check_hello, check_welcome};
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role, SessionId};
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use crate::samples::{self, LOG, MAX_BLOCK_BYTES, capabilities, envelope};

@@ -1,11 +1,12 @@
 //! Comparison of log histories: the rows of docs/design/replication.md, and a model with logs as
 //! lists of blocks, whose common prefix is found block by block.
 
-use outrigger_net::{
-    Divergence, History, RebuildReason, RebuildRisk, Verdict, compare_histories, find_divergence,
+use outrigger_net::internals::{
+    Divergence, RebuildReason, Verdict, compare_histories, find_divergence,
 };
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+use outrigger_net::{History, RebuildRisk};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{Epoch, EpochEntry, InstanceId, Lsn, RunningHash};
 use proptest::prelude::*;
 
 fn lsn(pages: u64) -> Lsn {

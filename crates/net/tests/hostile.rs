@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::{Dialer, Error, Listener, Message, PeerEvent, Role, TransportConfig, dial};
+use outrigger_net::internals::{Dialer, Listener, PeerEvent, TransportConfig, dial};
+use outrigger_net::{Error, Message, Role};
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{
+use outrigger_net::internals::rpc::{
     PendingResponse, RpcConnection, RpcError, RpcTarget, Service, path_failover,
 };
-use outrigger_net::{
-    Dialer, Message, PathOptions, PeerEvent, RefusalReason, Role, TransportConfig, dial,
-};
+use outrigger_net::internals::{Dialer, PathOptions, PeerEvent, TransportConfig, dial};
+use outrigger_net::{Message, RefusalReason, Role};
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};

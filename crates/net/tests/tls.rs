@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::{
-    Capabilities, Credentials, Dialer, Error, History, Listener, Message, PeerEvent, PeerIdentity,
-    Role, Side, Tls, TransportConfig, dial, run_tcp_connection,
+use outrigger_net::internals::{
+    Credentials, Dialer, Listener, PeerEvent, PeerIdentity, Side, TransportConfig, dial,
+    run_tcp_connection,
 };
+use outrigger_net::{Capabilities, Error, History, Message, Role, Tls};
 use outrigger_wal::{InstanceId, LogId, Lsn};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

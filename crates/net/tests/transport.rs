@@ -8,11 +8,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Service;
-use outrigger_net::{
-    Connection, Error, Message, Outbox, OutboxFull, PeerEvent, RefusalReason, Side,
-    TransportConfig, run_connection, split_blocks,
+use outrigger_net::internals::rpc::Service;
+use outrigger_net::internals::{
+    Outbox, OutboxFull, PeerEvent, Side, TransportConfig, run_connection, split_blocks,
 };
+use outrigger_net::{Connection, Error, Message, RefusalReason};
 use outrigger_wal::Lsn;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, ReadBuf, duplex,
@@ -499,7 +499,7 @@ async fn small_frames_share_one_write_and_a_large_one_is_not_split() {
             outbox.try_send(head(&commit(11)), vec![Bytes::from(vec![0; 300 * 1024])]).unwrap();
             outbox.close();
         }
-    }) as outrigger_net::OnEvent;
+    }) as outrigger_net::internals::OnEvent;
     run_connection(
         io.clone(),
         "script".into(),

@@ -6,10 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use outrigger_net::CodecError;
-use outrigger_replica::generation::LogFilesError;
-use outrigger_replica::{ConfigError, ControlError, ReplicaError, StoreError, VolumeError};
-use outrigger_wal::Error as LogError;
-use outrigger_wal::disk::{DiskError, LockError, Shortage};
+use outrigger_replica::internals::ConfigError;
+use outrigger_replica::internals::generation::LogFilesError;
+use outrigger_replica::{ControlError, ReplicaError, StoreError, VolumeError};
+use outrigger_wal::internals::disk::LockError;
+use outrigger_wal::{DiskError, Error as LogError, Shortage};
 
 use crate::shortage::shortage_of;
 

@@ -1,9 +1,11 @@
 //! The formats of this crate, for their fixtures and fuzz targets.
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{Format, Outcome, Version, in_scratch, numbered, sample};
-use outrigger_wal::disk::write_private;
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::format_check::{
+    Format, Outcome, Version, in_scratch, numbered, sample,
+};
+use outrigger_wal::Record;
+use outrigger_wal::internals::disk::write_private;
 
 use crate::group::replica::state_mismatch_file::Findings;
 use crate::group::rpc::protocol::{NodeRequest, NodeResponse};

@@ -13,9 +13,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_replica::{StateStore, StoreError, batches};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_replica::internals::batches;
+use outrigger_replica::{StateStore, StoreError};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 
 const FIRST: &[u8] = &[1];

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use outrigger_replica::ReplicaError;
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::DiskError;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinError;

@@ -13,8 +13,8 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use outrigger_net::derive_encoding;
-use outrigger_net::rpc::{Call, Service, Services};
-use outrigger_wal::disk::{DirLock, create_private, replace};
+use outrigger_net::internals::rpc::{Call, Service, Services};
+use outrigger_wal::internals::disk::{DirLock, create_private, replace};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
@@ -55,8 +55,8 @@ impl Release {
     #[must_use]
     pub fn own() -> Self {
         let protocols = [
-            ("frames", outrigger_net::FRAME_VERSION),
-            ("requests", outrigger_net::rpc::VERSION.into()),
+            ("frames", outrigger_net::internals::FRAME_VERSION),
+            ("requests", outrigger_net::internals::rpc::VERSION.into()),
         ];
         let version = std::hint::black_box(STAMP).rsplit(' ').next().unwrap_or_default().to_owned();
         Self {

@@ -3,12 +3,11 @@
 use std::error::Error;
 use std::io;
 
-use outrigger_replica::generation::{AdmissionError, LogFilesError};
-use outrigger_replica::{
-    ConfigError, ControlError, RebuildError, ReplicaError, StoreError, VolumeError,
-};
-use outrigger_wal::Error as LogError;
-use outrigger_wal::disk::{DiskError, LockError, Shortage};
+use outrigger_replica::internals::generation::{AdmissionError, LogFilesError};
+use outrigger_replica::internals::{ConfigError, RebuildError};
+use outrigger_replica::{ControlError, ReplicaError, StoreError, VolumeError};
+use outrigger_wal::internals::disk::LockError;
+use outrigger_wal::{DiskError, Error as LogError, Shortage};
 
 /// Returns what the operating system lacked, if that caused the error. Our errors state their
 /// causes in their messages and have no `source`, so this follows their variants instead.

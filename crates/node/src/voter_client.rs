@@ -1,7 +1,7 @@
 //! The network client of the voters, which acts as the configuration store of a coordinator's
 //! replica (safety rule S8). The nodes of a group share its code for connecting to a voter.
 //!
-//! One task drives the `QuorumClient` of `outrigger_replica::voters`. Each remote voter has its own
+//! One task drives the `QuorumClient` of `outrigger_replica::internals::voters`. Each remote voter has its own
 //! connection, to the first of its addresses that answers, and keeps its id if those addresses
 //! change. A newly recorded configuration is reported first to the owning process, and then to the
 //! replica.
@@ -10,16 +10,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{ConfigVersion, Role, ShardConfig, Tls};
-use outrigger_replica::LogReport;
-use outrigger_replica::voters::{
+use outrigger_replica::internals::voters::{
     Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::{
-    ConfigSink, ConfigStore, Denial, DurableReport, Identity, Initiator, Rules,
-};
+use outrigger_replica::internals::{Denial, Rules};
+use outrigger_replica::{ConfigSink, ConfigStore, DurableReport, Identity, Initiator, LogReport};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
@@ -393,7 +391,7 @@ pub(crate) fn log_voters_event(event: &Event) {
 type OnConnect = Box<dyn Fn(&[String], Result<(), &RpcError>) + Send + Sync>;
 
 /// Connection to a voter in another process.
-pub struct VoterConnection {
+pub(crate) struct VoterConnection {
     identity: Identity,
     tls: Option<Tls>,
     addresses: Vec<String>,
@@ -404,7 +402,7 @@ pub struct VoterConnection {
 
 impl VoterConnection {
     /// Returns the connection to the voter at these addresses, which opens when it is first used.
-    pub fn new(identity: Identity, tls: Option<Tls>, addresses: Vec<String>) -> Self {
+    pub(crate) fn new(identity: Identity, tls: Option<Tls>, addresses: Vec<String>) -> Self {
         Self {
             identity,
             tls,

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_replica::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
-use outrigger_replica::{ConfigError, FileSlots};
+use outrigger_replica::internals::voters::{Acceptor, Voter, VoterFile, VoterReply, VoterRequest};
+use outrigger_replica::internals::{ConfigError, FileSlots};
 use outrigger_wal::Micros;
 
 /// A vote and its file.

@@ -5,8 +5,7 @@
 //! start LSNs of the epochs (the epoch table) and the commit LSN are enough to decide. A store with
 //! client sessions can also look up the outcome of a named write.
 
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::{Epoch, EpochEntry, Lsn};
 
 /// Whether a write was committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -25,9 +24,10 @@ pub enum CommitStatus {
 /// table, oldest first, and `commit` its commit LSN.
 ///
 /// ```
-/// use outrigger_replica::{CommitStatus, commit_status};
+/// use outrigger_replica::CommitStatus;
+/// use outrigger_replica::internals::commit_status;
 /// use outrigger_wal::{Epoch, InstanceId, Lsn};
-/// use outrigger_wal::format::EpochEntry;
+/// use outrigger_wal::EpochEntry;
 ///
 /// let entry = |number, start| EpochEntry {
 ///     epoch: Epoch { number, nonce: 7 }, start: Lsn(start), instance: InstanceId(1),

@@ -13,13 +13,12 @@
 //! [`slot`](crate::slot) defines the layout of a slot.
 
 use bytes::Bytes;
-use outrigger_net::{
-    Capabilities, CodecError, ConfigVersion, FieldReader, FieldWriter, LocalIdentity, ShardConfig,
-};
-use outrigger_wal::disk::{BlockingDisk, DiskError, DiskOp, FileId};
-use outrigger_wal::format::EpochEntry;
+use outrigger_net::internals::{FieldReader, FieldWriter, LocalIdentity};
+use outrigger_net::{Capabilities, CodecError, ConfigVersion, ShardConfig};
+use outrigger_wal::internals::disk::{BlockingDisk, DiskOp};
+use outrigger_wal::internals::{DurabilityEvidence, RecoverOptions};
 use outrigger_wal::{
-    ClusterId, DurabilityEvidence, DurableMark, Epoch, InstanceId, LogId, Lsn, RecoverOptions,
+    ClusterId, DiskError, DurableMark, Epoch, EpochEntry, FileId, InstanceId, LogId, Lsn,
     RunningHash, ShardId,
 };
 use serde::{Deserialize, Serialize};
@@ -56,6 +55,7 @@ pub struct Identity {
     pub segment_bytes: u64,
 }
 
+#[doc(hidden)]
 impl Identity {
     /// Writes the identity.
     pub fn put(&self, put: &mut FieldWriter) {

@@ -4,7 +4,7 @@
 //! control file keeps older epochs, so that the [commit status](crate::commit_status) of old writes
 //! can still be determined.
 
-use outrigger_wal::format::EpochEntry;
+use outrigger_wal::EpochEntry;
 
 use crate::control::MAX_EPOCHS;
 

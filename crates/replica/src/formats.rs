@@ -1,8 +1,8 @@
 //! The formats of this crate, for their fixtures and fuzz targets.
 
 use bytes::Bytes;
-use outrigger_net::PeerIdentity;
-use outrigger_net::rpc::{Call, Encoding};
+use outrigger_net::internals::PeerIdentity;
+use outrigger_net::internals::rpc::{Call, Encoding};
 
 use crate::config::dual_slot_file::{DualSlotFile, FileKind, MemorySlots};
 use crate::control::{ControlFile, Truncation};

@@ -9,7 +9,7 @@
 //! Start with **`outrigger::replica::MirroredLog`**, which needs no dependency on this crate. It
 //! opens a replica, serves and fetches base backups, and repairs the log. [`Replica::open`] alone
 //! only streams the log, so a mirror could never catch up once the primary has recycled records that
-//! it needs.
+//! it needs. It also has no TLS.
 //!
 //! The guide in the `outrigger` crate shows it under "A mirrored log". That package also contains
 //! `examples/mirror`, which runs a primary and a mirror in separate processes.
@@ -50,12 +50,9 @@
 //! A replica does not start a failover by itself. If you want a group that does, use `Node` from
 //! the crate `outrigger`, which is built on this one.
 //!
-//! [`ReplicaCore`] makes the same decisions without threads, clocks or I/O. You need it only to
-//! write your own driver, such as a simulator.
-//!
 //! # Optional features
-//! `testing` adds `PairStore`, and the `conformance` suite for your own store. `compare` adds the
-//! online comparison of two replicas.
+//! `testing` adds `PairStore`, and the `conformance` suite for your own store. The other features
+//! are for Outrigger's own crates.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -70,12 +67,10 @@ mod core;
 mod data_part;
 mod epoch_table;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod format_check;
+mod format_check;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod formats;
-pub mod generation;
+mod formats;
+mod generation;
 mod if_missing;
 mod log_recovery;
 mod panic;
@@ -86,56 +81,103 @@ mod runtime;
 mod slot;
 mod store;
 mod transfer;
-pub mod voters;
+mod voters;
 
-pub use commit_status::{CommitStatus, commit_status};
-#[cfg(feature = "compare")]
-pub use compare::{CompareError, Comparison, ComparisonAction, ComparisonReport, Difference};
+pub use commit_status::CommitStatus;
 pub use config::LocalCluster;
-pub use config::dual_slot_file::{DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage};
-pub use config::register::{
-    Conflict, DurableReport, Initiator, Register, ReportError, first_config,
-};
-pub use config::{ConfigError, Denial, DenialReason};
-pub use control::{ControlError, ControlFile, Identity, MAX_EPOCHS, Truncation};
-#[cfg(feature = "model")]
-pub use core::Timer;
-pub use core::{
-    Action, AtLimit, BackupGrant, BackupRefused, BaseBackupNeed, CoreOptions, Counters, Event,
-    FailureCause, Fitness, Growth, HostFault, Input, Levels, Limit, LinkId, OldStore, ReplicaCore,
-    RetainReason, Role, ServingBlocker, SlotBudget, SlotNeed, SlotStatus, StreamState,
-    StreamStatus, SwitchoverRequest, SyncLevel, slot_time_left,
-};
-pub use data_part::{DataPart, VolumeError, check_volumes};
-pub use log_recovery::recover_log;
-pub use panic::{Panic, catch_panic};
-pub use rebuild::{
-    Progress, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Room,
-    StagedFiles, Staging, StagingDir, rebuilt_control, stale_source,
-};
-pub use repair::{RepairError, RepairJob, find_corrupt_ranges};
-pub use rules::{Rule, Rules};
-pub use runtime::seeded_log::{create_seeded_log, seeded_log_start};
+pub use config::register::{Conflict, DurableReport, Initiator, Register, ReportError};
+pub use control::{ControlError, Identity};
+pub use core::{AtLimit, BaseBackupNeed, FailureCause, Role, SwitchoverRequest, SyncLevel};
+pub use data_part::VolumeError;
+pub use panic::Panic;
 pub use runtime::{
-    AcceptedVersion, AnnouncedFingerprint, ClientService, CommitOutcome, ConfigSink, ConfigStore,
-    Fingerprint, FingerprintRound, InvalidToken, Join, LogReport, PendingCommit, ReadLevel,
-    ReadToken, Replay, Replica, ReplicaError, ReplicaMetrics, ReplicaOptions, RequestPort, Status,
-    UnrepairedRange,
+    ClientService, CommitOutcome, ConfigSink, ConfigStore, InvalidToken, LogReport, PendingCommit,
+    ReadLevel, ReadToken, Replica, ReplicaError, ReplicaOptions, Status,
 };
-pub use slot::{SlotError, SlotFormat};
 #[cfg(feature = "testing")]
 pub use store::PairStore;
-pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile, is_safe_name};
-pub use store::run::{MAX_LSN, batches};
+pub use store::files::{FileChunk, FilePosition, FileSource, StoreFile};
 pub use store::{
-    CORRUPTION_MARKER, FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreCall,
-    StoreError, StoreFault, StoreHooks,
+    FingerprintJob, Fingerprinter, RunError, Snapshot, StateStore, StoreCall, StoreError,
+    StoreFault,
 };
-pub use transfer::{
-    BlockDigest, BlockRange, ChunkHash, ChunkRange, ListedFile, LogSource, OpenParams, ReadDepth,
-    ReplicaSource, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse, TransferServer,
-    TransferSource, UnreadableBlock, read_blocks,
-};
+
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::commit_status::commit_status;
+    #[cfg(feature = "compare")]
+    pub use crate::compare::{
+        CompareError, Comparison, ComparisonAction, ComparisonReport, Difference,
+    };
+    pub use crate::config::dual_slot_file::{
+        DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage,
+    };
+    pub use crate::config::register::first_config;
+    pub use crate::config::{ConfigError, Denial, DenialReason};
+    pub use crate::control::{ControlFile, MAX_EPOCHS, Truncation};
+    #[cfg(feature = "model")]
+    pub use crate::core::Timer;
+    pub use crate::core::{
+        Action, BackupGrant, BackupRefused, CoreOptions, Event, Fitness, Growth, HostFault, Input,
+        Limit, LinkId, OldStore, ReplicaCore, RetainReason, ServingBlocker, SlotBudget, SlotNeed,
+        StreamState, StreamStatus, slot_time_left,
+    };
+    pub use crate::data_part::{DataPart, check_volumes};
+    pub use crate::log_recovery::recover_log;
+    pub use crate::panic::catch_panic;
+    pub use crate::rebuild::{
+        RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Room, StagedFiles,
+        Staging, StagingDir, rebuilt_control, stale_source,
+    };
+    pub use crate::repair::{RepairError, RepairJob, find_corrupt_ranges};
+    pub use crate::rules::{Rule, Rules};
+    pub use crate::runtime::seeded_log::{create_seeded_log, seeded_log_start};
+    pub use crate::runtime::{
+        AcceptedVersion, AnnouncedFingerprint, Fingerprint, FingerprintRound, Join, Replay,
+        ReplicaMetrics, RequestPort, UnrepairedRange,
+    };
+    pub use crate::slot::{SlotError, SlotFormat};
+    pub use crate::store::files::is_safe_name;
+    pub use crate::store::run::{MAX_LSN, batches};
+    pub use crate::store::{CORRUPTION_MARKER, StoreHooks};
+    pub use crate::transfer::{
+        BlockRange, ChunkRange, ListedFile, LogSource, OpenParams, ReplicaSource, ReplicaSummary,
+        SessionInfo, TransferRequest, TransferResponse, TransferServer, TransferSource,
+        read_blocks,
+    };
+
+    #[cfg(feature = "testing")]
+    pub mod format_check {
+        pub use crate::format_check::{
+            Format, Outcome, Samples, Version, in_scratch, numbered, sample, samples,
+        };
+    }
+
+    #[cfg(feature = "testing")]
+    pub mod formats {
+        pub use crate::formats::{requests, stored};
+    }
+
+    pub mod generation {
+        pub use crate::generation::{
+            Absence, AdmissionError, Choice, Fence, FenceError, FencedLog, ForcedRecovery,
+            ForcedRecoveryError, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
+            HostReport, LogFilesError, Placement, PrimaryHistory, Progress, ReplicaReport, Survey,
+            admit_log, admitted_end, fence_log,
+        };
+    }
+
+    pub mod voters {
+        pub use crate::voters::{
+            Acceptor, Action, Event, Input, MAX_VOTERS, MemberKind, MemberStep, NodeId,
+            NodeIdentity, PaxosProposer, PaxosReply, PaxosRequest, ProposerAction,
+            ProposerIdentity, QuorumClient, QuorumOptions, RegisterValue, RejectReason,
+            ReplicaPosition, Voter, VoterChange, VoterFile, VoterId, VoterList, VoterReply,
+            VoterRequest, admit_member, remove_member,
+        };
+    }
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use outrigger_wal::disk::Disk;
-use outrigger_wal::{Error, Lsn, RecoveredLog, recover};
+use outrigger_wal::internals::disk::Disk;
+use outrigger_wal::internals::recover;
+use outrigger_wal::{Error, Lsn, RecoveredLog};
 
 use crate::control::ControlFile;
 use crate::rules::Rules;

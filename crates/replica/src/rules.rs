@@ -5,7 +5,7 @@
 //! must then find a violation. Without that feature, or without debug assertions, all rules are
 //! enforced and [`Rules`] is zero-sized.
 
-use outrigger_wal::CorruptionPolicy;
+use outrigger_wal::internals::CorruptionPolicy;
 
 /// One clause of a safety rule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

@@ -9,7 +9,8 @@ use outrigger_net::{
     ConfigVersion, Envelope, Message, MinInSync, RefusalReason, ReplicaInfo, ReplicaKind,
     SessionId, ShardConfig,
 };
-use outrigger_replica::{Action, Event, Input, LinkId, Role};
+use outrigger_replica::Role;
+use outrigger_replica::internals::{Action, Event, Input, LinkId};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};

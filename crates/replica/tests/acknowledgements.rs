@@ -1,7 +1,7 @@
 //! Which answers of a mirror its primary believes, and for how long (S1, S6).
 
 use outrigger_net::{History, Message};
-use outrigger_replica::{CoreOptions, Input};
+use outrigger_replica::internals::{CoreOptions, Input};
 use outrigger_wal::{DurableMark, InstanceId, Lsn};
 
 use crate::scripted_peer::{ScriptedPeer, THIRD, promotion, record, same_log};

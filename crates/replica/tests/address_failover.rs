@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use outrigger_net::{Capabilities, Envelope, History, Message};
-use outrigger_replica::{Action, Event, Input, LinkId};
+use outrigger_replica::internals::{Action, Event, Input, LinkId};
 use outrigger_wal::Lsn;
 
 use crate::world::{PEER, World};

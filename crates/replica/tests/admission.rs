@@ -1,9 +1,11 @@
 //! A replica of a lost host returns to a generation that has created its shard afresh.
 
-use outrigger_replica::generation::{AdmissionError, PrimaryHistory, admit_log};
-use outrigger_replica::{ControlFile, Identity, Rules};
-use outrigger_wal::disk::{DiskExt, MemoryDisk};
-use outrigger_wal::{ClusterId, CreateOptions, InstanceId, LogId, Lsn, ShardId, create};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::generation::{AdmissionError, PrimaryHistory, admit_log};
+use outrigger_replica::internals::{ControlFile, Rules};
+use outrigger_wal::internals::disk::{DiskExt, MemoryDisk};
+use outrigger_wal::internals::{CreateOptions, create};
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
 const OLD: Identity = Identity {
     cluster: ClusterId(7),

@@ -1,8 +1,8 @@
 //! When the voters' replies give a candidate an epoch, and what it records with it (S6, S8).
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::Rules;
-use outrigger_replica::voters::{
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::voters::{
     Acceptor, PaxosProposer, PaxosReply, ProposerAction, ProposerIdentity, RegisterValue,
     ReplicaPosition, VoterId, VoterList, VoterReply,
 };

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{
     CompareError, Comparison, ComparisonAction, ComparisonReport, Difference, Fingerprint,
-    FingerprintRound, PairStore, ReplicaSummary, StateStore, TransferRequest, TransferResponse,
+    FingerprintRound, ReplicaSummary, TransferRequest, TransferResponse,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::{Block, Record, RecordFlag};
+use outrigger_replica::{PairStore, StateStore};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk};
+use outrigger_wal::{Block, FileId, Lsn, Record, RecordFlag};
 
 use crate::rebuild_support::{Primary, SEGMENT, Wire, apply, replica_of};
 

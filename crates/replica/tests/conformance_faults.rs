@@ -11,8 +11,7 @@ use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{
     FileSource, FingerprintJob, PairStore, Snapshot, StateStore, StoreError, StoreFile,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 /// Faults of a store, each with the check that must detect it.
 const FAULTS: &[(Fault, &str)] = &[

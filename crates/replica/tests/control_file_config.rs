@@ -4,7 +4,8 @@
 use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_replica::{ControlError, ControlFile};
+use outrigger_replica::ControlError;
+use outrigger_replica::internals::ControlFile;
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 fn config() -> ShardConfig {

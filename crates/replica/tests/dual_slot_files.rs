@@ -1,7 +1,7 @@
 //! Tests of small files that are replaced atomically.
 
 use bytes::Bytes;
-use outrigger_replica::{
+use outrigger_replica::internals::{
     ConfigError, DualSlotFile, FileKind, FileSlots, MemorySlots, SlotFormat, SlotStorage,
 };
 

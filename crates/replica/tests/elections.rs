@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use outrigger_net::{AcceptedDataLoss, History, Message};
-use outrigger_replica::{Action, CoreOptions, Event, Fitness, Input};
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{DurableMark, InstanceId};
+use outrigger_replica::internals::{Action, CoreOptions, Event, Fitness, Input};
+use outrigger_wal::{DurableMark, EpochEntry, InstanceId};
 
 use crate::configs::{epoch, in_sync_replica, pair};
 use crate::scripted_peer::{ScriptedPeer, THIRD, promotion, record, same_log};

@@ -6,7 +6,8 @@ use std::time::Duration;
 use outrigger_net::{
     AcceptedDataLoss, ConfigVersion, Envelope, Message, RefusalReason, SessionId, ShardConfig,
 };
-use outrigger_replica::{Action, Event, Input, LinkId, Role, SwitchoverRequest};
+use outrigger_replica::internals::{Action, Event, Input, LinkId};
+use outrigger_replica::{Role, SwitchoverRequest};
 use outrigger_wal::{DurableMark, Epoch, Lsn};
 
 use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};

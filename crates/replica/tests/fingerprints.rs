@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::{
-    AnnouncedFingerprint, Fingerprint, LocalCluster, PairStore, Replica, StateStore,
-};
+use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint};
+use outrigger_replica::{LocalCluster, PairStore, Replica, StateStore};
 use outrigger_testkit::eventually;
 use outrigger_wal::Lsn;
 

@@ -12,13 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::{History, MinInSync};
-use outrigger_replica::Rules;
-use outrigger_replica::generation::{
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::generation::{
     Choice, FencedLog, ForcedRecovery, ForcedRecoveryRequest, GenerationOutcome, GenerationState,
     HostReport, Placement, PrimaryHistory, Progress, ReplicaReport, Survey, admitted_end,
 };
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, Epoch, EpochEntry, InstanceId, Lsn, ShardId};
 use proptest::prelude::Rng;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 
@@ -452,7 +451,7 @@ fn no_walk_of_many_breaks_a_promise_of_generations() {
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 fn each_clause_of_a_forced_recovery_is_needed() {
-    for rule in outrigger_replica::Rule::GENERATIONS {
+    for rule in outrigger_replica::internals::Rule::GENERATIONS {
         assert!(explore(100_000, Rules::without(rule)).0.is_some(), "{rule:?} is not missed");
     }
 }

@@ -1,7 +1,8 @@
 //! Impossible log positions from a peer lead to a refusal of that peer, and to nothing else.
 
 use outrigger_net::{Capabilities, Envelope, Message, RebuildRisk, SessionId};
-use outrigger_replica::{Action, Event, Input, LinkId, Role};
+use outrigger_replica::Role;
+use outrigger_replica::internals::{Action, Event, Input, LinkId};
 use outrigger_wal::{Epoch, Lsn};
 
 use crate::world::{self, CLUSTER, PEER, SHARD, World};

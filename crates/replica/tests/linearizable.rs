@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use outrigger_net::Message;
-use outrigger_replica::Input;
+use outrigger_replica::internals::Input;
 
 use crate::pair::{A, B, Pair};
 

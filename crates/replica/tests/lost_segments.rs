@@ -1,12 +1,13 @@
 //! Segment files that are lost or truncated from outside.
 
-use outrigger_replica::{
-    Action, ControlFile, CoreOptions, Event, Identity, Input, ReplicaCore, Rules,
+use outrigger_replica::Identity;
+use outrigger_replica::internals::{
+    Action, ControlFile, CoreOptions, Event, Input, ReplicaCore, Rules,
 };
-use outrigger_wal::disk::{Dir, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, DiskOutput, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, create, recover};
 use outrigger_wal::{
-    CreateOptions, DurableMark, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros,
-    ShardId, create, recover,
+    Dir, DurableMark, Epoch, Error, FileId, InstanceId, LogId, LogOptions, Lsn, Micros, ShardId,
 };
 
 const SEGMENT: u64 = 1 << 20;

@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use outrigger_replica::{ControlFile, Identity, Rules, Truncation, recover_log};
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk, OpId};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::{ControlFile, Rules, Truncation, recover_log};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, create, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros,
-    RecoveredLog, RunningHash, ShardId, create, recover,
+    ClusterId, DurableMark, Epoch, FileId, InstanceId, LogId, LogOptions, Lsn, Micros,
+    RecoveredLog, RunningHash, ShardId,
 };
 
 const IDENTITY: Identity = Identity {

@@ -3,10 +3,10 @@
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use outrigger_replica::{ConfigError, DualSlotFile, FileKind, FileSlots};
+use outrigger_replica::internals::{ConfigError, DualSlotFile, FileKind, FileSlots};
 use outrigger_testkit::eventually;
-use outrigger_wal::disk::{DiskError, Shortage, move_to, remove_all};
-use outrigger_wal::{Lsn, Wal, WalOptions};
+use outrigger_wal::internals::disk::{move_to, remove_all};
+use outrigger_wal::{DiskError, Lsn, Shortage, Wal, WalOptions};
 use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

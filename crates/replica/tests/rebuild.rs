@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_net::{ConfigVersion, ConnectionId};
-use outrigger_replica::{
+use outrigger_net::ConfigVersion;
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::{
     BackupRefused, BlockRange, ChunkRange, ControlFile, OldStore, OpenParams, RebuildAction,
-    RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, StateStore, TransferRequest,
+    RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, TransferRequest,
     TransferResponse, TransferServer,
 };
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId};
-use outrigger_wal::{DurableMark, Epoch, InstanceId, LogId, Lsn, Micros};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp};
+use outrigger_wal::{DurableMark, Epoch, FileId, InstanceId, LogId, Lsn, Micros};
 
 use crate::rebuild_support::{
     CONNECTION, Directory, Fuse, PRIMARY, Primary, REPLICA, SEGMENT, Wire, body, check_rebuilt,
@@ -513,10 +515,9 @@ fn a_store_ahead_of_its_source_is_reused_without_its_lost_writes() {
 }
 
 /// Returns the log of a directory on a disk of its own.
-fn log_disk(mut directory: Directory) -> outrigger_wal::disk::MemoryDisk {
-    let mut disk = outrigger_wal::disk::MemoryDisk::new();
-    let (files, _) =
-        directory.instance_dir().blocking().list(outrigger_wal::disk::Dir::Log).unwrap();
+fn log_disk(mut directory: Directory) -> outrigger_wal::internals::disk::MemoryDisk {
+    let mut disk = outrigger_wal::internals::disk::MemoryDisk::new();
+    let (files, _) = directory.instance_dir().blocking().list(outrigger_wal::Dir::Log).unwrap();
     for file in files {
         let len = directory.instance_dir().blocking().len(file).unwrap().unwrap();
         let bytes =

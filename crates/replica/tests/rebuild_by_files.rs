@@ -5,12 +5,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{
-    ControlFile, FileSource, RebuildError, RebuildStep, RebuildTarget, Replica, ReplicaError,
-    Staging, StagingDir, StateStore, StoreError, StoreFile, TransferResponse,
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{
+    ControlFile, RebuildError, RebuildStep, RebuildTarget, Staging, StagingDir, TransferResponse,
 };
-use outrigger_wal::disk::{DiskExt, FileId};
+use outrigger_replica::{FileSource, Replica, ReplicaError, StateStore, StoreError, StoreFile};
+use outrigger_wal::FileId;
+use outrigger_wal::internals::disk::DiskExt;
 
 use crate::rebuild_support::directory::{check, open_store, run_in, run_until};
 use crate::rebuild_support::{Primary, REPLICA, Wire, body, identity, plan, short_plan};
@@ -332,7 +333,7 @@ fn an_empty_replica_copies_the_corrupt_table_of_a_source_that_is_known_to_be_cor
 
     let dir = fixture.target_dir();
     assert!(run_until(&dir, &mut Wire::new(1), &mut fixture.primary, &plan(), never));
-    assert!(dir.join("store").join(outrigger_replica::CORRUPTION_MARKER).exists());
+    assert!(dir.join("store").join(outrigger_replica::internals::CORRUPTION_MARKER).exists());
 }
 
 #[test]

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use outrigger_replica::{RebuildStep, RebuildTarget, Replica, ReplicaError};
+use outrigger_replica::internals::{RebuildStep, RebuildTarget};
+use outrigger_replica::{Replica, ReplicaError};
 
 use crate::rebuild_support::directory::{check, run_until};
 use crate::rebuild_support::{Primary, Wire, plan};

@@ -2,7 +2,8 @@
 //! what is recorded with them.
 
 use outrigger_net::{AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaKind, ShardConfig};
-use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportError, Rules};
+use outrigger_replica::internals::Rules;
+use outrigger_replica::{Conflict, DurableReport, Initiator, Register, ReportError};
 use outrigger_wal::{DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
 
@@ -409,7 +410,7 @@ fn the_candidate_with_the_longest_log_is_promoted() {
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 fn without_s3_a_replica_that_lacks_commits_is_promoted() {
-    use outrigger_replica::Rule;
+    use outrigger_replica::internals::Rule;
 
     let rules = Rules::without(Rule::S3Member);
     let mut register = register();

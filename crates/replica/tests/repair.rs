@@ -5,16 +5,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{
     BlockRange, LogSource, RepairError, RepairJob, ReplicaSummary, TransferResponse,
     find_corrupt_ranges, read_blocks,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{
-    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, Shortage,
-};
-use outrigger_wal::format::{Block, CleanMark};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, DiskOutput, MemoryDisk, OpId};
+use outrigger_wal::internals::format::CleanMark;
+use outrigger_wal::{Block, Dir, DiskError, FileId, Lsn, Shortage};
 
 use crate::rebuild_support::{PRIMARY, Primary, SEGMENT, body, bytes_of, identity, replica_of};
 

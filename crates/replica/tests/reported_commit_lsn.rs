@@ -11,8 +11,10 @@ use bytes::{Bytes, BytesMut};
 use outrigger_net::{
     ConfigVersion, Envelope, Message, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig,
 };
-use outrigger_replica::{Action, Input, LinkId, Role, SwitchoverRequest};
-use outrigger_wal::{DurableMark, Epoch, Fetch, Lsn};
+use outrigger_replica::internals::{Action, Input, LinkId};
+use outrigger_replica::{Role, SwitchoverRequest};
+use outrigger_wal::internals::Fetch;
+use outrigger_wal::{DurableMark, Epoch, Lsn};
 
 use crate::world::{self, CLUSTER, ME, PEER, SHARD, World};
 

@@ -5,8 +5,8 @@
 //! catalog.
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::Rules;
-use outrigger_replica::voters::{
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::voters::{
     Acceptor, PaxosProposer, PaxosRequest, ProposerAction, ProposerIdentity, RegisterValue,
     VoterId, VoterList, VoterRequest,
 };

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::voters::ReplicaPosition;
+use outrigger_replica::internals::voters::ReplicaPosition;
+use outrigger_replica::internals::{BackupRefused, Event};
 use outrigger_replica::{
-    BackupRefused, CommitOutcome, ConfigStore, Event, Identity, PairStore, Replica, ReplicaError,
-    ReplicaOptions, Role, Status,
+    CommitOutcome, ConfigStore, Identity, PairStore, Replica, ReplicaError, ReplicaOptions, Role,
+    Status,
 };
 use outrigger_testkit::eventually;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, FileId, InstanceId, LogId, Lsn, ShardId};
 
 use crate::register::{Register, own_address};
 

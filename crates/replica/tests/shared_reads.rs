@@ -7,7 +7,7 @@ use bytes::Bytes;
 use outrigger_net::{
     Capabilities, Envelope, History, Message, ReplicaInfo, ReplicaKind, ShardConfig,
 };
-use outrigger_replica::{Action, Input, LinkId};
+use outrigger_replica::internals::{Action, Input, LinkId};
 use outrigger_wal::{DurableMark, InstanceId, Lsn};
 
 use crate::world::{PEER, World};

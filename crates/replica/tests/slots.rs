@@ -6,9 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::internals::{Event, Limit, SlotBudget};
 use outrigger_replica::{
-    AtLimit, ConfigStore, Event, Identity, Limit, PairStore, PendingCommit, Replica, ReplicaError,
-    ReplicaOptions, SlotBudget,
+    AtLimit, ConfigStore, Identity, PairStore, PendingCommit, Replica, ReplicaError, ReplicaOptions,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};

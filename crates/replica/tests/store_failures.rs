@@ -10,14 +10,14 @@ use std::thread::{ThreadId, current};
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::internals::{Event, Fingerprint};
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, Event, Fingerprint, FingerprintJob, Identity, LocalCluster,
-    PairStore, Replica, ReplicaError, ReplicaOptions, Role, Snapshot, StateStore, Status,
-    StoreCall, StoreError,
+    CommitOutcome, ConfigStore, FingerprintJob, Identity, LocalCluster, PairStore, Replica,
+    ReplicaError, ReplicaOptions, Role, Snapshot, StateStore, Status, StoreCall, StoreError,
 };
 use outrigger_testkit::eventually;
-use outrigger_wal::format::Record;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, ShardId};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, Record, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::fingerprints::fingerprint_at;

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{CommitStatus, Input, SyncLevel, commit_status};
+use outrigger_replica::internals::{Input, commit_status};
+use outrigger_replica::{CommitStatus, SyncLevel};
 use outrigger_wal::{Epoch, Lsn};
 
 use crate::pair::{A, B, Pair};

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::voters::{
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     VoterChange, VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::{Initiator, Rules};
 use outrigger_wal::{Epoch, InstanceId, Micros};
 
 use crate::configs::{A, B, C, CLUSTER, epoch, next, pair};
@@ -499,7 +500,7 @@ fn an_activation_without_a_majority_is_refused_and_changes_nothing() {
     assert!(b.denied().unwrap().contains("1 of 3 voters answered, not 0, 1"));
     assert_eq!(quorum.voters[2].promised(), epoch(1), "no voter promised anything");
 
-    let lacks_majority = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == outrigger_replica::DenialReason::NoMajority);
+    let lacks_majority = |action: &Action| matches!(action, Action::Denied { denial, .. } if denial.reason == outrigger_replica::internals::DenialReason::NoMajority);
     assert!(b.out.iter().any(lacks_majority));
 }
 

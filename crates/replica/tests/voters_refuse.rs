@@ -1,12 +1,12 @@
 //! Tests of the acceptor: promises, accepted values and rejections, its encoding and its file.
 
-use outrigger_net::rpc::Encoding;
+use outrigger_net::internals::rpc::Encoding;
 use outrigger_net::{CodecError, ConfigVersion, ShardConfig};
-use outrigger_replica::voters::{
+use outrigger_replica::internals::voters::{
     Acceptor, PaxosReply, PaxosRequest, RegisterValue, RejectReason, VoterFile, VoterId, VoterList,
     VoterReply, VoterRequest,
 };
-use outrigger_replica::{ConfigError, MemorySlots, Rules};
+use outrigger_replica::internals::{ConfigError, MemorySlots, Rules};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, Lsn};
 use proptest::prelude::*;
 
@@ -248,7 +248,8 @@ fn messages_round_trip_and_trailing_bytes_are_refused() {
         let bytes = response.encode().unwrap();
         assert_eq!(VoterReply::decode(&bytes), Ok(response));
         let newer = [&[9], &bytes[1..]].concat().into();
-        let refused = CodecError::UnknownVersion { found: 9, known: outrigger_net::rpc::VERSION };
+        let refused =
+            CodecError::UnknownVersion { found: 9, known: outrigger_net::internals::rpc::VERSION };
         assert_eq!(VoterReply::decode(&newer), Err(refused));
     }
 

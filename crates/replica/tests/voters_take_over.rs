@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::voters::{
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::voters::{
     Acceptor, Action, Event, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue,
     ReplicaPosition, Voter, VoterFile, VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::{DenialReason, Initiator, MemorySlots, Rules};
+use outrigger_replica::internals::{DenialReason, MemorySlots, Rules};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, Micros};
 
 use crate::configs::{A, B, C, CLUSTER, epoch, in_sync_replica, next, pair};

@@ -9,10 +9,10 @@ use std::process::ExitCode;
 use std::{fmt, io};
 
 use outrigger_archive::ArchiveError;
-use outrigger_cluster::describe_archive_error;
+use outrigger_cluster::internals::describe_archive_error;
 use outrigger_node::Error as LibraryError;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::LockError;
+use outrigger_wal::internals::disk::LockError;
 
 /// The result of a completed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,7 +106,7 @@ pub enum Error {
         /// The cluster's file.
         path: PathBuf,
         /// Why the instances cannot be placed.
-        refusal: Box<outrigger_cluster::placement::PlacementError>,
+        refusal: Box<outrigger_cluster::internals::placement::PlacementError>,
     },
     /// A request for rows had no effect, and may succeed later.
     #[error("{text}; see `outrigger state`")]

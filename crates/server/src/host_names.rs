@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use outrigger_net::Resolver;
+use outrigger_net::internals::Resolver;
 
 pub(crate) struct HostNames(BTreeSet<String>);
 

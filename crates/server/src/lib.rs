@@ -60,7 +60,7 @@ pub fn report(result: Result<Verdict, Error>) -> ExitCode {
         Ok(verdict) => verdict.exit_code(),
         Err(error) => {
             if let Error::Library(error) = &error
-                && let Some(report) = outrigger_cluster::requested_exit_report(error)
+                && let Some(report) = outrigger_cluster::internals::requested_exit_report(error)
             {
                 // The report is only for the agent, so it does not matter if that has exited.
                 drop(print_json(&report));

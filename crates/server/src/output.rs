@@ -169,7 +169,7 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..100 {
                 tracing::info!("refused");
-                tracing::warn!(target: outrigger_cluster::EVENT_TARGET, "failover");
+                tracing::warn!(target: outrigger_cluster::internals::EVENT_TARGET, "failover");
             }
         });
 

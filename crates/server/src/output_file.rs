@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use outrigger_wal::disk::create_private;
+use outrigger_wal::internals::disk::create_private;
 
 use crate::Error;
 

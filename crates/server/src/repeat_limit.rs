@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use outrigger_net::LogLimit;
+use outrigger_net::internals::LogLimit;
 use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Metadata};
@@ -21,7 +21,8 @@ impl<S> Filter<S> for RepeatLimit {
     fn event_enabled(&self, event: &Event<'_>, _: &Context<'_, S>) -> bool {
         let metadata = event.metadata();
         let module = metadata.target();
-        let is_exempt = [outrigger_cluster::EVENT_TARGET, module_path!()].contains(&module);
+        let is_exempt =
+            [outrigger_cluster::internals::EVENT_TARGET, module_path!()].contains(&module);
         if is_exempt || *metadata.level() > Level::INFO {
             return true;
         }

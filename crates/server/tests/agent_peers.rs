@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, Dbid, DesiredState, InstanceSpec, ProcessState,
     ask_agent,
 };
 use outrigger_net::Role;
-use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
-use outrigger_replica::generation::Fence;
-use outrigger_replica::voters::{Acceptor, PaxosRequest, VoterRequest};
+use outrigger_net::internals::rpc::{Encoding, RpcClient, RpcTarget};
+use outrigger_replica::internals::generation::Fence;
+use outrigger_replica::internals::voters::{Acceptor, PaxosRequest, VoterRequest};
 use outrigger_testkit::eventually;
 use outrigger_wal::{Epoch, InstanceId};
 
@@ -21,7 +21,7 @@ use crate::support::hosts::{Hosts, PATIENT};
 fn ask(cluster: &Hosts, request: &AgentRequest) -> AgentResponse {
     let addresses = [cluster.localize("sdw2:7070")];
     let agent = AgentTarget::of_host(&RpcClient::new(None), "sdw2", &addresses);
-    let runtime = outrigger_node::build_runtime().unwrap();
+    let runtime = outrigger_node::internals::build_runtime().unwrap();
     runtime.block_on(ask_agent(&agent, request, Duration::from_secs(30))).unwrap()
 }
 
@@ -120,7 +120,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
 
     let client = RpcClient::new(None).for_cluster(before.cluster());
     let vote = client.call(&target, &request, Duration::from_secs(30));
-    drop(outrigger_node::build_runtime().unwrap().block_on(vote).unwrap());
+    drop(outrigger_node::internals::build_runtime().unwrap().block_on(vote).unwrap());
     assert_eq!(voter().promised(), before.promised());
 }
 

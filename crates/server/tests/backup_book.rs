@@ -233,7 +233,7 @@ fn an_encrypted_archive_needs_its_key() {
     second.shell(&format!("test -d {PRIMARY}/store && touch {MIRROR}/notes")).ok();
 
     // The lock interrupts the command after the first host, and a part of the second.
-    let lock = outrigger_wal::disk::DirLock::acquire(&second.path(MIRROR)).unwrap();
+    let lock = outrigger_wal::internals::disk::DirLock::acquire(&second.path(MIRROR)).unwrap();
     second.expect_refusal("wipe cluster.toml -a", "sdw2");
     drop(lock);
     assert!(book.run(&mut second, "wipe").contains("gpseg0 keeps files"));

@@ -5,9 +5,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use outrigger_archive::{Archive, ArchiveError, Inventory, Location, Target, Time, verify};
+use outrigger_archive::internals::{Archive, Inventory, verify};
+use outrigger_archive::{ArchiveError, Location, Target, Time};
 use outrigger_testkit::{Process, eventually};
-use outrigger_wal::disk::FileId;
+use outrigger_wal::FileId;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use crate::backup_book::{ARCHIVED, fail_over, site, source, wait_archived};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::Command;
 
-use outrigger_cluster::INIT_VARIABLE;
+use outrigger_cluster::internals::INIT_VARIABLE;
 use outrigger_testkit::{Process, eventually, is_alive};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub(crate) const REPLICAS: [[&str; 2]; 2] =
 /// Returns the records of a log by LSN: key, and CRC-32 of the value.
 pub(crate) fn puts(cluster: &Hosts, dir: &str) -> BTreeMap<u64, (String, u32)> {
     use base64::Engine;
-    use outrigger_kv::{Op, Write};
+    use outrigger_kv::internals::{Op, Write};
 
     let mut found = BTreeMap::new();
     for block in cluster.ask(&format!("wal dump {dir} --json --data")).json() {

@@ -11,8 +11,9 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_kv::{Buckets, Change, Request};
-use outrigger_net::rpc::Service;
+use outrigger_kv::Change;
+use outrigger_kv::internals::{Buckets, Request};
+use outrigger_net::internals::rpc::Service;
 use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId, encode_frame,
 };

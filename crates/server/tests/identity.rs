@@ -5,10 +5,10 @@ use std::net::{TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::AgentRequest;
-use outrigger_cluster::admin::{Request, Task};
+use outrigger_cluster::internals::AgentRequest;
+use outrigger_cluster::internals::admin::{Request, Task};
 use outrigger_net::Role;
-use outrigger_net::rpc::{Call, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::internals::rpc::{Call, RpcClient, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_testkit::{LoopbackNetwork, PORTS, Process, eventually};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
@@ -47,7 +47,7 @@ async fn ask(connection: &RpcConnection, request: &(Service, Bytes)) -> Result<B
 async fn every_listener_serves_only_connections_that_name_it() {
     let cluster = production();
     let agent = encoded(&AgentRequest::LogEvent { text: "hello".to_owned() });
-    let rows = outrigger_kv::Request::Status { shard: Some(0) };
+    let rows = outrigger_kv::internals::Request::Status { shard: Some(0) };
     let rows = (Service::Rows, rows.encode().unwrap());
     let listeners = [
         ("sdw3:7070", -1, Role::Operator, agent),

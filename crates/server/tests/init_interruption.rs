@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_cluster::INIT_VARIABLE;
+use outrigger_cluster::internals::INIT_VARIABLE;
 use outrigger_replica::Replica;
 use outrigger_testkit::Process;
 

@@ -3,8 +3,9 @@
 //! `--lost` once showed the same plan for a survivor that had been out for long as for one in sync,
 //! and gave up nine tenths of the rows without asking.
 
-use outrigger_cluster::{Catalog, Dbid, InstanceConfig};
-use outrigger_replica::{Replica, Rules};
+use outrigger_cluster::internals::{Catalog, Dbid, InstanceConfig};
+use outrigger_replica::Replica;
+use outrigger_replica::internals::Rules;
 use outrigger_testkit::eventually;
 use rustix::process::Signal;
 

@@ -100,7 +100,7 @@ fn the_reason_of_a_process_that_cannot_start_reaches_the_command() {
     let dirs = ["data/sdw1/coordinator", "data/sdw2/standby"];
     for (dir, (code, who)) in dirs.into_iter().zip([(2, "on sdw1"), (1, "dbid 8 (sdw2:7000)")]) {
         std::fs::create_dir_all(cluster.path(dir)).unwrap();
-        let _lock = outrigger_wal::disk::DirLock::acquire(&cluster.path(dir)).unwrap();
+        let _lock = outrigger_wal::internals::disk::DirLock::acquire(&cluster.path(dir)).unwrap();
         let error = cluster.ask("init cluster.toml -a --timeout 30").error(code);
         assert_says(&error, who);
         assert_says(&error, "in use by process");

@@ -7,9 +7,9 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use outrigger_testkit::{CommandResult, eventually};
-use outrigger_wal::disk::{PlainDisk, PlainOptions};
-use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal};
-use outrigger_wal::{Lsn, RunningHash, salvage};
+use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
+use outrigger_wal::internals::salvage;
+use outrigger_wal::{BlockBuilder, Lsn, RecordFlag, RunningHash, Seal};
 use rustix::process::Signal;
 use serde_json::Value;
 

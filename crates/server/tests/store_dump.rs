@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use outrigger_kv::{ClientId, Op, Write};
+use outrigger_kv::internals::{ClientId, Op, Write};
 use outrigger_wal::{Wal, WalOptions};
 
 use crate::support::run;

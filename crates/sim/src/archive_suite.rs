@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use outrigger_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
+use outrigger_sim::internals::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
 
 use super::{Arguments, FULL_SUITE, MIN_COUNT, failure_code, find_by_name};
 

@@ -11,7 +11,7 @@ const MILLION: i128 = 1_000_000;
 
 /// The kind of a pause.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pause {
+pub(crate) enum Pause {
     /// Only the process stops, as by SIGSTOP. Its clock continues, so it notices the pause when it
     /// resumes.
     Process,
@@ -21,7 +21,7 @@ pub enum Pause {
 
 /// The clock of one node.
 #[derive(Clone, Debug)]
-pub struct NodeClock {
+pub(crate) struct NodeClock {
     /// The global time of the last change of pace.
     since: Micros,
     /// The node's time at that moment.
@@ -40,13 +40,13 @@ impl Default for NodeClock {
 impl NodeClock {
     /// Returns a clock without drift that shows `shown` at global time 0.
     #[must_use]
-    pub const fn new(shown: Micros) -> Self {
+    pub(crate) const fn new(shown: Micros) -> Self {
         Self { since: Micros(0), shown, drift_ppm: 0, paused: None }
     }
 
     /// Returns the node's time at a global time.
     #[must_use]
-    pub fn node_now(&self, global: Micros) -> Micros {
+    pub(crate) fn node_now(&self, global: Micros) -> Micros {
         if self.paused == Some(Pause::Machine) {
             return self.shown;
         }
@@ -58,7 +58,7 @@ impl NodeClock {
     /// Returns the first global time, not before `global`, at which the clock shows `node` or
     /// later. Returns `None` while the node is paused or its clock is stopped.
     #[must_use]
-    pub fn global_at(&self, node: Micros, global: Micros) -> Option<Micros> {
+    pub(crate) fn global_at(&self, node: Micros, global: Micros) -> Option<Micros> {
         if self.is_paused() {
             return None;
         }
@@ -78,31 +78,31 @@ impl NodeClock {
 
     /// Returns whether the node is paused. A paused node must not be stepped.
     #[must_use]
-    pub const fn is_paused(&self) -> bool {
+    pub(crate) const fn is_paused(&self) -> bool {
         self.paused.is_some()
     }
 
     /// Pauses the node.
-    pub fn pause(&mut self, global: Micros, pause: Pause) {
+    pub(crate) fn pause(&mut self, global: Micros, pause: Pause) {
         self.rebase(global);
         self.paused = Some(pause);
     }
 
     /// Resumes the node.
-    pub fn resume(&mut self, global: Micros) {
+    pub(crate) fn resume(&mut self, global: Micros) {
         self.rebase(global);
         self.paused = None;
     }
 
     /// Changes the pace from now on: parts per million too fast or, if negative, too slow. At
     /// -1,000,000 and below the clock stops.
-    pub fn set_drift(&mut self, global: Micros, drift_ppm: i32) {
+    pub(crate) fn set_drift(&mut self, global: Micros, drift_ppm: i32) {
         self.rebase(global);
         self.drift_ppm = drift_ppm;
     }
 
     /// Moves the clock forward or back.
-    pub fn jump(&mut self, global: Micros, micros: i64) {
+    pub(crate) fn jump(&mut self, global: Micros, micros: i64) {
         self.rebase(global);
         self.shown = Micros(self.shown.0.saturating_add_signed(micros));
     }

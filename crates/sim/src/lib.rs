@@ -1,12 +1,4 @@
 #![doc = include_str!("../README.md")]
-//!
-//! ## How the simulators are built
-//!
-//! [`SimDisk`], [`NodeClock`] and [`Rng`] stand in for a host's disk, clock and randomness. The
-//! simulated replicas live in a `World`, under one of three control planes: a scripted coordinator
-//! (`ShardSim`), the nodes' own votes, or the production coordinator with its agents. A `Runner`
-//! runs any of these over many seeds. `run_archive` simulates the archive, and `explore` runs the
-//! failover protocol under a model checker.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(
@@ -18,6 +10,12 @@
         reason = "only the simulators use all of the world"
     )
 )]
+
+// `SimDisk`, `NodeClock` and `Rng` stand in for a host's disk, clock and randomness. The simulated
+// replicas live in a `World`, under one of three control planes: a scripted coordinator
+// (`ShardSim`), the nodes' own votes, or the production coordinator with its agents. A `Runner`
+// runs any of these over many seeds. `run_archive` simulates the archive, and `explore` runs the
+// failover protocol under a model checker.
 
 #[cfg(feature = "simulators")]
 mod archive_sim;
@@ -47,24 +45,31 @@ mod suite;
 #[cfg(feature = "state-machine")]
 mod world;
 
-pub use clock::{NodeClock, Pause};
-pub use disk::{CrashReport, FaultRates, Latency, OpKind, SimDisk, SimDiskOptions};
 pub use rng::Rng;
 #[cfg(feature = "state-machine")]
 pub use state_machine::{Simulation, SimulationFailure, SimulationReport};
-#[cfg(feature = "simulators")]
-pub use {
-    archive_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, ArchiveOutcome, run_archive},
-    cluster_sim::{Bug, ClusterFaults, ClusterPlan, run_cluster},
-    model::{
-        Bounds, Coverage, Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, StartState, explore,
-        without_rule,
-    },
-    shard_sim::{ScriptedCoordinator, ShardSim, StaleAck},
-    stats::{Counter, Stats, Suite},
-    suite::{Runner, Summary},
-    world::{Faults, Outcome, Plan, Topology, World},
-};
+
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    #[cfg(feature = "simulators")]
+    pub use crate::archive_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
+    #[cfg(feature = "simulators")]
+    pub use crate::cluster_sim::{Bug, ClusterPlan, run_cluster};
+    pub use crate::disk::{Latency, OpKind, SimDisk, SimDiskOptions};
+    #[cfg(feature = "simulators")]
+    pub use crate::model::{
+        Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, explore, without_rule,
+    };
+    #[cfg(feature = "simulators")]
+    pub use crate::shard_sim::ShardSim;
+    #[cfg(feature = "simulators")]
+    pub use crate::stats::{Stats, Suite};
+    #[cfg(feature = "simulators")]
+    pub use crate::suite::Runner;
+    #[cfg(feature = "simulators")]
+    pub use crate::world::{Faults, Outcome, Plan, Topology};
+}
 
 /// Compiles the cluster's example, which needs both `outrigger` and `outrigger-cluster`.
 #[cfg(all(doctest, feature = "simulators"))]

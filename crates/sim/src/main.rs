@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
-use outrigger_replica::{Rule, Rules};
-use outrigger_sim::{Bug, Runner, Stats, Suite};
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::{Bug, Runner, Stats, Suite};
 
 /// From this many seeds on, a suite fails if it has exercised an event too rarely. A smaller suite
 /// only lists such events.

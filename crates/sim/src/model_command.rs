@@ -5,8 +5,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::Parser;
-use outrigger_replica::{Rule, Rules};
-use outrigger_sim::{Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, explore, without_rule};
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::{
+    Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, explore, without_rule,
+};
 
 /// The number of distinct states that all explorations together must reach.
 const MIN_STATES: usize = 1_000_000;

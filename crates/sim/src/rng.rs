@@ -27,6 +27,7 @@ impl Rng {
     }
 
     /// Returns an independent generator for one part of the simulation.
+    #[doc(hidden)]
     #[must_use]
     pub fn fork(&self, label: &str) -> Self {
         let seed = label
@@ -46,6 +47,7 @@ impl Rng {
     }
 
     /// Returns any 128-bit number, for ids and nonces.
+    #[doc(hidden)]
     pub fn u128(&mut self) -> u128 {
         u128::from(self.next_u64()) << 64 | u128::from(self.next_u64())
     }
@@ -61,6 +63,7 @@ impl Rng {
     }
 
     /// Returns a duration whose number of microseconds is in the range.
+    #[doc(hidden)]
     pub fn micros(&mut self, range: Range<u64>) -> Duration {
         Duration::from_micros(self.range(range))
     }

@@ -35,10 +35,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ciborium::Value;
-use outrigger_node::{
-    ApplyContext, OnDisk, OnDiskStateMachine, OnDiskStore, ReplicatedState, StateMachine,
-    copy_through_snapshot,
-};
+use outrigger_node::internals::{OnDiskStore, copy_through_snapshot};
+use outrigger_node::{ApplyContext, OnDisk, OnDiskStateMachine, ReplicatedState, StateMachine};
 use outrigger_replica::{Register, StateStore, StoreError};
 use outrigger_wal::Lsn;
 use serde::Serialize;

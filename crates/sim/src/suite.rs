@@ -1,6 +1,6 @@
 //! Runs of a control plane over many seeds.
 
-use outrigger_replica::Rules;
+use outrigger_replica::internals::Rules;
 
 use crate::cluster_sim::{Bug, ClusterPlan, run_cluster};
 use crate::group_sim::{GroupPlan, run_group, run_growth, run_ordinary};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Role, Rule, Rules, SwitchoverRequest};
-use outrigger_sim::ShardSim;
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_replica::{Role, SwitchoverRequest};
+use outrigger_sim::internals::ShardSim;
 use outrigger_wal::Epoch;
 
 use crate::scripted::{

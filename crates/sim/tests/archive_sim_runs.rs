@@ -1,6 +1,6 @@
 //! A few seeds of the archive's simulator. CI runs more, and disables each rule.
 
-use outrigger_sim::run_archive;
+use outrigger_sim::internals::run_archive;
 
 #[test]
 fn restores_match_the_history_and_a_seed_is_one_run() {

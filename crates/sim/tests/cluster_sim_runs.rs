@@ -1,7 +1,7 @@
 //! Complete runs of the cluster simulator: reproducible, without violations, and with a violation
 //! if a defect is seeded.
 
-use outrigger_sim::{Bug, ClusterPlan, Outcome, Runner, Stats, Suite, run_cluster};
+use outrigger_sim::internals::{Bug, ClusterPlan, Outcome, Runner, Stats, Suite, run_cluster};
 
 fn run_seed(seed: u64) -> Outcome {
     Runner::new(Suite::Cluster).run_seed(seed)

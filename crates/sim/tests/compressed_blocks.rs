@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_sim::{Plan, ShardSim};
+use outrigger_sim::internals::{Plan, ShardSim};
 use outrigger_wal::Compress;
 
 use crate::scripted;

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{ControlError, ControlFile};
-use outrigger_sim::{ShardSim, SimDisk};
-use outrigger_wal::disk::{DiskError, DiskExt, FileId};
+use outrigger_replica::ControlError;
+use outrigger_replica::internals::ControlFile;
+use outrigger_sim::internals::{ShardSim, SimDisk};
+use outrigger_wal::internals::disk::DiskExt;
+use outrigger_wal::{DiskError, FileId};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, in_sync_pair};
 

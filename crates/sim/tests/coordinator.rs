@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_sim::ShardSim;
+use outrigger_sim::internals::ShardSim;
 use outrigger_wal::{Epoch, InstanceId};
 
 use crate::scripted::{

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Rule, Rules};
-use outrigger_sim::ShardSim;
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::ShardSim;
 
 use crate::scripted::{append_records, replicas_with_rules};
 

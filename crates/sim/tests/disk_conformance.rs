@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{
-    Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, PlainDisk,
-    PlainOptions, SyncMode, WriteMethod,
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{
+    Disk, DiskExt, DiskOp, DiskOutput, MemoryDisk, OpId, PlainDisk, PlainOptions,
 };
+use outrigger_wal::{Dir, DiskError, FileId, Lsn, SyncMode, WriteMethod};
 
 /// A disk and a way to reopen it.
 struct DiskUnderTest {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_sim::{Latency, ShardSim};
+use outrigger_sim::internals::{Latency, ShardSim};
 
 use crate::scripted::{CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair};
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Rule, Rules};
-use outrigger_sim::{Latency, ShardSim};
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::{Latency, ShardSim};
 
 use crate::scripted::{
     CONFIG_STORE, WaitUntil, append_records, assert_converges, in_sync_pair, in_sync_replicas,

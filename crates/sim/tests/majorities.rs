@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::{Fitness, HostFault, Rule, Rules, ServingBlocker, StreamState};
-use outrigger_sim::{Latency, Plan, ShardSim, Topology};
+use outrigger_replica::internals::{Fitness, HostFault, Rule, Rules, ServingBlocker, StreamState};
+use outrigger_sim::internals::{Latency, Plan, ShardSim, Topology};
 
 use crate::scripted::{WaitUntil, append_records, assert_converges, remove_member, serving};
 

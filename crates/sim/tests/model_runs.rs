@@ -1,7 +1,7 @@
 //! The first steps of the model check. `.ci/soak` runs all of it.
 
-use outrigger_replica::Rules;
-use outrigger_sim::{MODEL_PLANS, explore};
+use outrigger_replica::internals::Rules;
+use outrigger_sim::internals::{MODEL_PLANS, explore};
 
 const STEPS: usize = 200;
 

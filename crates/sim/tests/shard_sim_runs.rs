@@ -1,8 +1,8 @@
 //! Complete runs of one shard, under the scripted coordinator and as a group: reproducible, without
 //! violations, and with a violation if a safety rule is disabled.
 
-use outrigger_replica::{Rule, Rules};
-use outrigger_sim::{Faults, Plan, Runner, ShardSim, Suite};
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::{Faults, Plan, Runner, ShardSim, Suite};
 
 fn assert_repeats(runner: Runner, seed: u64) {
     let first = runner.run_seed(seed);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_sim::ShardSim;
+use outrigger_sim::internals::ShardSim;
 
 use crate::scripted::{append_records, assert_converges, in_sync_pair};
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Rule, Rules, SwitchoverRequest};
-use outrigger_sim::{Latency, ShardSim};
+use outrigger_replica::SwitchoverRequest;
+use outrigger_replica::internals::{Rule, Rules};
+use outrigger_sim::internals::{Latency, ShardSim};
 use outrigger_wal::Epoch;
 
 use crate::scripted::{

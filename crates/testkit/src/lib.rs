@@ -33,6 +33,8 @@ pub use cluster::{
 pub use command::{CommandResult, run};
 pub use loopback::LoopbackNetwork;
 pub use memory::MemorySampler;
+#[cfg(feature = "cluster")]
+pub use outrigger_cluster::internals::placement::{CATALOG, Dbid, PlacedInstance, Role};
 pub use pauses::longest_pause;
 pub use process::{Process, is_alive, signal};
 pub use wait::{Observation, TIMEOUT, eventually, eventually_async, retry};

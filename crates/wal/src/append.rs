@@ -3,7 +3,7 @@
 //! One lock guards the open block, its position and the pending blocks. An append reserves its LSN
 //! range and copies its bytes under that lock. If the open block is full, the same thread also
 //! computes its checksum, while the bytes are still in the CPU cache. The rest of sealing (header,
-//! running hash) happens outside the lock, in [`Log::poll`](crate::Log::poll).
+//! running hash) happens outside the lock, in [`Log::poll`](crate::log::Log::poll).
 //!
 //! Guarantees:
 //! - An LSN never changes once it was returned.

@@ -35,6 +35,7 @@ impl ClusterId {
     }
 
     /// Returns the id with which the cluster began. All of its generations have the same one.
+    #[doc(hidden)]
     #[must_use]
     pub const fn first_generation(self) -> Self {
         self.with_generation(0)
@@ -42,6 +43,7 @@ impl ClusterId {
 
     /// Returns the id of a generation that is later than this one, whatever the clock says. The
     /// time only orders generations whose survivors did not know of each other.
+    #[doc(hidden)]
     #[must_use]
     pub fn next_generation(self, unix_seconds: u64, nonce: u32) -> Self {
         let after_this = (self.generation() >> 32) + 1;
@@ -62,6 +64,7 @@ impl ClusterId {
     }
 
     /// Returns the id by which a client asks for this cluster in whichever generation it is.
+    #[doc(hidden)]
     #[must_use]
     pub fn any_generation(self) -> Self {
         if self == Self::default() { self } else { self.with_generation(ANY_GENERATION) }
@@ -69,6 +72,7 @@ impl ClusterId {
 
     /// Returns whether a client that asks for this id wants a process of `found`. The default id
     /// asks for any cluster.
+    #[doc(hidden)]
     #[must_use]
     pub fn accepts(self, found: Self) -> bool {
         self == Self::default() || self == found || self == found.any_generation()

@@ -10,8 +10,8 @@
 //! Hundreds of writers take longer to resume than a block takes to commit, and the disk should not
 //! idle meanwhile. So after the commit, the hold lasts at most as long as that commit took.
 //!
-//! [`GroupCommit`] makes these decisions under the lock of the [`Appender`](crate::Appender).
-//! Writers take part through [`GroupWait`](crate::GroupWait), both in a [`Wal`](crate::Wal) and in
+//! [`GroupCommit`] makes these decisions under the lock of the [`Appender`](crate::append::Appender).
+//! Writers take part through [`GroupWait`](crate::group_wait::GroupWait), both in a [`Wal`](crate::Wal) and in
 //! a replica.
 
 use std::task::Waker;

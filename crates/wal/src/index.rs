@@ -13,7 +13,8 @@ const STRIDE_BYTES: u64 = 256 << 10;
 /// Sparse index of block starts: the first one in each 256 KiB of log space.
 ///
 /// ```
-/// # use outrigger_wal::{BlockIndex, Lsn};
+/// # use outrigger_wal::Lsn;
+/// # use outrigger_wal::internals::BlockIndex;
 /// let mut index = BlockIndex::default();
 /// index.insert(Lsn(0));
 /// index.insert(Lsn(4096));

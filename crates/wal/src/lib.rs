@@ -30,7 +30,8 @@
 //! silently drop acknowledged records. [`Wal::read_only`] can still verify such a log, and salvage
 //! what is left of it.
 //!
-//! [`Log`] is the same logic without threads or I/O. You need it only to write your own driver.
+//! Records are stored and replicated in [`Block`]s. You need those only for the replication stream of
+//! `outrigger-net`.
 //!
 //! The optional feature `serde` makes LSNs, epochs and ids serializable.
 
@@ -43,9 +44,9 @@ mod buffer_pool;
 mod cluster_id;
 mod continuity;
 mod create;
-pub mod disk;
+mod disk;
 mod error;
-pub mod format;
+mod format;
 mod group_commit;
 mod group_wait;
 mod index;
@@ -61,32 +62,63 @@ mod verify;
 mod wal;
 mod watermark;
 
-pub use append::{AppendEpoch, Appender, DurableRange, LsnRange};
-pub use buffer_pool::BufferPool;
+pub use append::{DurableRange, LsnRange};
 pub use cluster_id::ClusterId;
-pub use create::{CreateOptions, create};
+pub use disk::{
+    Backend, Dir, DiskError, FileId, MethodConstraints, Shortage, SyncMode, UnknownBackend,
+    WriteMethod,
+};
 pub use error::Error;
 pub use format::compress::Compress;
-/// Shared with the driver of `outrigger-replica`; no API for embedders.
-#[doc(hidden)]
-pub use group_wait::{GroupWait, LogDriver};
-pub use index::BlockIndex;
-pub use log::{Fetch, Log, LogOptions};
-pub use lsn::{
-    Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, PAGE_BYTES, RunningHash, ShardId,
+pub use format::{
+    Block, BlockBuilder, BlockError, EpochEntry, MIN_SEGMENT_BYTES, Record, RecordError,
+    RecordFlag, RecordRef, Records, Seal,
 };
-/// Shared with the platform module of `outrigger-net`; no API for embedders.
-#[doc(hidden)]
-pub use platform::is_portable_forced;
-pub use recover::{
-    CorruptionPolicy, DurabilityEvidence, DurableMark, RecoverOptions, RecoveredLog, SavedRange,
-    recover,
-};
-pub use salvage::{Continuity, Gap, Part, Run, SalvageReport, salvage};
-pub use scrub::{CorruptRange, Scrub, ScrubStep};
-pub use verify::{Blocks, Finding, TornTail, VerifyOptions, VerifyReport, scan_blocks, verify};
-/// Shared with the driver of `outrigger-replica`; no API for embedders.
-#[doc(hidden)]
-pub use wal::combining_lock::CombiningLock;
+pub use log::LogOptions;
+pub use lsn::{Epoch, InstanceId, InvalidLsn, LogId, Lsn, Micros, RunningHash, ShardId};
+pub use recover::{DurableMark, RecoveredLog, SavedRange};
+pub use salvage::{Continuity, Gap, Part, Run, SalvageReport};
+pub use scrub::CorruptRange;
+pub use verify::{Finding, TornTail, VerifyReport};
 pub use wal::{DurableWait, ReadOnlyWal, Reader, Wal, WalOptions};
-pub use watermark::{Subscription, Wait, Watermark};
+pub use watermark::Subscription;
+
+/// What Outrigger's other crates and its tests need. Any release may change it.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::append::{AppendEpoch, Appender};
+    pub use crate::buffer_pool::BufferPool;
+    pub use crate::create::{CreateOptions, create};
+    pub use crate::group_wait::{GroupWait, LogDriver};
+    pub use crate::index::BlockIndex;
+    pub use crate::log::{Fetch, Log};
+    pub use crate::lsn::PAGE_BYTES;
+    pub use crate::platform::is_portable_forced;
+    pub use crate::recover::{CorruptionPolicy, DurabilityEvidence, RecoverOptions, recover};
+    pub use crate::salvage::salvage;
+    pub use crate::scrub::{Scrub, ScrubStep};
+    pub use crate::verify::{VerifyOptions, scan_blocks, verify};
+    pub use crate::wal::combining_lock::CombiningLock;
+    pub use crate::watermark::{Wait, Watermark};
+
+    pub mod disk {
+        pub use crate::disk::{
+            BlockingDisk, DirLock, Disk, DiskExt, DiskOp, DiskOutput, InlineDisk, LOCK_NAME,
+            LockError, NEW_DISK_NAME, OpId, OpenDirectory, PROBE_NAME, PlainDisk, PlainOptions,
+            Probe, Retries, VOLUME_DIR, check_key, choose_method, create_private, evict,
+            free_bytes, is_log_entry, is_mount_point, is_volume_entry, link, make_dir, move_to,
+            private_options, read_ahead, read_key, remove_all, replace, write_private,
+        };
+        #[cfg(feature = "testing")]
+        pub use crate::disk::{MemoryDisk, Page, SparseBytes};
+    }
+
+    pub mod format {
+        pub use crate::format::{
+            BlockHeader, CLEAN_MARK_BYTES, COMPRESSION_NONE, COMPRESSION_ZSTD, CleanMark,
+            CompressingSealer, DEFAULT_SEGMENT_BYTES, EpochBegin, HEADER_BYTES, Kind, MAGIC,
+            MAX_BLOCK_BYTES, MAX_RECORD_BYTES, MAX_SEGMENT_BYTES, OpenMark, SegmentHead,
+            is_segment_bytes, max_record_bytes, record_frame_bytes,
+        };
+    }
+}

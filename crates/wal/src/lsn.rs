@@ -50,6 +50,7 @@ impl Lsn {
 
     /// Returns the first page boundary at or after this position, or `None` past the last possible
     /// LSN.
+    #[doc(hidden)]
     #[must_use]
     pub const fn page_up(self) -> Option<Self> {
         match self.0.checked_next_multiple_of(PAGE_BYTES) {
@@ -59,6 +60,7 @@ impl Lsn {
     }
 
     /// Returns whether a block may start here.
+    #[doc(hidden)]
     #[must_use]
     pub const fn is_aligned(self) -> bool {
         self.0.is_multiple_of(PAGE_BYTES)
@@ -240,6 +242,7 @@ pub struct Micros(pub u64);
 
 impl Micros {
     /// Returns the moment at which the clock has run for `elapsed`.
+    #[doc(hidden)]
     #[must_use]
     pub const fn from_elapsed(elapsed: Duration) -> Self {
         let whole_seconds = elapsed.as_secs().saturating_mul(1_000_000);
@@ -250,6 +253,7 @@ impl Micros {
     ///
     /// A fraction of a microsecond is rounded up, so that [`Self::since`] has reached `span` at this
     /// deadline. Otherwise a step function would be woken again and again with nothing to do.
+    #[doc(hidden)]
     #[must_use]
     pub const fn plus(self, span: Duration) -> Self {
         let rounded_up = span.saturating_add(Duration::from_nanos(999));

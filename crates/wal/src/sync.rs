@@ -1,6 +1,6 @@
 //! Synchronization primitives of the log, in one module so that a model checker can replace them.
 //!
-//! `tests/interleavings` compiles [`crate::Watermark`] and `wal/combining_lock` against its own
+//! `tests/interleavings` compiles [`crate::watermark::Watermark`] and `wal/combining_lock` against its own
 //! version of this module, and explores their thread interleavings.
 
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};

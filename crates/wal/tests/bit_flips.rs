@@ -12,13 +12,10 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_wal::disk::{
-    Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId, SparseBytes,
-};
-use outrigger_wal::format::{
-    Block, BlockBuilder, COMPRESSION_ZSTD, HEADER_BYTES, Kind, RecordFlag,
-};
-use outrigger_wal::{Error, Lsn, VerifyOptions, recover, scan_blocks, verify};
+use outrigger_wal::internals::disk::{Disk, DiskOp, DiskOutput, MemoryDisk, OpId, SparseBytes};
+use outrigger_wal::internals::format::{COMPRESSION_ZSTD, HEADER_BYTES, Kind};
+use outrigger_wal::internals::{VerifyOptions, recover, scan_blocks, verify};
+use outrigger_wal::{Block, BlockBuilder, DiskError, Error, FileId, Lsn, RecordFlag};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, DiskOp, FileId, OpId};
-use outrigger_wal::{
-    CreateOptions, Epoch, Log, LogOptions, Lsn, Micros, VerifyOptions, create, recover, verify,
-};
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskOp, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, VerifyOptions, create, recover, verify};
+use outrigger_wal::{Epoch, FileId, LogOptions, Lsn, Micros};
 
 use crate::wal_support::{HERE, LOG, SEGMENT, SHARD, recover_options};
 

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId, PlainDisk, PlainOptions};
-use outrigger_wal::format::{Block, COMPRESSION_ZSTD, Kind};
+use outrigger_wal::internals::disk::{Disk, DiskOp, MemoryDisk, OpId, PlainDisk, PlainOptions};
+use outrigger_wal::internals::format::{COMPRESSION_ZSTD, Kind};
+use outrigger_wal::internals::{
+    CreateOptions, Log, VerifyOptions, create, recover, scan_blocks, verify,
+};
 use outrigger_wal::{
-    Compress, CreateOptions, Error, Log, LogOptions, Lsn, LsnRange, Micros, VerifyOptions, Wal,
-    WalOptions, create, recover, scan_blocks, verify,
+    Block, Compress, Error, FileId, LogOptions, Lsn, LsnRange, Micros, Wal, WalOptions,
 };
 
 use crate::sweep::Sweep;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::Error;
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, OpId};
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskOp, DiskOutput, OpId};
+use outrigger_wal::{DiskError, Error};
 
 use crate::scripted_run::{DiskHook, WatchedDisk, run};
 use crate::sweep::Sweep;

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use outrigger_testkit::eventually;
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, PlainDisk, PlainOptions};
-use outrigger_wal::{Wal, WalOptions};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, PlainDisk, PlainOptions};
+use outrigger_wal::{FileId, Wal, WalOptions};
 
 use crate::inputs_support::{self, Mount, all, must_finish, put, record, succeed};
 

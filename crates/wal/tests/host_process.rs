@@ -10,8 +10,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use outrigger_wal::disk::{Backend, DiskError, MethodConstraints};
-use outrigger_wal::{Error, Lsn, Wal, WalOptions};
+use outrigger_wal::{Backend, DiskError, Error, Lsn, MethodConstraints, Wal, WalOptions};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tempfile::TempDir;
 
@@ -135,7 +134,8 @@ fn a_salvage_fails_if_it_cannot_tell_whether_recycling_has_overtaken_it() {
 
 #[cfg(target_os = "linux")]
 mod seccomp {
-    use outrigger_wal::disk::{WriteMethod, choose_method};
+    use outrigger_wal::WriteMethod;
+    use outrigger_wal::internals::disk::choose_method;
 
     use super::*;
 
@@ -234,7 +234,7 @@ mod seccomp {
 
     #[test]
     fn only_a_missing_or_forbidden_ioctl_means_that_a_segment_is_not_shared() {
-        if outrigger_wal::is_portable_forced() {
+        if outrigger_wal::internals::is_portable_forced() {
             return;
         }
 

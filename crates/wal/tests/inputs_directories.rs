@@ -12,7 +12,7 @@ mod directory;
 #[path = "../../../fuzz/inputs.rs"]
 mod inputs;
 
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
+use outrigger_wal::MIN_SEGMENT_BYTES;
 
 fn run_history(input: &[u8]) {
     directory::run(input, MIN_SEGMENT_BYTES);

@@ -11,11 +11,9 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId};
-use outrigger_wal::{
-    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Micros, RecoverOptions,
-    ShardId, create, recover,
-};
+use outrigger_wal::internals::disk::{Disk, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, RecoverOptions, create, recover};
+use outrigger_wal::{Epoch, Error, FileId, InstanceId, LogId, LogOptions, Micros, ShardId};
 use parking_lot::Mutex;
 
 /// The system allocator, which also counts the current and the highest memory use.
@@ -114,7 +112,7 @@ impl StalledLog {
             self.log.complete(
                 Micros(self.now),
                 op,
-                &Ok(outrigger_wal::disk::DiskOutput::Done),
+                &Ok(outrigger_wal::internals::disk::DiskOutput::Done),
                 &mut self.ios,
             );
         }

@@ -5,8 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{Error, ShardId, Wal};
+use outrigger_wal::{Error, FileId, ShardId, Wal};
 
 use crate::inputs_support::{Mount, all, options, put, record};
 

@@ -7,9 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{
-    Backend, Disk, DiskExt, DiskOp, FileId, OpId, PlainDisk, PlainOptions, SyncMode, WriteMethod,
-};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, OpId, PlainDisk, PlainOptions};
+use outrigger_wal::{Backend, FileId, SyncMode, WriteMethod};
 
 const FILE: FileId = FileId::Segment(0);
 const WRITES: u64 = 16;

@@ -1,11 +1,9 @@
 //! Memory that a running log reports as held for the disk.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
-use outrigger_wal::disk::{Disk, DiskOp, FileId, MemoryDisk, OpId};
-use outrigger_wal::{
-    CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Micros, RecoverOptions, ShardId,
-    create, recover,
-};
+use outrigger_wal::internals::disk::{Disk, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, RecoverOptions, create, recover};
+use outrigger_wal::{Epoch, FileId, InstanceId, LogId, LogOptions, Micros, ShardId};
 
 /// The disk is slow, and the last record does not fit into the segment. The log space before the
 /// next segment is padded and takes no memory. The reported value is the stored size of the blocks,

@@ -1,11 +1,10 @@
 //! Blocks that continue a log: a mirror accepts from its primary exactly what recovery accepts from
 //! a disk.
 
-use outrigger_wal::disk::{MemoryDisk, OpId};
-use outrigger_wal::format::{Block, EpochBegin, Seal, SegmentHead};
-use outrigger_wal::{
-    DurabilityEvidence, Epoch, Error, InstanceId, Log, LogOptions, Lsn, Micros, ShardId, recover,
-};
+use outrigger_wal::internals::disk::{MemoryDisk, OpId};
+use outrigger_wal::internals::format::{EpochBegin, SegmentHead};
+use outrigger_wal::internals::{DurabilityEvidence, Log, recover};
+use outrigger_wal::{Block, Epoch, Error, InstanceId, LogOptions, Lsn, Micros, Seal, ShardId};
 
 use crate::support::*;
 
@@ -66,7 +65,7 @@ fn at_a_segments_start() -> Vec<Case> {
     log.pad();
     let head = head_of(&log);
     let next = Epoch { number: 2, nonce: 9 };
-    let entry = outrigger_wal::format::EpochEntry { epoch: next, start: log.at, instance: THERE };
+    let entry = outrigger_wal::EpochEntry { epoch: next, start: log.at, instance: THERE };
     let begun = SegmentHead { epochs: [log.epochs.clone(), vec![entry]].concat(), ..head.clone() };
     let sealed =
         |head: SegmentHead, epoch| Block::segment_head(&head, &Seal { epoch, ..log.seal() });

@@ -8,8 +8,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, OpId};
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::{Disk, DiskOp, OpId};
 
 use crate::scripted_run::{DiskHook, ExpectedLog, WatchedDisk, run};
 use crate::sweep::Sweep;

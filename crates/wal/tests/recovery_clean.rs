@@ -1,9 +1,10 @@
 //! The clean-close mark, and files that are not segments. The row ids are those of
 //! docs/design/recovery.md.
 
-use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::CleanMark;
-use outrigger_wal::{DurabilityEvidence, Error, LogId, Lsn, RunningHash};
+use outrigger_wal::internals::DurabilityEvidence;
+use outrigger_wal::internals::disk::{DiskOp, MemoryDisk};
+use outrigger_wal::internals::format::CleanMark;
+use outrigger_wal::{Error, FileId, LogId, Lsn, RunningHash};
 
 use crate::support::*;
 

@@ -1,9 +1,10 @@
 //! Corruption of bytes that were durable: recovery refuses the log with position and cause, and
 //! changes nothing. The row ids are those of docs/design/recovery.md.
 
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk};
-use outrigger_wal::format::{Block, CleanMark, HEADER_BYTES};
-use outrigger_wal::{DurabilityEvidence, Error, Lsn, recover};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk};
+use outrigger_wal::internals::format::{CleanMark, HEADER_BYTES};
+use outrigger_wal::internals::{DurabilityEvidence, recover};
+use outrigger_wal::{Block, Error, FileId, Lsn};
 
 use crate::support::*;
 
@@ -327,8 +328,7 @@ fn newer_format_is_refused_at_and_after_the_end() {
     for (offset, value) in [(8, 2), (14, 1), (12, 77), (15, 2), (16, 9), (17, 1)] {
         for after in [0, 4096] {
             let (log, mut disk, _) = durable_log();
-            let seal =
-                outrigger_wal::format::Seal { lsn: log.at.saturating_add(after), ..log.seal() };
+            let seal = outrigger_wal::Seal { lsn: log.at.saturating_add(after), ..log.seal() };
             let mut bytes = Block::watermark(&seal).stored().to_vec();
             bytes[offset] = value;
 

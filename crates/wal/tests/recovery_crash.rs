@@ -1,10 +1,10 @@
 //! Recovery with unsynced pages, power cuts and failing operations, and after it was interrupted at
 //! every step. The row ids are those of docs/design/recovery.md.
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Dir, DiskError, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Error, Lsn, RecoverOptions, RecoveredLog, RunningHash, recover};
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp};
+use outrigger_wal::internals::{RecoverOptions, recover};
+use outrigger_wal::{Block, Dir, DiskError, Error, FileId, Lsn, RecoveredLog, RunningHash};
 
 use crate::support::*;
 use crate::sweep::Sweep;

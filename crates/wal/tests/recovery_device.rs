@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{CreateOptions, Error, Lsn, RecoverOptions, RecoveredLog, create, recover};
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, DiskOutput, OpId};
+use outrigger_wal::internals::{CreateOptions, RecoverOptions, create, recover};
+use outrigger_wal::{Block, Dir, DiskError, Error, FileId, Lsn, RecoveredLog};
 
 use crate::support::*;
 

@@ -1,8 +1,9 @@
 //! Missing segments: recycled ones are not needed, and any other missing segment is corruption. The
 //! row ids are those of docs/design/recovery.md.
 
-use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
-use outrigger_wal::{Lsn, RecoverOptions};
+use outrigger_wal::internals::RecoverOptions;
+use outrigger_wal::internals::disk::{DiskOp, MemoryDisk};
+use outrigger_wal::{FileId, Lsn};
 
 use crate::support::*;
 

@@ -1,9 +1,10 @@
 //! Torn tails in every shape after a crash, and bytes that were not known to be durable. The row
 //! ids are those of docs/design/recovery.md.
 
-use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{FileId, MemoryDisk};
-use outrigger_wal::{CreateOptions, DurabilityEvidence, Epoch, InstanceId, Lsn, create, recover};
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::MemoryDisk;
+use outrigger_wal::internals::{CreateOptions, DurabilityEvidence, create, recover};
+use outrigger_wal::{Epoch, FileId, InstanceId, Lsn};
 
 use crate::support::*;
 
@@ -358,7 +359,7 @@ fn durable_mark_of_an_older_epoch_is_capped_at_the_next_epoch() {
     assert_eq!(corrupt_lsn(&refused(&mut disk, &known)), a);
 
     // The same mark counts for less once the control file lists the epoch that diverged at `a`.
-    known.evidence.epochs.push(outrigger_wal::format::EpochEntry {
+    known.evidence.epochs.push(outrigger_wal::EpochEntry {
         epoch: Epoch { number: 2, nonce: 7 },
         start: a,
         ..first_epoch

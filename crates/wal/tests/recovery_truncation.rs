@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{DiskOp, FileId, MemoryDisk};
-use outrigger_wal::{DurabilityEvidence, Error, Lsn, RecoverOptions, RecoveredLog, recover};
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{DiskOp, MemoryDisk};
+use outrigger_wal::internals::{DurabilityEvidence, RecoverOptions, recover};
+use outrigger_wal::{Error, FileId, Lsn, RecoveredLog};
 
 use crate::support::*;
 
@@ -152,7 +153,7 @@ fn new_epoch_cannot_truncate_committed_records() {
     let mut disk = on_disk(&log);
     let mut known = truncate_options(&log, truncate_at);
     known.evidence.commit = durable_mark(2, truncate_at.saturating_add(4096));
-    known.evidence.epochs.push(outrigger_wal::format::EpochEntry {
+    known.evidence.epochs.push(outrigger_wal::EpochEntry {
         epoch: outrigger_wal::Epoch { number: 4, nonce: 4 },
         start: truncate_at,
         instance: THERE,

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, FileId, MemoryDisk, OpId};
-use outrigger_wal::format::{Block, BlockHeader, CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::{Error, Finding, LogId, Lsn, VerifyOptions, VerifyReport, scan_blocks, verify};
+use outrigger_wal::internals::disk::{Disk, DiskOp, DiskOutput, MemoryDisk, OpId};
+use outrigger_wal::internals::format::{BlockHeader, CleanMark, HEADER_BYTES, Kind};
+use outrigger_wal::internals::{VerifyOptions, scan_blocks, verify};
+use outrigger_wal::{Block, DiskError, Error, FileId, Finding, LogId, Lsn, VerifyReport};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -5,10 +5,13 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use outrigger_sim::{SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, FileId, PlainDisk, PlainOptions};
-use outrigger_wal::format::{Block, Kind};
-use outrigger_wal::{Continuity, Error, Gap, Lsn, Part, SalvageReport, Wal, WalOptions, salvage};
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, PlainDisk, PlainOptions};
+use outrigger_wal::internals::format::Kind;
+use outrigger_wal::internals::salvage;
+use outrigger_wal::{
+    Block, Continuity, Error, FileId, Gap, Lsn, Part, SalvageReport, Wal, WalOptions,
+};
 
 use crate::support::*;
 use crate::sweep::Sweep;

@@ -12,9 +12,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{DiskError, FileId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{CorruptRange, LogId, Lsn, Micros, Scrub, ScrubStep, Wal, WalOptions};
+use outrigger_wal::internals::{Scrub, ScrubStep};
+use outrigger_wal::{Block, CorruptRange, DiskError, FileId, LogId, Lsn, Micros, Wal, WalOptions};
 
 const SEGMENT: u64 = 1 << 20;
 const RATE: u64 = 4 << 20;
@@ -232,7 +231,7 @@ fn a_lack_of_descriptors_is_not_corruption() {
     let refused = DiskError::Refused {
         file: "segment".to_owned(),
         operation: "read",
-        shortage: outrigger_wal::disk::Shortage::Descriptors,
+        shortage: outrigger_wal::Shortage::Descriptors,
     };
 
     for _ in 0..100 {

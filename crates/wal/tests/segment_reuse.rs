@@ -9,12 +9,11 @@
 
 use std::time::Duration;
 
-use outrigger_sim::SimDisk;
-use outrigger_wal::disk::{DiskExt, FileId, OpId};
-use outrigger_wal::format::{CleanMark, HEADER_BYTES, Kind};
-use outrigger_wal::{
-    Log, LogOptions, Lsn, RecoveredLog, VerifyOptions, recover, scan_blocks, verify,
-};
+use outrigger_sim::internals::SimDisk;
+use outrigger_wal::internals::disk::{DiskExt, OpId};
+use outrigger_wal::internals::format::{CleanMark, HEADER_BYTES, Kind};
+use outrigger_wal::internals::{Log, VerifyOptions, recover, scan_blocks, verify};
+use outrigger_wal::{FileId, LogOptions, Lsn, RecoveredLog};
 
 use crate::sweep::Sweep;
 use crate::wal_support::{self, Known, SEGMENT, Story, recover_options};

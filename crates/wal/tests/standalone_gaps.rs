@@ -8,11 +8,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::{
-    DurabilityEvidence, Error, InstanceId, Lsn, RecoverOptions, VerifyOptions, recover, verify,
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, DiskOutput, OpId};
+use outrigger_wal::internals::{
+    DurabilityEvidence, RecoverOptions, VerifyOptions, recover, verify,
 };
+use outrigger_wal::{Dir, DiskError, Error, FileId, InstanceId, Lsn};
 
 use crate::support::*;
 

@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
-use outrigger_sim::OpKind;
-use outrigger_wal::disk::{DiskError, FileId};
-use outrigger_wal::format::Kind;
-use outrigger_wal::{Error, LogOptions, Lsn, scan_blocks};
+use outrigger_sim::internals::OpKind;
+use outrigger_wal::internals::format::Kind;
+use outrigger_wal::internals::scan_blocks;
+use outrigger_wal::{DiskError, Error, FileId, LogOptions, Lsn};
 
 use crate::wal_support::{self, SEGMENT, Story};
 
@@ -173,11 +173,11 @@ fn a_log_that_has_filled_its_disk_recovers_and_recycles_after_a_crash() {
         let durable = story.log.durable();
         story.disk.power_cut();
         story.disk.crash_after(10 + 3 * seed);
-        drop(outrigger_wal::recover(&mut story.disk.reopen(), &options));
+        drop(outrigger_wal::internals::recover(&mut story.disk.reopen(), &options));
         story.disk.kill();
 
         story.handle = story.disk.reopen();
-        let recovered = outrigger_wal::recover(&mut story.handle, &options);
+        let recovered = outrigger_wal::internals::recover(&mut story.handle, &options);
         let recovered = recovered.unwrap_or_else(|error| panic!("seed {seed}: {error}")).unwrap();
         unsaved_tails += u32::from(recovered.torn_tail.is_some_and(|torn| torn.file.is_none()));
         story.go_on(recovered, durable);
@@ -292,6 +292,7 @@ fn idle_log_seals_a_watermark_that_covers_the_last_acked_block() {
     story.disk.kill();
     assert!(story.disk.flip_bit(FileId::Segment(0), acked.0 - 1, 3));
     let options = wal_support::recover_options(None);
-    let refused = outrigger_wal::recover(&mut story.disk.reopen(), &options).unwrap_err();
+    let refused =
+        outrigger_wal::internals::recover(&mut story.disk.reopen(), &options).unwrap_err();
     assert!(refused.is_corruption(), "{refused}");
 }

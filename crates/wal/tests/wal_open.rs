@@ -12,8 +12,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_wal::format::Record;
-use outrigger_wal::{Error, Lsn, PAGE_BYTES, Wal, WalOptions};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{Error, Lsn, Record, Wal, WalOptions};
 
 /// A new log begins with three pages of control blocks. Its first record's block follows them.
 const FIRST_DATA_BLOCK: Lsn = Lsn(3 * PAGE_BYTES);

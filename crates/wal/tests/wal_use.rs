@@ -14,8 +14,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use outrigger_wal::format::RecordFlag;
-use outrigger_wal::{Compress, Error, Lsn, LsnRange, Wal, WalOptions};
+use outrigger_wal::{Compress, Error, Lsn, LsnRange, RecordFlag, Wal, WalOptions};
 use proptest::prelude::*;
 
 use crate::inputs_support::{all, must_finish, record};

@@ -4,7 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use outrigger_wal::{Lsn, Watermark};
+use outrigger_wal::Lsn;
+use outrigger_wal::internals::Watermark;
 
 /// A caller that advances the watermark may delay work that no waiter needs, but no other work.
 #[test]

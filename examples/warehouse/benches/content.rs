@@ -22,11 +22,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use outrigger::{Engine, Node, NodeConfig};
-use outrigger_cluster::placement::Role;
 use outrigger_cluster::{Locator, ShardId};
 use outrigger_testkit::{
-    Cluster, ClusterSpec, LoopbackNetwork, Process, TIMEOUT, acting_replica, ensure, longest_pause,
-    retry, signal,
+    Cluster, ClusterSpec, LoopbackNetwork, Process, Role, TIMEOUT, acting_replica, ensure,
+    longest_pause, retry, signal,
 };
 use outrigger_warehouse::{Connection, Error, Warehouse, local_cluster};
 use rustix::process::Signal;

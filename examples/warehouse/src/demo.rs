@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use outrigger_cluster::Locator;
-use outrigger_cluster::placement::CATALOG;
-use outrigger_testkit::{Cluster, ClusterSpec, TIMEOUT, error_at, signal};
+use outrigger_testkit::{CATALOG, Cluster, ClusterSpec, TIMEOUT, error_at, signal};
 use rusqlite::params_from_iter;
 use rustix::process::Signal;
 use tokio::sync::watch;

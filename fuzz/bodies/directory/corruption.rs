@@ -2,9 +2,9 @@
 //!
 //! It always happens to a duplicate of the disk, and the run continues with the original.
 
-use outrigger_sim::SimDisk;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{Error, PAGE_BYTES, VerifyOptions, recover, verify};
+use outrigger_sim::internals::SimDisk;
+use outrigger_wal::internals::{PAGE_BYTES, VerifyOptions, recover, verify};
+use outrigger_wal::{Error, FileId};
 
 use super::model::read_all;
 use super::scenario::{LogScenario, retry_injected_faults};

@@ -18,8 +18,8 @@ mod scenario;
 
 use std::time::Duration;
 
-use outrigger_sim::OpKind;
-use outrigger_wal::format::max_record_bytes;
+use outrigger_sim::internals::OpKind;
+use outrigger_wal::internals::format::max_record_bytes;
 use scenario::{Crash, LogScenario};
 
 /// More events only take more time.

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use outrigger_wal::disk::Disk;
-use outrigger_wal::format::{Block, Kind, RecordFlag, record_frame_bytes};
-use outrigger_wal::{Error, Lsn, LsnRange, scan_blocks};
+use outrigger_wal::internals::disk::Disk;
+use outrigger_wal::internals::format::{Kind, record_frame_bytes};
+use outrigger_wal::internals::scan_blocks;
+use outrigger_wal::{Block, Error, Lsn, LsnRange, RecordFlag};
 
 /// The source of all record bodies. Parts of it are cheap to create and compare, and no two records
 /// are equal.

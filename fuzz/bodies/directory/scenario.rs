@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outrigger_sim::{OpKind, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, FileId, OpId};
-use outrigger_wal::format::{CleanMark, EpochEntry, max_record_bytes};
-use outrigger_wal::{
-    CreateOptions, DurabilityEvidence, DurableMark, Epoch, Error, Fetch, InstanceId, Log, LogId,
-    LogOptions, Lsn, Micros, RecoverOptions, RecoveredLog, ShardId, VerifyOptions, create, recover,
+use outrigger_sim::internals::{OpKind, SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskExt, OpId};
+use outrigger_wal::internals::format::{CleanMark, max_record_bytes};
+use outrigger_wal::internals::{
+    CreateOptions, DurabilityEvidence, Fetch, Log, RecoverOptions, VerifyOptions, create, recover,
     verify,
+};
+use outrigger_wal::{
+    DiskError, DurableMark, Epoch, EpochEntry, Error, FileId, InstanceId, LogId, LogOptions, Lsn,
+    Micros, RecoveredLog, ShardId,
 };
 
 use super::model::{Model, read_all, records};

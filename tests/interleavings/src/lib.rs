@@ -14,7 +14,8 @@ mod error {
 mod every_order;
 mod lsn {
     //! The LSN type of the log.
-    pub(crate) use outrigger_wal::{Lsn, PAGE_BYTES};
+    pub(crate) use outrigger_wal::Lsn;
+    pub(crate) use outrigger_wal::internals::PAGE_BYTES;
 }
 #[path = "../../../crates/wal/src/wal/combining_lock.rs"]
 #[expect(unreachable_pub, reason = "public in its own crate")]

@@ -1,8 +1,8 @@
 //! Space that a record takes besides its own bytes.
 
 use outrigger_testkit::Error;
-use outrigger_wal::format::{BlockBuilder, RecordFlag, Seal, record_frame_bytes};
-use outrigger_wal::{LogId, Lsn, RunningHash};
+use outrigger_wal::internals::format::record_frame_bytes;
+use outrigger_wal::{BlockBuilder, LogId, Lsn, RecordFlag, RunningHash, Seal};
 
 use super::fixture::{Fixture, wal_options};
 use crate::suites::latency::as_f64;

@@ -7,11 +7,10 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
 use lsm_tree::{AbstractTree, Config, SequenceNumberCounter};
-use outrigger_kv::LsmOptions;
+use outrigger_kv::internals::LsmOptions;
 use outrigger_testkit::{Error, ensure};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::{FileId, Lsn};
 use rustix::fs::{Advice, fadvise};
 
 pub(super) const KEY_BYTES: usize = 16;

@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_archive::{ArchiveOptions, Archiver, Inventory, Target, restore};
-use outrigger_kv::{Op, Write, open_store};
-use outrigger_replica::{FingerprintJob, LocalCluster, Replica, RetainReason};
+use outrigger_archive::Target;
+use outrigger_archive::internals::{ArchiveOptions, Archiver, Inventory, restore};
+use outrigger_kv::internals::{Op, Write, open_store};
+use outrigger_replica::internals::RetainReason;
+use outrigger_replica::{FingerprintJob, LocalCluster, Replica};
 use outrigger_testkit::{Error, ensure};
 use outrigger_wal::Lsn;
 
@@ -68,7 +70,7 @@ pub(super) fn run(
     // Returns MiB of rows per second.
     let rate = |work: &dyn Fn() -> Result<(), Error>| -> Result<f64, Error> {
         interrupts.check()?;
-        outrigger_wal::disk::remove_all(&output)?;
+        outrigger_wal::internals::disk::remove_all(&output)?;
         evict(dir)?;
         let began = Instant::now();
         work()?;

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use outrigger_archive::{Archive, ArchiveOptions, ArchiveStatus, Archiver, Location, Time};
-use outrigger_kv::MemoryStore;
-use outrigger_node::build_runtime;
-use outrigger_replica::RetainReason;
+use outrigger_archive::internals::{Archive, ArchiveOptions, Archiver};
+use outrigger_archive::{ArchiveStatus, Location, Time};
+use outrigger_kv::internals::MemoryStore;
+use outrigger_node::internals::build_runtime;
+use outrigger_replica::internals::RetainReason;
 use outrigger_testkit::{Error, MemorySampler};
 
 use super::comparison::median;

@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_archive::{Archive, Location, Target, detached, restore, verify};
-use outrigger_cluster::ArchiveSettings;
-use outrigger_cluster::placement::Role;
-use outrigger_kv::open_store;
+use outrigger_archive::internals::{Archive, detached, restore, verify};
+use outrigger_archive::{Location, Target};
+use outrigger_cluster::internals::ArchiveSettings;
+use outrigger_cluster::internals::placement::Role;
+use outrigger_kv::internals::open_store;
 use outrigger_testkit::{Cluster, Error, store_digest};
 use outrigger_wal::ShardId;
 

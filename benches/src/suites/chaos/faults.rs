@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::{CATALOG, Role};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::{CATALOG, Role};
 use outrigger_testkit::{Cluster, Endpoint, Error, signal};
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::CATALOG;
-use outrigger_node::build_runtime;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{
     Cluster, ClusterSpec, Error, Load, Namespaces, Verification, WritePath, Writer, retry,
 };

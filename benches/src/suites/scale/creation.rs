@@ -4,18 +4,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{Answer, Request};
+use outrigger_cluster::internals::placement::{CATALOG, Role};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterSpec, Dbid, DesiredState, Host, Instance,
     InstanceSpec, ask_agent, ask_coordinator,
 };
-use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_replica::first_config;
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterList};
+use outrigger_net::internals::rpc::{Encoding, RpcClient};
+use outrigger_replica::internals::first_config;
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterList};
 use outrigger_testkit::{AGENT_PORT, Cluster, Error, ensure, retry};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, InstanceId, LogId};
+use outrigger_wal::{ClusterId, InstanceId, LogId, MIN_SEGMENT_BYTES};
 
 use super::MAX_WAIT;
 use super::stand_ins::StandIns;

@@ -9,8 +9,8 @@ mod stand_ins;
 use std::time::{Duration, Instant};
 
 use clap::{Args, value_parser};
-use outrigger_cluster::admin::{ClusterState, InstanceCondition};
-use outrigger_node::build_runtime;
+use outrigger_cluster::internals::admin::{ClusterState, InstanceCondition};
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{Cluster, Error, ensure, retry};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;

@@ -8,19 +8,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::{CATALOG, Role};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, DATAGRAM_BYTES, Dbid, DesiredState, Heartbeat, HeartbeatRequest,
     Host, Instance, InstancePhase, InstanceStatus, ProcessState, Readiness, ReplicaProgress, Usage,
 };
-use outrigger_net::rpc::{Reply, Services};
+use outrigger_net::internals::rpc::{Reply, Services};
+use outrigger_net::internals::{Outbox, PeerEvent, Port, TransportConfig, agent_id, dial};
 use outrigger_net::{
-    Capabilities, ConfigVersion, Envelope, FrameLimits, History, Message, Outbox, PeerEvent, Port,
-    SessionId, ShardConfig, TransportConfig, agent_id, dial, encode_frame,
+    Capabilities, ConfigVersion, Envelope, FrameLimits, History, Message, SessionId, ShardConfig,
+    encode_frame,
 };
-use outrigger_node::build_runtime;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::{Identity, RequestPort};
+use outrigger_node::internals::build_runtime;
+use outrigger_replica::Identity;
+use outrigger_replica::internals::RequestPort;
+use outrigger_replica::internals::generation::GenerationState;
 use outrigger_testkit::{Error, LoopbackNetwork};
 use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;

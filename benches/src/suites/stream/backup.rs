@@ -9,8 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_node::{OpenStore, RebuildOptions, RebuildProgress, ReplicaDir, build_runtime};
-use outrigger_replica::{Identity, PendingCommit, RebuildStep, Replica};
+use outrigger_node::internals::{
+    OpenStore, RebuildOptions, RebuildProgress, ReplicaDir, build_runtime,
+};
+use outrigger_replica::internals::RebuildStep;
+use outrigger_replica::{Identity, PendingCommit, Replica};
 use outrigger_testkit::{Error, ensure, error_at};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
@@ -41,7 +44,7 @@ pub(super) fn measure(pair: &ReplicaPair) -> Result<Vec<Row>, Error> {
         let copy_dir = home.join("copy");
         std::fs::create_dir(&primary_dir)?;
 
-        let store = outrigger_kv::open_store(&primary_dir.join("store"))?;
+        let store = outrigger_kv::internals::open_store(&primary_dir.join("store"))?;
         let primary = lone_primary::host(&primary_dir, store)?;
         fill(pair, primary.replica())?;
         wait_for_compaction(pair, &primary_dir)?;
@@ -170,7 +173,7 @@ fn rebuild_replica(
 ) -> Result<f64, Error> {
     let steps = Arc::new(Mutex::new(Vec::<(RebuildStep, Instant)>::new()));
     let seen = Arc::clone(&steps);
-    let open_store = store.unwrap_or_else(|| Arc::new(outrigger_kv::open_store));
+    let open_store = store.unwrap_or_else(|| Arc::new(outrigger_kv::internals::open_store));
     let options = RebuildOptions::new(vec![primary.local_addr().to_string()], open_store)
         .with_identity(Some(Identity { instance: COPY, ..primary.identity() }))
         .with_source_timeout(MAX_WAIT)

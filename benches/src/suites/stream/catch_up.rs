@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Instant;
 
-use outrigger_replica::StreamState;
+use outrigger_replica::internals::StreamState;
 use outrigger_testkit::{Error, error_at};
 use rustix::fs::{Advice, fadvise};
 

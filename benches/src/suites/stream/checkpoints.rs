@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_kv::{LsmOptions, LsmStore};
+use outrigger_kv::internals::{LsmOptions, LsmStore};
 use outrigger_replica::Replica;
 use outrigger_testkit::{Error, error_at};
 

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::Services;
-use outrigger_node::settings::ReplicaSettings;
-use outrigger_node::{ReplicaDir, ReplicaHost, ReplicaParts};
+use outrigger_net::internals::rpc::Services;
+use outrigger_node::ReplicaSettings;
+use outrigger_node::internals::{ReplicaDir, ReplicaHost, ReplicaParts};
 use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, ensure, error_at};
 

@@ -10,11 +10,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, AnyTree, Config, SequenceNumberCounter};
-use outrigger_kv::{ClientId, LsmOptions, LsmStore, Op, Write};
-use outrigger_replica::{Replay, StateStore};
+use outrigger_kv::internals::{ClientId, LsmOptions, LsmStore, Op, Write};
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::Replay;
 use outrigger_testkit::{Error, error_at};
-use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
-use outrigger_wal::{LogId, Lsn, RunningHash};
+use outrigger_wal::{Block, BlockBuilder, LogId, Lsn, RecordFlag, RunningHash, Seal};
 
 use super::replica_pair::ReplicaPair;
 use crate::suites::comparison::{compare, median};

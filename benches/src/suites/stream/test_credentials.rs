@@ -9,8 +9,10 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outrigger_net::{Credentials, Tls, Trust};
-use outrigger_node::{CertificateAuthority, ProcessKind, Subject, credentials};
+use outrigger_net::Tls;
+use outrigger_net::internals::{Credentials, Trust};
+use outrigger_node::internals::{CertificateAuthority, credentials};
+use outrigger_node::{ProcessKind, Subject};
 use outrigger_testkit::Error;
 use outrigger_wal::InstanceId;
 use rustls::pki_types::PrivateKeyDer;

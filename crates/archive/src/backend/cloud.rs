@@ -72,7 +72,7 @@ fn without_unused_password(name: &str, value: String) -> String {
 }
 
 pub(super) fn check_key(path: &Path) -> Result<()> {
-    Ok(outrigger_wal::disk::check_key(path)
+    Ok(outrigger_wal::internals::disk::check_key(path)
         .map_err(|cause| format!("{}: {cause}", path.display()))?)
 }
 

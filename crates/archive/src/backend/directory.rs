@@ -13,7 +13,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use outrigger_wal::disk::{DiskError, link, make_dir, private_options, replace};
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::{link, make_dir, private_options, replace};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::reserve::{self, Reserve};

@@ -12,7 +12,7 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use outrigger_wal::disk::private_options;
+use outrigger_wal::internals::disk::private_options;
 use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Clone, Copy)]

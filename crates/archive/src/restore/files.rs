@@ -8,7 +8,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::{DiskError, evict, free_bytes, make_dir, private_options};
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::{evict, free_bytes, make_dir, private_options};
 
 use crate::archive::{Archive, ObjectRef, content_hash};
 use crate::error::{ArchiveError, Result};

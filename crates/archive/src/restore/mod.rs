@@ -14,7 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use outrigger_replica::{StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{create_private, make_dir, move_to, remove_all, replace, write_private};
+use outrigger_wal::internals::disk::{
+    create_private, make_dir, move_to, remove_all, replace, write_private,
+};
 
 pub use self::new_replica::{STAGING_DIR, create_replica, is_staged, stage, unstage};
 use crate::archive::Archive;

@@ -9,7 +9,8 @@ use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::site::{Bucket, Site};
-use crate::{Archive, snapshot};
+use crate::archive::Archive;
+use crate::snapshot;
 
 /// Returns a snapshot of one file. Two words of its chunk cancel the public constants of XXH3, so
 /// `first` and `second` can be exchanged without changing that hash.

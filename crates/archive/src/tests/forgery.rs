@@ -2,15 +2,16 @@
 
 use outrigger_replica::{Identity, PairStore};
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::internals::disk::DirLock;
 
 use super::site::{Site, open_store, time};
 use crate::archive::ObjectRef;
 use crate::envelope::Keys;
+use crate::internals::*;
 use crate::manifest::Manifest;
 use crate::snapshot::Chunk;
 use crate::timeline::Extent;
-use crate::*;
+use crate::{restore, *};
 
 /// Returns a document with each byte changed, and with each byte replaced by the largest number.
 fn forgeries(payload: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {

@@ -4,6 +4,7 @@ use outrigger_wal::{ClusterId, LogId};
 
 use super::site::{Replica, Site, time};
 use super::{CLUSTER, OPEN};
+use crate::internals::*;
 use crate::*;
 
 fn second_generation() -> ClusterId {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use outrigger_replica::StateStore;
 
 use super::site::{Bucket, Site, open_store, store_with, time};
+use crate::internals::*;
 use crate::*;
 
 fn losses(site: &Site) -> usize {

@@ -18,7 +18,9 @@ use outrigger_replica::PairStore;
 use outrigger_wal::ClusterId;
 
 use self::site::{Bucket, Site, open_store, time};
-use crate::*;
+use crate::internals::*;
+use crate::verification::Verification;
+use crate::{restore, *};
 
 const DAY: u64 = 86_400;
 /// Whether the period of a recorded layout is open, so that no rows may move.

@@ -7,12 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{Identity, PairStore, Replay, StateStore, StoreError};
-use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, Record, RecordFlag, Seal};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
+use outrigger_replica::internals::Replay;
+use outrigger_replica::{Identity, PairStore, StateStore, StoreError};
+use outrigger_wal::internals::format::EpochBegin;
+use outrigger_wal::{
+    Block, BlockBuilder, ClusterId, Epoch, InstanceId, Lsn, Record, RecordFlag, Seal, ShardId,
+};
 use parking_lot::Mutex;
 
 use crate::error::Result;
+use crate::internals::*;
 use crate::*;
 
 pub(super) const fn time(seconds: u64) -> Time {

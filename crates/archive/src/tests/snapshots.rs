@@ -6,7 +6,8 @@ use outrigger_wal::Lsn;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::site::{Site, open_store, store_with, time};
-use crate::*;
+use crate::internals::*;
+use crate::{restore, *};
 
 fn restored_value(site: &Site, target: &Target) -> Bytes {
     let plan = site.inventory().plan(target).unwrap().shards.remove(0);

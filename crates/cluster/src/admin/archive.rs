@@ -1,6 +1,7 @@
 //! The requests of administrators that concern the archive.
 
-use outrigger_archive::{ArchiveOptions, Location};
+use outrigger_archive::Location;
+use outrigger_archive::internals::ArchiveOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::record::CODEC;

@@ -1,6 +1,6 @@
 //! What a request changes, in the words of the history and of a dry run.
 
-use outrigger_node::settings::Setting;
+use outrigger_node::internals::settings::Setting;
 
 use super::{LossPolicy, Request};
 

@@ -13,10 +13,11 @@ mod state;
 mod votes;
 
 use bytes::Bytes;
-use outrigger_archive::{Location, SourceActivity};
-use outrigger_net::rpc::{Call, Service};
+use outrigger_archive::Location;
+use outrigger_archive::internals::SourceActivity;
+use outrigger_net::internals::rpc::{Call, Service};
 use outrigger_net::{ConfigVersion, ShardConfig, derive_encoding};
-use outrigger_replica::Denial;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -24,18 +25,22 @@ use crate::catalog::PartitionMap;
 use crate::catalog::tables::{HistoryEntry, Host};
 
 pub use crate::agent::certificate::{CertificateEnd, CertificateReport, FailedReload};
-pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode, ReplicaResult};
+pub(crate) use crate::catalog::operation::ReplicaResult;
+pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode};
 pub use crate::catalog::tables::ClusterSpec;
 pub use archive::{ArchiveChange, ArchiveRequest};
 pub use consistency_warning::{ConsistencyWarning, ConsistencyWarningKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
-pub use journal::{Journal, Notice};
-pub use operation::{OperationState, Replacement, ReplicaPlan, Task, Wait};
+pub use journal::Journal;
+pub(crate) use journal::Notice;
+pub(crate) use operation::Wait;
+pub use operation::{OperationState, Replacement, ReplicaPlan, Task};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,
 };
-pub use votes::{VoteCount, VoteState, VoteStatus};
+pub(crate) use votes::VoteCount;
+pub use votes::{VoteState, VoteStatus};
 
 /// A request to the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

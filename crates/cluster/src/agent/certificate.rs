@@ -3,8 +3,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use outrigger_net::truncated;
-use outrigger_node::{Certificates, Expiry, ReloadFailure, Revocations};
+use outrigger_net::internals::truncated;
+use outrigger_node::Certificates;
+use outrigger_node::internals::{Expiry, ReloadFailure, Revocations};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::tables::MAX_ROW_TEXT_BYTES;

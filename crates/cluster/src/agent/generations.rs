@@ -4,10 +4,10 @@
 //! generation. Any other agent stands down as soon as it hears of that generation, until it is
 //! readmitted.
 
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{Fence, GenerationOutcome, GenerationState};
-use outrigger_replica::voters::Acceptor;
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::{Fence, GenerationOutcome, GenerationState};
+use outrigger_replica::internals::voters::Acceptor;
+use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
 
 use super::{Agent, AgentAction, AgentResponse, AgentState, StopReason, deny};

@@ -4,10 +4,11 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
-use outrigger_net::rpc::{Call, Encoding, Service};
+use outrigger_net::internals::rpc::{Call, Encoding, Service};
 use outrigger_net::{CodecError, ShardConfig, derive_encoding};
-use outrigger_replica::generation::{Fence, FencedLog, GenerationState};
-use outrigger_replica::{Denial, Identity};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::Denial;
+use outrigger_replica::internals::generation::{Fence, FencedLog, GenerationState};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,7 @@
 //! - An agent that is fenced for a new generation, or left out of one, runs nothing (S11).
 //! - A host that has the only vote starts nothing after a boot until it has heard all others.
 //!
-//! [`crate::daemon`] handles processes and files. [`outrigger_replica::voters`] has the
+//! [`crate::daemon`] handles processes and files. [`outrigger_replica::internals::voters`] has the
 //! voter of the host.
 
 pub(crate) mod certificate;
@@ -24,17 +24,17 @@ mod message;
 use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_net::derive_encoding;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::{Denial, DenialReason, Rules};
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::{Denial, DenialReason, Rules};
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::tables::{Dbid, DesiredState};
 
+pub(crate) use message::LastUpload;
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
-    InstanceSpec, InstanceStatus, LastUpload, NetworkView, ProcessState, ResolvedAddress,
-    StoredCatalogBackup,
+    InstanceSpec, InstanceStatus, NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
 };
 
 /// The most by which an epoch may exceed the newest one that a host knows.

@@ -9,11 +9,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{
-    Archive, ArchiveError, Failure, FollowMode, Inventory, Location, RestorePoint, SourceActivity,
-    Target, Time, detached,
+use outrigger_archive::internals::{
+    Archive, FollowMode, Inventory, RestorePoint, SourceActivity, detached,
 };
-use outrigger_net::rpc::{self, RpcClient};
+use outrigger_archive::{ArchiveError, Failure, Location, Target, Time};
+use outrigger_net::internals::rpc::{self, RpcClient};
 use outrigger_wal::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_archive::{
-    Archive, ArchiveError, ArchiveInitializer, Failure, Follower, Position, StoredMarks,
-    confirmed_position,
+use outrigger_archive::internals::{
+    Archive, ArchiveInitializer, Follower, Position, StoredMarks, confirmed_position,
 };
+use outrigger_archive::{ArchiveError, Failure};
 use outrigger_net::derive_encoding;
-use outrigger_net::rpc::{Call, Reply, Service};
-use outrigger_node::ReplicaHost;
-use outrigger_replica::RetainReason;
+use outrigger_net::internals::rpc::{Call, Reply, Service};
+use outrigger_node::internals::ReplicaHost;
+use outrigger_replica::internals::RetainReason;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -19,7 +19,5 @@ pub(crate) use self::coordinator::ClusterArchive;
 pub(crate) use self::instance::{InstanceArchive, Order};
 pub use self::last_upload::unarchived;
 pub use self::relay::Relay;
-pub use self::settings::{
-    ArchiveReport, ArchiveSettings, FollowSettings, ShardReport, VerificationReport,
-};
+pub use self::settings::{ArchiveReport, ArchiveSettings, FollowSettings, ShardReport};
 pub(crate) use self::survey::layout;

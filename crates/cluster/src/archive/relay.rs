@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{Archive, ArchiveError, Condition, Inventory, Objects, Version};
-use outrigger_net::rpc::{self, RpcClient};
-use outrigger_node::{build_runtime, random};
+use outrigger_archive::ArchiveError;
+use outrigger_archive::internals::{Archive, Condition, Inventory, Objects, Version};
+use outrigger_net::internals::rpc::{self, RpcClient};
+use outrigger_node::internals::{build_runtime, random};
 use parking_lot::Mutex;
 
 use crate::admin::{Answer, ArchiveChange, ArchiveRequest, Request};

@@ -7,10 +7,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use outrigger_archive::restore::{OpenStore, stage};
-use outrigger_archive::{Archive, Location, MarkCodec, Plan, ShardPlan, Target, Time};
+use outrigger_archive::internals::restore::{OpenStore, stage};
+use outrigger_archive::internals::{Archive, MarkCodec, Plan, ShardPlan};
+use outrigger_archive::{Location, Target, Time};
 use outrigger_net::derive_encoding;
-use outrigger_net::rpc::{Call, Service};
+use outrigger_net::internals::rpc::{Call, Service};
 use outrigger_node::Error;
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,8 @@
 //! the new layout before they set out, and gets its partition map when all have arrived. Meanwhile
 //! the site is *in transit*: it is not promoted, and its own archive records no cut.
 
-use outrigger_archive::{ArchiveError, FollowMode, FollowSource, Inventory, Layout};
+use outrigger_archive::ArchiveError;
+use outrigger_archive::internals::{FollowMode, FollowSource, Inventory, Layout};
 use outrigger_wal::ShardId;
 
 use super::settings::{ArchiveSettings, FollowSettings, ShardReport};
@@ -109,7 +110,8 @@ impl FollowSettings {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::{Archive, ConsistentCut, Location, RowMap};
+    use outrigger_archive::Location;
+    use outrigger_archive::internals::{Archive, ConsistentCut, RowMap};
     use outrigger_wal::ClusterId;
 
     use super::*;
@@ -120,7 +122,7 @@ mod tests {
         let mut set = |expected: &'static str, value: &'static str| {
             let change =
                 Change::SetArchiveSettings { expected: expected.into(), value: value.into() };
-            state.apply(1, &change, outrigger_replica::Rules::all()).is_ok()
+            state.apply(1, &change, outrigger_replica::internals::Rules::all()).is_ok()
         };
         assert!(set("", "old"));
         assert!(set("old", "first"));

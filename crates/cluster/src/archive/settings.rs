@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{
-    ArchiveOptions, ArchiveStatus, Failure, FollowMode, FollowSource, FollowStatus, Location, Time,
-};
-use outrigger_net::rpc;
+use outrigger_archive::internals::{ArchiveOptions, FollowMode, FollowSource, FollowStatus};
+use outrigger_archive::{ArchiveStatus, Failure, Location, Time};
+use outrigger_net::internals::rpc;
 use outrigger_node::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 

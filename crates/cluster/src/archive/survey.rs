@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_archive::{ConsistentCut, Failure, Layout, RowMap, Time};
+use outrigger_archive::internals::{ConsistentCut, Layout, RowMap};
+use outrigger_archive::{Failure, Time};
 use outrigger_net::Role;
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcTarget};
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -196,7 +197,8 @@ mod tests {
     use outrigger_wal::{LogId, ShardId};
 
     use super::*;
-    use crate::{Host, PartitionMap, ShardEntry};
+    use crate::catalog::tables::Host;
+    use crate::catalog::{PartitionMap, ShardEntry};
 
     /// Returns the layout's size and `is_settled` after surveys of an expansion from one shard to
     /// three, in which these numbers of shards were ready.

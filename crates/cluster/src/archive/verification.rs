@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_archive::{Archive, ArchiveError, Failure, Health, Time, detached};
+use outrigger_archive::internals::{Archive, Health, detached};
+use outrigger_archive::{ArchiveError, Failure, Time};
 use outrigger_wal::ClusterId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};

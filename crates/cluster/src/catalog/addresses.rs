@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_net::join_address;
+use outrigger_net::internals::join_address;
 
 use super::CatalogState;
 use super::tables::{Host, Instance};

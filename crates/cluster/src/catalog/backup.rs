@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_net::rpc::Encoding;
+use outrigger_net::internals::rpc::Encoding;
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 

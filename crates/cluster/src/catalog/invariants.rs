@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Rule, Rules};
+use outrigger_replica::internals::{Rule, Rules};
 
 use super::state::{CatalogState, is_segment_size};
 use super::tables::MAX_HISTORY;

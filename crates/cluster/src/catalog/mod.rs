@@ -22,19 +22,17 @@ pub(crate) mod tables;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{
-    ConfigError, DualSlotFile, FileKind, FingerprintJob, MemorySlots, Rules, SlotStorage, Snapshot,
-    StateStore, StoreError, batches,
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{
+    ConfigError, DualSlotFile, FileKind, MemorySlots, Rules, SlotStorage, batches,
 };
-use outrigger_wal::format::Record as LogRecord;
-use outrigger_wal::{Lsn, ShardId};
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::{Lsn, Record as LogRecord, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 pub use backup::CatalogBackup;
 pub(crate) use image::{decode as decode_image, encode_within};
 pub use in_sync_set::InSyncSet;
-pub use operation::Operation;
 pub use partition_map::{MoveProgress, PartitionMap};
 pub use record::{Change, Record, Ticket};
 pub use state::{CatalogError, CatalogState, ShardEntry};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Codec, Encoding};
+use outrigger_net::internals::rpc::{Codec, Encoding};
 use outrigger_net::{CodecError, ConfigVersion, ShardConfig};
 use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, LogId, ShardId};

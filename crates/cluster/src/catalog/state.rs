@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Conflict, DurableReport, Register, Rules};
-use outrigger_wal::format::{MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES};
-use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
+use outrigger_replica::internals::Rules;
+use outrigger_replica::{Conflict, DurableReport, Register};
+use outrigger_wal::internals::format::MAX_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, InstanceId, LogId, MIN_SEGMENT_BYTES, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::in_sync_set::InSyncSet;

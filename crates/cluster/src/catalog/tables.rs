@@ -5,7 +5,7 @@
 //! stored. They follow from the configuration of its shard
 //! ([`outrigger_replica::config::register`]), so the two cannot contradict each other.
 
-use outrigger_net::{split_address, truncated};
+use outrigger_net::internals::{split_address, truncated};
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub(crate) const MAX_INSTANCES: usize = 32_767;
 /// Maximum number of history rows; the oldest ones are dropped.
 pub const MAX_HISTORY: usize = 4096;
 /// Maximum length of a name, path or text in a row, in bytes.
-pub const MAX_ROW_TEXT_BYTES: usize = 1024;
+pub(crate) const MAX_ROW_TEXT_BYTES: usize = 1024;
 
 /// Truncates a text to [`MAX_ROW_TEXT_BYTES`].
 pub(crate) fn truncate_text(mut text: String) -> String {
@@ -33,10 +33,10 @@ pub struct Host {
     /// Unique name.
     pub name: String,
     /// Addresses without ports, in order of preference.
-    #[serde(with = "outrigger_net::rpc::addresses")]
+    #[serde(with = "outrigger_net::internals::rpc::addresses")]
     pub addresses: Vec<String>,
     /// Addresses (`host:port`) of the host's agent, in order of preference.
-    #[serde(with = "outrigger_net::rpc::addresses")]
+    #[serde(with = "outrigger_net::internals::rpc::addresses")]
     pub agent_addresses: Vec<String>,
     /// Rack of the host, if known.
     pub rack: Option<String>,
@@ -84,7 +84,7 @@ pub struct Instance {
     /// Name of its host.
     pub host: String,
     /// Addresses (`host:port`) that it listens on, in order of preference.
-    #[serde(with = "outrigger_net::rpc::addresses")]
+    #[serde(with = "outrigger_net::internals::rpc::addresses")]
     pub addresses: Vec<String>,
     pub data_dir: String,
     /// Desired state of its process.

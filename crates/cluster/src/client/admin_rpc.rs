@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_net::{RefusalReason, Role};
 use outrigger_node::Error;
-use outrigger_replica::Denial;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -17,7 +17,7 @@ use crate::placement::CATALOG;
 const DIAL_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends one request to the coordinator at `address`.
-pub async fn ask_coordinator_once(
+pub(crate) async fn ask_coordinator_once(
     cluster: &RpcClient,
     address: &str,
     request: &Request,
@@ -139,7 +139,7 @@ pub async fn ask_coordinator(
     let mut waiting = candidates.map(str::to_owned).enumerate();
     let mut dials = JoinSet::new();
 
-    // `outrigger_net::first_success` does not fit here, because a connection is no success yet. If
+    // `outrigger_net::internals::first_success` does not fit here, because a connection is no success yet. If
     // a standby accepts it and then refuses the request, the other attempts must still be running.
     loop {
         if let Some((place, candidate)) = waiting.next() {

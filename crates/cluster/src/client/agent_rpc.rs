@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use outrigger_net::rpc::{Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget};
-use outrigger_net::{Role, agent_id};
+use outrigger_net::Role;
+use outrigger_net::internals::agent_id;
+use outrigger_net::internals::rpc::{
+    Call, Encoding, RpcClient, RpcConnection, RpcError, RpcTarget,
+};
 use outrigger_node::Error;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::Acceptor;
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::Acceptor;
 use outrigger_wal::InstanceId;
 use tokio::task::JoinSet;
 

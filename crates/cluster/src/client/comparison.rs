@@ -6,9 +6,9 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError, RpcTarget};
 use outrigger_node::Error;
-use outrigger_replica::{
+use outrigger_replica::internals::{
     Comparison, ComparisonAction, ComparisonReport, TransferRequest, TransferResponse,
 };
 use tokio::time::{Instant, sleep, timeout};

@@ -11,9 +11,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_net::{RefusalReason, Role, TcpOptions, connect_to_any};
-use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind, build_runtime, spawn_thread};
+use outrigger_net::internals::connect_to_any;
+use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
+use outrigger_net::{RefusalReason, Role, TcpOptions};
+use outrigger_node::internals::{build_runtime, spawn_thread};
+use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind};
 use outrigger_wal::{InstanceId, ShardId};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use outrigger_net::derive_encoding;
-use outrigger_net::rpc::{Call, RpcClient, Service};
+use outrigger_net::internals::rpc::{Call, RpcClient, Service};
 use outrigger_node::Error;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;

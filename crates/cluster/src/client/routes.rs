@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::{Call, ClientHandle, Service, Services};
-use outrigger_net::{ConnectionId, RefusalReason, derive_encoding};
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::{Call, ClientHandle, Service, Services};
+use outrigger_net::{RefusalReason, derive_encoding};
 use outrigger_wal::{ClusterId, ShardId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -70,6 +71,7 @@ impl Routes {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Primary {
+    /// The shard that it serves.
     pub shard: ShardId,
     /// What the instance has [announced](crate::ClusterInstance::announce), usually one address on
     /// each network. The list is never empty. [`Locator::connect`](crate::Locator::connect) tries all.

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_archive::{ArchiveError, ArchiveOptions, Location};
-use outrigger_net::{MAX_ADDRESSES, join_address};
-use outrigger_node::settings::{Setting, archive_retention};
-use outrigger_wal::format::{DEFAULT_SEGMENT_BYTES, is_segment_bytes};
+use outrigger_archive::internals::ArchiveOptions;
+use outrigger_archive::{ArchiveError, Location};
+use outrigger_net::internals::{MAX_ADDRESSES, join_address};
+use outrigger_node::internals::settings::{Setting, archive_retention};
+use outrigger_wal::internals::format::{DEFAULT_SEGMENT_BYTES, is_segment_bytes};
 use serde::Deserialize;
 
 use super::keys::key;
@@ -24,6 +25,7 @@ use crate::placement::{
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterConfig {
+    /// The cluster's name, which is also that of its context.
     pub name: String,
     /// The number of primaries on each host that carries segments.
     segments_per_host: u16,
@@ -43,14 +45,17 @@ pub struct ClusterConfig {
     pub program: Vec<String>,
     archive: Option<String>,
     archive_key_file: Option<PathBuf>,
-    #[serde(default = "outrigger_node::settings::archive_interval", with = "humantime_serde")]
+    #[serde(
+        default = "outrigger_node::internals::settings::archive_interval",
+        with = "humantime_serde"
+    )]
     archive_interval: Duration,
     #[serde(
-        default = "outrigger_node::settings::archive_keep",
+        default = "outrigger_node::internals::settings::archive_keep",
         deserialize_with = "archive_retention"
     )]
     archive_keep: Duration,
-    #[serde(default = "outrigger_node::settings::archive_keep_snapshots")]
+    #[serde(default = "outrigger_node::internals::settings::archive_keep_snapshots")]
     archive_keep_snapshots: usize,
     follow: Option<String>,
     follow_key_file: Option<PathBuf>,
@@ -134,7 +139,7 @@ impl ClusterConfig {
     /// Returns the settings that the first coordinator needs before there is a catalog.
     pub fn coordinator_settings(&self) -> Vec<(String, u64)> {
         let mut values = self.settings();
-        values.retain(|(name, _)| settings::is_process_setting(crate::CATALOG, name));
+        values.retain(|(name, _)| settings::is_process_setting(crate::placement::CATALOG, name));
         values
     }
 
@@ -163,7 +168,7 @@ impl ClusterConfig {
 
     /// Returns the options for writing that archive.
     pub fn archive_options(&self) -> ArchiveOptions {
-        outrigger_node::settings::archive_options(
+        outrigger_node::internals::settings::archive_options(
             self.archive_interval,
             self.archive_keep,
             self.archive_keep_snapshots,
@@ -185,9 +190,9 @@ impl ClusterConfig {
             location.check().map_err(blame("follow"))?;
         }
 
-        outrigger_node::settings::archive_options(
+        outrigger_node::internals::settings::archive_options(
             self.archive_interval,
-            outrigger_node::settings::archive_keep(),
+            outrigger_node::internals::settings::archive_keep(),
             1,
         )
         .check()

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_node::Error;
-use outrigger_node::settings::ReplicaSettings;
+use outrigger_node::{Error, ReplicaSettings};
 use outrigger_replica::Identity;
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -45,10 +44,10 @@ pub struct InstanceConfig {
     #[serde(with = "IdentityKeys")]
     pub identity: Identity,
     /// The settings of the replica, from the catalog.
-    #[serde(with = "outrigger_node::settings")]
+    #[serde(with = "outrigger_node::internals::settings")]
     pub settings: ReplicaSettings,
     /// The settings of its store, from the catalog.
-    #[serde(with = "outrigger_node::settings")]
+    #[serde(with = "outrigger_node::internals::settings")]
     pub store: StoreSettings,
     /// The agent's own file, whose certificates, pages, log level and sockets apply here too.
     pub agent: AgentConfig,

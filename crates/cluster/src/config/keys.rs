@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use outrigger_node::settings::{Setting, closest};
+use outrigger_node::internals::settings::{Setting, closest};
 use toml::de::{DeTable, DeValue};
 
 /// A known key.

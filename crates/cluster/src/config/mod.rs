@@ -22,10 +22,12 @@ use serde::de::DeserializeOwned;
 pub use agent::AgentConfig;
 pub use cluster::{ClusterConfig, describe_archive_error};
 pub use instance::InstanceConfig;
-pub use keys::{Key, key_help};
+pub(crate) use keys::Key;
+pub use keys::key_help;
 
 /// A configuration that is read from a file.
 pub trait ConfigFile: DeserializeOwned {
+    /// Describes the keys that the file may have.
     fn keys() -> Vec<Key>;
 
     /// Validates what the types cannot express.

@@ -3,10 +3,10 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use outrigger_node::setting_words;
-use outrigger_node::settings::{
-    DAY, ReplicaSettings, Setting, SettingError, SettingValue, Settings, millis,
+use outrigger_node::internals::settings::{
+    DAY, Setting, SettingError, SettingValue, Settings, millis,
 };
+use outrigger_node::{ReplicaSettings, setting_words};
 use outrigger_wal::ShardId;
 
 use crate::catalog::CatalogState;

@@ -76,8 +76,7 @@ fn documented_agent_defaults_are_the_defaults() {
 #[test]
 fn a_cluster_file_takes_every_setting_of_a_replica() {
     let config = cluster("compress = \"on\"\nslot_max_age = \"1h\"", "").unwrap();
-    let replica: outrigger_node::settings::ReplicaSettings =
-        settings::listed_settings(&config.settings());
+    let replica: outrigger_node::ReplicaSettings = settings::listed_settings(&config.settings());
     assert_eq!(replica.compress, outrigger_wal::Compress::On);
     assert_eq!(replica.slot_max_age.as_secs(), 3_600);
 }
@@ -294,7 +293,8 @@ fn a_rejoin_policy_has_a_time_with_its_unit() {
 /// With `UPDATE_DOCS=1`, the tables are written instead of compared.
 #[test]
 fn the_reference_is_derived_from_the_definitions() {
-    use outrigger_node::settings::{ReplicaSettings, Setting, Settings};
+    use outrigger_node::ReplicaSettings;
+    use outrigger_node::internals::settings::{Setting, Settings};
 
     let keys = |table: Vec<Setting>| table.into_iter().map(Key::from).collect::<Vec<_>>();
     let mut layout = ClusterConfig::keys();

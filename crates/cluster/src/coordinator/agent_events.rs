@@ -1,8 +1,8 @@
 //! Connections and responses of agents.
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::DenialReason;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::DenialReason;
 
 use super::event::{Action, Event};
 use super::{Coordinator, instance_specs};

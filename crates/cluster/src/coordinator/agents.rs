@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use super::CATALOG;

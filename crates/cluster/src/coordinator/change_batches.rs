@@ -197,7 +197,7 @@ impl ChangeBatches {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_replica::LinkId;
+    use outrigger_replica::internals::LinkId;
 
     use super::*;
 

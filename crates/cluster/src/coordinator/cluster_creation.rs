@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::{ConfigVersion, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, Epoch, LogId, ShardId};
 
 use super::connections::Requester;

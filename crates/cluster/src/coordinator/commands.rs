@@ -4,9 +4,10 @@
 //! name their reason.
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Call, Encoding, Principal, Service};
+use outrigger_net::internals::rpc::{Call, Encoding, Principal, Service};
 use outrigger_net::{Message, Role, ShardConfig};
-use outrigger_replica::{Denial, DenialReason, Initiator};
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::change_batches::BatchOrder;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, Message, Role, SessionId, ShardConfig};
-use outrigger_replica::LinkId;
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use super::event::Action;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::{ConfigVersion, Envelope, Message, ShardConfig};
-use outrigger_replica::LinkId;
-use outrigger_replica::voters::{RegisterValue, VoterChange};
+use outrigger_replica::internals::LinkId;
+use outrigger_replica::internals::voters::{RegisterValue, VoterChange};
 use outrigger_wal::{Epoch, InstanceId, Lsn, ShardId};
 
 use crate::admin::OperationId;

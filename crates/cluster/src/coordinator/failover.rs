@@ -10,9 +10,9 @@
 
 use std::time::Duration;
 
-use outrigger_net::rpc::{Encoding, Service};
+use outrigger_net::internals::rpc::{Encoding, Service};
 use outrigger_net::{Message, ShardConfig};
-use outrigger_node::settings::millis;
+use outrigger_node::internals::settings::millis;
 use outrigger_replica::{Conflict, Initiator};
 use outrigger_wal::{InstanceId, ShardId};
 

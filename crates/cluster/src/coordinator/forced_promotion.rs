@@ -16,8 +16,9 @@
 use std::cmp::Reverse;
 
 use outrigger_net::{Message, ShardConfig};
-use outrigger_node::settings::millis;
-use outrigger_replica::{Denial, DenialReason, Initiator, Register};
+use outrigger_node::internals::settings::millis;
+use outrigger_replica::internals::{Denial, DenialReason};
+use outrigger_replica::{Initiator, Register};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, ShardId};
 
 use super::commands::no_shard;

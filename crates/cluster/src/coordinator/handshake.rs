@@ -5,10 +5,9 @@
 //! lost changes: the peer is refused, and an alarm is raised. A lower epoch or version is no error,
 //! because the instance has only missed an update, which it receives next.
 
-use outrigger_net::{
-    Capabilities, Envelope, History, LocalIdentity, Message, RefusalReason, Role, check_hello,
-};
-use outrigger_replica::LinkId;
+use outrigger_net::internals::{LocalIdentity, check_hello};
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{Epoch, InstanceId, LogId, ShardId};
 
 use super::connections::Peer;

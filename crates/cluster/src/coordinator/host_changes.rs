@@ -1,7 +1,7 @@
 //! Requests that remove a host, or give and take its vote. The list of voters follows the catalog
 //! afterwards ([`super::votes`]).
 
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 
 use super::change_batches::BatchOrder;
 use super::connections::Requester;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{InstanceId, LogId, Micros};
 
 use super::CATALOG;

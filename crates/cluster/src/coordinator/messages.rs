@@ -1,9 +1,10 @@
 //! The messages of admitted peers, and what the coordinator sends them.
 
 use bytes::Bytes;
-use outrigger_net::rpc::Service;
+use outrigger_net::internals::rpc::Service;
 use outrigger_net::{ConfigVersion, Envelope, Message, RefusalReason, Role, ShardConfig};
-use outrigger_replica::{Initiator, LinkId};
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::{Peer, Requester};

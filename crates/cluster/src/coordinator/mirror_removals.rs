@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Service;
+use outrigger_net::internals::rpc::Service;
 use outrigger_net::{Message, ShardConfig};
-use outrigger_replica::LinkId;
+use outrigger_replica::internals::LinkId;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::Coordinator;

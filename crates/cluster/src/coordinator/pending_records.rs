@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::ShardConfig;
-use outrigger_net::rpc::Encoding;
+use outrigger_net::internals::rpc::Encoding;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::connections::Requester;

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_net::Backoff;
+use outrigger_net::internals::Backoff;
 use outrigger_wal::{InstanceId, Micros, ShardId};
 
 use crate::agent::ExitCause;

@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{DurableReport, Growth, Register};
+use outrigger_replica::internals::Growth;
+use outrigger_replica::{DurableReport, Register};
 use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 
 use super::CATALOG;

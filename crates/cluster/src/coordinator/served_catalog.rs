@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, Envelope, SessionId, ShardConfig};
-use outrigger_replica::{Rules, StateStore};
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::Rules;
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, ShardId};
 
 use super::{CATALOG, CoordinatorIdentity};

@@ -13,7 +13,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::{Backoff, ShardConfig};
+use outrigger_net::ShardConfig;
+use outrigger_net::internals::Backoff;
 use outrigger_wal::{InstanceId, Micros};
 
 use super::Coordinator;

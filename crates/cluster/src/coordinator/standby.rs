@@ -9,7 +9,7 @@
 //!   agent has removed its data.
 //! - A change that is not recorded yet is requested again, also by the next coordinator.
 //!
-//! [`outrigger_replica::voters`] decides which changes of that configuration are recorded, and
+//! [`outrigger_replica::internals::voters`] decides which changes of that configuration are recorded, and
 //! activates a standby.
 
 use std::time::Duration;

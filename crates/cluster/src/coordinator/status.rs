@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{SlotNeed, slot_time_left};
+use outrigger_replica::internals::{SlotNeed, slot_time_left};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::{CATALOG, Coordinator};
@@ -299,7 +299,7 @@ impl Coordinator {
         };
 
         let newest = durable_of(config.primary);
-        let budget = settings::of::<outrigger_node::settings::ReplicaSettings>(state).slot_budget();
+        let budget = settings::of::<outrigger_node::ReplicaSettings>(state).slot_budget();
         let rate = self.reports.log_growth(shard);
         let heartbeat_of = |instance| self.detection.observation(instance)?.last_heartbeat;
         let free_bytes_of = |instance| Some(u64::from(heartbeat_of(instance)?.free_mib?) << 20);

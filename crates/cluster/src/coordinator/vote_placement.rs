@@ -9,10 +9,10 @@
 //!   this way the other one may fail.
 //!
 //! A change needs a majority of both lists, and all other changes wait for it. So none is proposed
-//! that would lack one. Safety does not depend on this: [`outrigger_replica::voters`] has
+//! that would lack one. Safety does not depend on this: [`outrigger_replica::internals::voters`] has
 //! the protocol.
 
-use outrigger_replica::voters::{MAX_VOTERS, VoterChange, VoterId};
+use outrigger_replica::internals::voters::{MAX_VOTERS, VoterChange, VoterId};
 
 use crate::admin::{VoteCount, VoteStatus};
 use crate::catalog::tables::Host;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId, VoterList};
 use outrigger_wal::Micros;
 
 use super::Coordinator;

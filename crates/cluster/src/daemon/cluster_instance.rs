@@ -21,8 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::RefusalReason;
-use outrigger_net::rpc::{ClientHandle, Service, Services};
-use outrigger_node::{Error, ErrorKind, RebuildOptions, ReplicatedState, StateHandle};
+use outrigger_net::internals::rpc::{ClientHandle, Service, Services};
+use outrigger_node::internals::RebuildOptions;
+use outrigger_node::{Error, ErrorKind, ReplicatedState, StateHandle};
 use outrigger_replica::{Replica, StateStore, Status};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
@@ -355,7 +356,7 @@ impl<S: ReplicatedState> ApplicationRequests for Requests<S> {
             serve(ClusterInstance { announcer, replica, handle })
         };
         let serve_or_exit = move || {
-            let cause = match outrigger_replica::catch_panic(serve) {
+            let cause = match outrigger_replica::internals::catch_panic(serve) {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
                 Err(text) => format!("the thread that serves clients has panicked: {text}"),

@@ -7,14 +7,16 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use outrigger_net::rpc::{Encoding, Service, path_failover};
-use outrigger_net::{
-    Capabilities, ConfigVersion, Dialer, Envelope, FrameLimits, History, LocalIdentity, Message,
-    Outbox, PathOptions, PeerEvent, RefusalReason, Role, SessionId, ShardConfig, Tls,
-    TransportConfig, check_welcome, dial, encode_frame,
+use outrigger_net::internals::rpc::{Encoding, Service, path_failover};
+use outrigger_net::internals::{
+    Dialer, LocalIdentity, Outbox, PathOptions, PeerEvent, TransportConfig, check_welcome, dial,
 };
-use outrigger_replica::LogReport;
-use outrigger_replica::{AcceptedVersion, ConfigSink, ConfigStore, Identity, SwitchoverRequest};
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, FrameLimits, History, Message, RefusalReason, Role,
+    SessionId, ShardConfig, Tls, encode_frame,
+};
+use outrigger_replica::internals::AcceptedVersion;
+use outrigger_replica::{ConfigSink, ConfigStore, Identity, LogReport, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;
 

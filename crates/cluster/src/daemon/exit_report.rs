@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use outrigger_net::truncated;
+use outrigger_net::internals::truncated;
 use outrigger_node::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 

@@ -149,7 +149,7 @@ impl HeartbeatKeyring {
         let shared_keys = Arc::clone(&keys);
         let work = move || {
             while queue.recv().is_ok() {
-                match outrigger_node::random() {
+                match outrigger_node::internals::random() {
                     Ok(secret) => offer_key(secret, &shared_keys, &send_key),
                     Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
                                                            created; retrying later"),
@@ -159,7 +159,7 @@ impl HeartbeatKeyring {
             }
         };
 
-        outrigger_node::spawn_thread("heartbeat-key", work)?;
+        outrigger_node::internals::spawn_thread("heartbeat-key", work)?;
         Ok(Self { keys, key_requests })
     }
 

@@ -15,7 +15,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_node::{Error, ProbeAge};
+use outrigger_node::Error;
+use outrigger_node::internals::ProbeAge;
 use outrigger_replica::{Identity, Replica, Role, Status};
 use outrigger_wal::Lsn;
 

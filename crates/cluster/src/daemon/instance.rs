@@ -9,14 +9,15 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use outrigger_archive::restore;
-use outrigger_net::rpc::{RpcClient, RpcTarget};
+use outrigger_archive::internals::restore;
+use outrigger_net::internals::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role as PeerRole, Tls};
-use outrigger_node::{
-    Certificates, Error, ErrorKind, ProcessKind, ReplicaDir, ReplicaHost, ReplicaParts,
-    check_exposure, primary_history, replica_error,
+use outrigger_node::internals::{
+    ReplicaDir, ReplicaHost, ReplicaParts, check_exposure, primary_history, replica_error,
 };
-use outrigger_replica::{Comparison, Event, Identity, Replica, Role, StagingDir, check_volumes};
+use outrigger_node::{Certificates, Error, ErrorKind, ProcessKind};
+use outrigger_replica::internals::{Comparison, Event, StagingDir, check_volumes};
+use outrigger_replica::{Identity, Replica, Role};
 use outrigger_wal::{InstanceId, Lsn};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -61,11 +62,11 @@ pub fn run_instance(
     open_application: OpenApplication<'_>,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
-    outrigger_node::check_release(dir)?;
+    outrigger_node::internals::check_release(dir)?;
     check_volumes(dir)?;
     crate::daemon::known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
@@ -97,7 +98,7 @@ pub fn run_instance(
             () = keep_connected(config, config_path, &running.coordinator, tls) => {
                 Ok(Stop::Terminated)
             }
-            () = outrigger_node::remove_when_in_sync(dir, replica) => {
+            () = outrigger_node::internals::remove_when_in_sync(dir, replica) => {
                 Ok(Stop::Terminated)
             }
             removed = own_directory::removed(dir) => Err(removed),
@@ -320,7 +321,7 @@ fn heartbeat_keys(
 ) -> Result<HeartbeatKeyring, Error> {
     let configured = config.coordinators.clone();
     let config_path = config_path.to_owned();
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     HeartbeatKeyring::start(move |key| {
         // A standby may have been added, or a coordinator moved, since the file was read.
         let coordinators = match InstanceConfig::read(&config_path) {
@@ -439,7 +440,7 @@ pub fn short_id(instance: InstanceId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_node::settings::ReplicaSettings;
+    use outrigger_node::ReplicaSettings;
     use outrigger_wal::{ClusterId, LogId, ShardId};
 
     use super::*;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use outrigger_net::rpc::Encoding;
-use outrigger_net::{Resolver, join_address, split_address};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_net::internals::{Resolver, join_address, split_address};
 use outrigger_node::Error;
-use outrigger_wal::disk::{replace, write_private};
+use outrigger_wal::internals::disk::{replace, write_private};
 
 use crate::agent::AgentState;
 use crate::catalog::CatalogBackup;

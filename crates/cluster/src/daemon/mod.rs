@@ -21,6 +21,10 @@ pub(crate) mod rebuild;
 mod reserved_ports;
 pub(crate) mod signals;
 
+/// The `tracing` target of the cluster's events: failovers, replicas that leave and return, and
+/// activations.
+pub const EVENT_TARGET: &str = "outrigger::event";
+
 /// Stands for `--init` when an agent starts this program. An option would show in `ps` for the
 /// whole life of the process, and from there find its way into service units.
 pub const INIT_VARIABLE: &str = "OUTRIGGER_AGENT_CREATES_INSTANCE";
@@ -36,5 +40,5 @@ pub enum StartMode {
 
 /// Returns a number from the system's random source.
 fn random_u64() -> Result<u64, outrigger_node::Error> {
-    Ok((outrigger_node::random()? >> 64) as u64)
+    Ok((outrigger_node::internals::random()? >> 64) as u64)
 }

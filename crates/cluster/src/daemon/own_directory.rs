@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_node::{Error, ErrorKind, ReplicaDir, replica_error};
-use outrigger_replica::{DataPart, Identity, Replica};
+use outrigger_node::internals::{ReplicaDir, replica_error};
+use outrigger_node::{Error, ErrorKind};
+use outrigger_replica::internals::DataPart;
+use outrigger_replica::{Identity, Replica};
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::OpenDirectory;
+use outrigger_wal::internals::disk::OpenDirectory;
 
 /// How often a process checks that its log still exists.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -1,6 +1,7 @@
 //! The process that rebuilds a stopped instance.
 
-use outrigger_node::{Certificates, Error, ProcessKind, RebuildOptions, ReplicaDir};
+use outrigger_node::internals::{RebuildOptions, ReplicaDir};
+use outrigger_node::{Certificates, Error, ProcessKind};
 
 use super::exit_report::is_child_of_agent;
 use super::reserved_ports::ReservedPorts;
@@ -13,7 +14,7 @@ use crate::config::InstanceConfig;
 /// # Errors
 /// The rebuild failed. The fetched data is kept, and the next attempt resumes.
 pub fn run_rebuild(config: &InstanceConfig, options: &RebuildOptions) -> Result<Stop, Error> {
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let instance = config.identity.instance;

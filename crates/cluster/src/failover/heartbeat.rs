@@ -9,8 +9,10 @@
 //! foreign ones. [`super::detect`] evaluates heartbeats.
 
 use bytes::{BufMut, BytesMut};
-use outrigger_net::{CodecError, ConfigVersion, FieldReader};
-use outrigger_replica::{ServingBlocker, Status, StoreCall, StoreFault};
+use outrigger_net::internals::FieldReader;
+use outrigger_net::{CodecError, ConfigVersion};
+use outrigger_replica::internals::ServingBlocker;
+use outrigger_replica::{Status, StoreCall, StoreFault};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +23,7 @@ use crate::service::usage::Usage;
 pub const DATAGRAM_BYTES: usize = 224;
 /// First bytes of a heartbeat; the first one is not ASCII.
 pub(crate) const MAGIC: [u8; 4] = [0x8A, b'O', b'G', b'B'];
-/// Version of the layout of both datagrams. Raise [`outrigger_net::rpc::VERSION`] with it, because
+/// Version of the layout of both datagrams. Raise [`outrigger_net::internals::rpc::VERSION`] with it, because
 /// that is the one which a process reports.
 pub const HEARTBEAT_VERSION: u16 = 1;
 

@@ -10,7 +10,7 @@
 //! - The same state yields the same decision, so a lost answer costs only a repetition.
 //!
 //! The coordinator carries the decisions out. For the catalog itself the voters decide
-//! ([`outrigger_replica::voters`]).
+//! ([`outrigger_replica::internals::voters`]).
 
 mod decision;
 pub(crate) mod detect;
@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use outrigger_wal::{InstanceId, Micros};
 
-pub use decision::{Decision, ReplicaFault};
+pub use decision::Decision;
+pub(crate) use decision::ReplicaFault;
 pub use view::{Mirrors, PrimaryChange, ReplicaView, ShardView, SwitchoverAnswer};
 
 use detect::{DetectOptions, FailureReason, Health};

@@ -6,7 +6,8 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use outrigger_replica::{Fitness, ServingBlocker, Status};
+use outrigger_replica::Status;
+use outrigger_replica::internals::{Fitness, ServingBlocker};
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};
 

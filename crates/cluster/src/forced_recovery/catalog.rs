@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig, join_address};
-use outrigger_replica::generation::Choice;
-use outrigger_replica::{Register, first_config};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_net::internals::join_address;
+use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::Register;
+use outrigger_replica::internals::first_config;
+use outrigger_replica::internals::generation::Choice;
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{DurableMark, InstanceId, LogId, ShardId};
 
 use super::inventory::Inventory;

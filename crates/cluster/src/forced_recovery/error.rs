@@ -1,7 +1,7 @@
 //! The reasons why the forced recovery of a cluster ends early.
 
 use outrigger_net::CodecError;
-use outrigger_replica::generation::ForcedRecoveryError;
+use outrigger_replica::internals::generation::ForcedRecoveryError;
 use outrigger_wal::{ClusterId, ShardId};
 
 use super::ForcedRecoveryPlan;

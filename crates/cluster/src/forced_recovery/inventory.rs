@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_replica::generation::{
+use outrigger_replica::internals::generation::{
     GenerationState, HostReport, Placement, ReplicaReport, Survey,
 };
 use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};

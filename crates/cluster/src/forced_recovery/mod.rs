@@ -1,7 +1,7 @@
 //! The forced recovery of a cluster, as a step function (S11).
 //!
 //! It asks every agent what it holds, shows a plan, fences the survivors, and creates a coordinator
-//! with a vote and a catalog, much as `init` does. [`outrigger_replica::generation`] decides who
+//! with a vote and a catalog, much as `init` does. [`outrigger_replica::internals::generation`] decides who
 //! survives and which logs go on. A command or the simulator only carries the requests.
 //!
 //! After any error the forced recovery is over. Another one may begin at any time, and continues
@@ -17,14 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_archive::Location;
 use outrigger_net::ShardConfig;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::{
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::{
     Absence, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, Progress,
 };
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId, VoterList};
-use outrigger_replica::{Rules, first_config};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, ShardId};
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId, VoterList};
+use outrigger_replica::internals::{Rules, first_config};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, MIN_SEGMENT_BYTES, ShardId};
 
 use self::catalog::{ChosenCoordinator, choose_coordinator, recovered_catalog};
 use self::empty_content::EmptyContent;

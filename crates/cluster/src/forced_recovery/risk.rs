@@ -4,7 +4,7 @@
 //! decide whether a forced recovery needs consent.
 
 use outrigger_archive::Time;
-use outrigger_replica::generation::Absence;
+use outrigger_replica::internals::generation::Absence;
 use outrigger_wal::{ClusterId, DurableMark};
 
 use crate::agent::ControlState;

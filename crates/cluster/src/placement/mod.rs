@@ -33,12 +33,12 @@ mod mirrors;
 mod plan;
 mod rules;
 
-pub use change::{MirrorMove, MovePlan, add_mirrors, expand, move_mirrors, recovery_target};
+pub use change::{MirrorMove, add_mirrors, expand, move_mirrors, recovery_target};
 pub use error::PlacementError;
-pub use failure_impact::{DataLoss, FailureImpact, HostLoss, Load, failure_impact};
+pub use failure_impact::{DataLoss, FailureImpact, HostLoss, failure_impact};
 pub use layout::{
     CATALOG, Dbid, Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring,
     PlacedInstance, Ports, Role,
 };
 pub use plan::{CoordinatorPlacement, LayoutRequest, plan};
-pub use rules::{MAX_HOSTS, MAX_INSTANCES, MIN_PORT};
+pub use rules::MAX_INSTANCES;

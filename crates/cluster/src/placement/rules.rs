@@ -13,9 +13,9 @@ use super::layout::{CATALOG, HostSpec, InstanceLocation, Layout, Mirroring, Plac
 use super::mirrors::are_independent;
 
 /// Lowest port for instances; lower ones are reserved for the system.
-pub const MIN_PORT: u16 = 1024;
+pub(crate) const MIN_PORT: u16 = 1024;
 /// LIMIT: maximum number of hosts in a layout.
-pub const MAX_HOSTS: usize = 1000;
+pub(crate) const MAX_HOSTS: usize = 1000;
 /// LIMIT: maximum number of instances, because a new generation gets its whole catalog in one record.
 pub const MAX_INSTANCES: usize = 2560;
 

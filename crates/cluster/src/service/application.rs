@@ -6,10 +6,11 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use outrigger_archive::StoredMarks;
+use outrigger_archive::internals::StoredMarks;
 use outrigger_net::Tls;
-use outrigger_net::rpc::Services;
-use outrigger_replica::{Replica, StateStore, StoreError, StoreHooks};
+use outrigger_net::internals::rpc::Services;
+use outrigger_replica::internals::StoreHooks;
+use outrigger_replica::{Replica, StateStore, StoreError};
 use tokio::sync::watch;
 
 use crate::config::InstanceConfig;
@@ -36,15 +37,16 @@ pub trait ApplicationRequests: Send + Sync {
     /// clients use a port of their own reports it to `announcer`.
     fn set_replica(&self, replica: &Replica, announcer: Announcer);
 
+    /// Returns the handlers for the requests of its clients.
     fn services(self: Arc<Self>) -> Services;
 }
 
 /// Opens the application in the directory `store/` of a data directory.
-pub type OpenApplication<'a> =
+pub(crate) type OpenApplication<'a> =
     &'a dyn Fn(&Path, &InstanceConfig) -> Result<Application, StoreError>;
 
 /// Called with the address on which a process listens, once it does.
-pub type OnListening = fn(SocketAddr);
+pub(crate) type OnListening = fn(SocketAddr);
 
 /// The router of clients at the coordinator's port.
 pub struct ClientRouter {
@@ -56,5 +58,5 @@ pub struct ClientRouter {
 
 /// Starts the router, with the routing tables, the place of the partition map, and the certificate
 /// for its connections.
-pub type StartRouter =
+pub(crate) type StartRouter =
     fn(watch::Receiver<Arc<RoutingTable>>, PartitionMapWriter, Option<Tls>) -> ClientRouter;

@@ -7,13 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_net::rpc::{
+use outrigger_net::internals::rpc::{
     ClientHandle, ConnectionHandle, ConnectionHandler, RequestHandler, Service, Services,
 };
-use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, History, LocalIdentity, Message, RefusalReason, Role,
-    check_hello, naming,
-};
+use outrigger_net::internals::{ConnectionId, LocalIdentity, check_hello, naming};
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_wal::LogId;
 use parking_lot::Mutex;
 use tokio::sync::watch;

@@ -5,5 +5,6 @@ pub(crate) mod announcer;
 pub(crate) mod application;
 pub(crate) mod client_port;
 pub(crate) mod partition_map_writer;
+#[expect(missing_docs, reason = "internal")]
 pub(crate) mod routing_table;
 pub(crate) mod usage;

@@ -6,7 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::{DataPart, Status};
+use outrigger_replica::Status;
+use outrigger_replica::internals::DataPart;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

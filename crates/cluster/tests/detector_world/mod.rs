@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     DetectOptions, Detector, DetectorAction, DetectorInput, Health, Heartbeat, InstancePhase,
     Observation, Readiness, ReplicaProgress,
 };
@@ -63,7 +63,7 @@ pub(crate) fn beat(instance: InstanceId, incarnation: u64) -> Heartbeat {
         free_mib: None,
         store_fault: None,
         readiness: Readiness::default(),
-        usage: outrigger_cluster::Usage::NONE,
+        usage: outrigger_cluster::internals::Usage::NONE,
     }
 }
 

@@ -5,7 +5,7 @@
     reason = "each test file uses a part of it; a test may panic"
 )]
 
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::placement::{
     CATALOG, CoordinatorPlacement, Directories, HostSpec, Layout, LayoutRequest, Mirroring, Ports,
     Role,
 };

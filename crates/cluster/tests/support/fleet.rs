@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, Request};
-use outrigger_cluster::placement::Role::{Mirror, Primary};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{Answer, ClusterSpec, ClusterState, Request};
+use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
+use outrigger_cluster::internals::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, ClusterRunState, Dbid, DesiredState,
     ExitCause, Heartbeat, Host, Input, Instance, InstancePhase, InstanceSpec, InstanceStatus,
     Mirrors, ProcessState, Readiness, ReplicaProgress, WaitReason, placement,
 };
 use outrigger_net::{ConfigVersion, Envelope, Message, Role, SessionId, ShardConfig};
-use outrigger_replica::{Denial, Initiator, LinkId, StateStore, first_config};
+use outrigger_replica::internals::{Denial, LinkId, first_config};
+use outrigger_replica::{Initiator, StateStore};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, ShardId};
 
 use super::{CLUSTER, COORDINATOR, OPERATOR, World, epoch, hello, next};
@@ -43,13 +44,13 @@ pub(crate) struct FakeInstance {
     /// Its disk probe is overdue by three seconds, so its primary goes on without it.
     pub(crate) disk_is_late: bool,
     pub(crate) has_probe_failed: bool,
-    pub(crate) flapping: Option<outrigger_cluster::FlappingReplica>,
+    pub(crate) flapping: Option<outrigger_cluster::internals::FlappingReplica>,
     pub(crate) free_mib: Option<u32>,
     /// Whether a rebuild lasts until the test ends it.
     pub(crate) rebuilds_slowly: bool,
     /// Whether a request to restart leaves the process running until the test kills it.
     pub(crate) restarts_slowly: bool,
-    pub(crate) store_fault: Option<outrigger_cluster::StoreFaultSummary>,
+    pub(crate) store_fault: Option<outrigger_cluster::internals::StoreFaultSummary>,
     /// What it waits for without progress. A restart ends the wait.
     pub(crate) waits_for: Option<WaitReason>,
     /// Time since it last heard its primary.
@@ -584,7 +585,7 @@ impl Fleet {
             free_mib: fake.free_mib,
             store_fault: fake.store_fault,
             readiness: Readiness { is_serving, waits_for: fake.waits_for },
-            usage: outrigger_cluster::Usage::NONE,
+            usage: outrigger_cluster::internals::Usage::NONE,
         })
     }
 

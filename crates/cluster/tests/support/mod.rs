@@ -15,19 +15,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{Answer, Request};
+use outrigger_cluster::internals::{
     Action, CATALOG, Catalog, Change, Coordinator, CoordinatorIdentity, CoordinatorOptions, Event,
     Input, Record, Ticket,
 };
-use outrigger_net::rpc::{Call, Encoding};
+use outrigger_net::internals::rpc::{Call, Encoding};
 use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, Message, RefusalReason, Role, SessionId,
     ShardConfig,
 };
-use outrigger_replica::{Denial, LinkId, MemorySlots, Rules, StateStore};
-use outrigger_wal::format::{Record as LogRecord, RecordFlag};
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::{Denial, LinkId, MemorySlots, Rules};
+use outrigger_wal::{
+    Epoch, InstanceId, LogId, Lsn, Micros, Record as LogRecord, RecordFlag, ShardId,
+};
 
 pub(crate) const COORDINATOR: InstanceId = InstanceId(0xC0);
 pub(crate) const SHARD: ShardId = ShardId(0);

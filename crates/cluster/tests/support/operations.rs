@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     Answer, ClusterSpec, OperationId, OperationState, ReplicaPlan, Request, Task,
 };
-use outrigger_cluster::{Dbid, Host, Instance};
+use outrigger_cluster::internals::{Dbid, Host, Instance};
 use outrigger_wal::InstanceId;
 
 use super::fleet::{Fleet, host};

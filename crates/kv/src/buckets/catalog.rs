@@ -1,6 +1,6 @@
 //! The catalog's encoding of the bucket map. Decoding rejects states that a bucket cannot reach.
 
-use outrigger_cluster::{MoveProgress, PartitionMap};
+use outrigger_cluster::internals::{MoveProgress, PartitionMap};
 use outrigger_net::CodecError;
 
 use super::{BucketAssignment, BucketCount, Buckets, MAX_PAST, MapVersion, MoveState};

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{bounded_list, bucket_list};
 
-pub use crate::bucket_hash::{Bucket, BucketCount};
+pub(crate) use crate::bucket_hash::{Bucket, BucketCount};
 
 /// Maximum number of past owners of a bucket.
 pub(crate) const MAX_PAST: usize = 64;

@@ -10,7 +10,8 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use outrigger_replica::{StoreError, catch_panic};
+use outrigger_replica::StoreError;
+use outrigger_replica::internals::catch_panic;
 use parking_lot::{Condvar, Mutex};
 
 use super::Shared;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::Backoff;
+use outrigger_net::internals::Backoff;
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use parking_lot::{Condvar, Mutex};

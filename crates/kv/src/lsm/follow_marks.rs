@@ -2,7 +2,7 @@
 
 use std::sync::Weak;
 
-use outrigger_archive::{FollowMark, MarkCodec, StoredMarks};
+use outrigger_archive::internals::{FollowMark, MarkCodec, StoredMarks};
 use outrigger_replica::StoreError;
 use outrigger_wal::ClusterId;
 

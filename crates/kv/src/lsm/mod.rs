@@ -30,10 +30,10 @@ use bytes::Bytes;
 use compactor::Compactor;
 use flusher::Flusher;
 use meta::{META_KEY, Meta};
-use outrigger_replica::{FingerprintJob, MAX_LSN, Snapshot, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::free_bytes;
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::MAX_LSN;
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::internals::disk::free_bytes;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use tree::{Tree, seqno};
 
@@ -225,7 +225,7 @@ impl Shared {
         let writer = &mut *self.writer.lock();
         self.check_not_failed()?;
         let mut applied = self.tree.visible();
-        let mut batches = outrigger_replica::batches(run, applied)?;
+        let mut batches = outrigger_replica::internals::batches(run, applied)?;
         let result = loop {
             let mut decided_end = None;
             let mut failed = None;
@@ -408,7 +408,7 @@ impl std::fmt::Debug for LsmStore {
 #[cfg(test)]
 mod tests {
     use outrigger_testkit::eventually;
-    use outrigger_wal::format::RecordFlag;
+    use outrigger_wal::RecordFlag;
 
     use super::*;
     use crate::store::{Op, Write};

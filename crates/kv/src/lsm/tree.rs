@@ -38,7 +38,7 @@ use lsm_tree::{
 };
 use outrigger_replica::{FileSource, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::make_dir;
+use outrigger_wal::internals::disk::make_dir;
 use parking_lot::RwLock;
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::Xxh3Default;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::rpc::ClientHandle;
+use outrigger_net::internals::rpc::ClientHandle;
 use outrigger_replica::{PendingCommit, Replica};
 use outrigger_wal::Lsn;
 

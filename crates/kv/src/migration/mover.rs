@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::{MoveConditions, PartitionMap, PartitionMapWriter};
+use outrigger_cluster::internals::{MoveConditions, PartitionMap, PartitionMapWriter};
 use outrigger_net::Tls;
-use outrigger_net::rpc::{RpcError, Service};
+use outrigger_net::internals::rpc::{RpcError, Service};
 use outrigger_wal::{Micros, ShardId};
 use tokio::time::{Instant, sleep_until, timeout};
 

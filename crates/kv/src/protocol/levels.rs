@@ -42,7 +42,7 @@ impl ReadConsistency {
     ///
     /// # Errors
     /// If the token belongs to another shard.
-    pub fn read_level(self, shard: i32) -> Result<ReadLevel, ForeignToken> {
+    pub(crate) fn read_level(self, shard: i32) -> Result<ReadLevel, ForeignToken> {
         match self {
             Self::Local => Ok(ReadLevel::Local),
             Self::AtLeast(lsn) => Ok(ReadLevel::AtLeast(lsn)),
@@ -81,7 +81,7 @@ impl FromStr for ReadConsistency {
     "the token is of shard {token_shard}, but the row is on shard {row_shard}; read it without \
      the token"
 )]
-pub struct ForeignToken {
+pub(crate) struct ForeignToken {
     /// Shard of the write that the token identifies.
     pub token_shard: i32,
     /// Shard that was asked for the row.

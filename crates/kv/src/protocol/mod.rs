@@ -29,14 +29,15 @@ mod limits;
 mod tests;
 
 use bytes::Bytes;
-use outrigger_net::{CodecError, PeerIdentity};
+use outrigger_net::CodecError;
+use outrigger_net::internals::PeerIdentity;
 use outrigger_replica::SyncLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::buckets::{Bucket, BucketCount, Buckets};
 use crate::encoding::{self, PROTOCOL, bounded_list, truncated};
 
-pub use levels::{ForeignToken, InvalidConsistency, ReadConsistency, Token};
+pub use levels::{InvalidConsistency, ReadConsistency, Token};
 
 /// Longest value, in bytes. It fits into a message together with its key.
 pub const MAX_VALUE_BYTES: usize = 960 * 1024;
@@ -45,9 +46,9 @@ pub const MAX_KEY_BYTES: usize = crate::store::MAX_KEY_BYTES;
 /// Most rows in one answer, and most changes in one write.
 pub const MAX_ROWS: usize = encoding::MAX_LIST_ITEMS;
 /// An answer to a scan takes no further rows when it has this many bytes.
-pub const PAGE_BYTES: usize = 256 * 1024;
+pub(crate) const PAGE_BYTES: usize = 256 * 1024;
 /// Longest body, in bytes. The message around it adds a few more.
-pub const MAX_BODY_BYTES: usize = 1000 * 1024;
+pub(crate) const MAX_BODY_BYTES: usize = 1000 * 1024;
 
 /// Change of one row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

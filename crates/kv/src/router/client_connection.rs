@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use outrigger_net::rpc::ClientHandle;
+use outrigger_net::internals::rpc::ClientHandle;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;

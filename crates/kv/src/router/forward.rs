@@ -10,8 +10,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::Backoff;
-use outrigger_net::rpc::{RpcConnection, Service};
+use outrigger_net::internals::Backoff;
+use outrigger_net::internals::rpc::{RpcConnection, Service};
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 

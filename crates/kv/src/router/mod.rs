@@ -23,9 +23,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_connection::{ClientConnection, SMALL_BYTES};
-use outrigger_cluster::RoutedRequests;
-use outrigger_net::rpc::{ClientHandle, RequestHandler};
-use outrigger_net::{ConnectionId, Tls};
+use outrigger_cluster::internals::RoutedRequests;
+use outrigger_net::Tls;
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::{ClientHandle, RequestHandler};
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, Service};
+use outrigger_net::internals::rpc::{PendingResponse, Service};
 use outrigger_wal::ShardId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;

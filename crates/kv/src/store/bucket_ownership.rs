@@ -622,7 +622,7 @@ mod tests {
     #[test]
     fn writes_after_a_bucket_release_have_no_effect_and_no_status() {
         use super::super::{ClientId, ClientSessions, Op, Write, WriteStatus, decide};
-        use outrigger_wal::format::{Record, RecordFlag};
+        use outrigger_wal::{Record, RecordFlag};
 
         let ownership = BucketOwnership::default();
         let mut sessions = ClientSessions::default();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
+use outrigger_node::internals::{Known, SessionLimits, Sessions, WriteName};
 use outrigger_replica::StoreError;
 use outrigger_wal::Lsn;
 use serde::{Deserialize, Serialize};

@@ -13,8 +13,7 @@
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 
 use super::bucket_ownership::BucketOwnership;
 use super::client_sessions::{ClientSessions, WriteOutcome, WriteStatus};

@@ -7,7 +7,7 @@
 //! One more mark holds the last `recheck_epoch` for which the shard's buckets were confirmed.
 
 use bytes::Bytes;
-use outrigger_archive::{FollowMark, MarkCodec};
+use outrigger_archive::internals::{FollowMark, MarkCodec};
 use outrigger_wal::ClusterId;
 
 use super::{ClientId, Op, Rows, Write, WriteStatus};

@@ -11,9 +11,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::batches;
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::{Lsn, Record};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 

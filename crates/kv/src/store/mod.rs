@@ -22,18 +22,18 @@ mod decide;
 mod follow_mark;
 mod memory;
 
-pub use bucket_ownership::{
-    BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipError, OwnershipVersion,
+pub(crate) use bucket_ownership::{
+    BucketOwnership, MoveToken, Ownership, OwnershipChange, OwnershipVersion,
 };
 pub(crate) use client_sessions::ClientSessions;
 pub use client_sessions::WriteStatus;
 pub(crate) use codec::MAX_KEY_BYTES;
-pub use codec::{ClientId, Op, Write, WriteError};
+pub use codec::{ClientId, Op, Write};
 pub(crate) use decide::{Change, decide};
 pub use follow_mark::FOLLOW_MARKS;
 pub(crate) use follow_mark::{client as mark_client, confirmation, is_confirmed, is_following};
 pub use memory::MemoryStore;
-pub use outrigger_node::SessionLimits;
+pub use outrigger_node::internals::SessionLimits;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use outrigger_replica::StoreError;
@@ -81,7 +81,7 @@ pub trait Rows: Send + Sync {
 
 /// Size limit of a [`Rows::scan`], in bytes of keys and values: 4 MiB. The row that reaches the
 /// limit is the last one.
-pub const SCAN_BYTES: usize = 4 * 1024 * 1024;
+pub(crate) const SCAN_BYTES: usize = 4 * 1024 * 1024;
 
 /// Collects rows until one of the limits of [`Rows::scan`] is reached.
 pub(crate) fn take_rows(

@@ -4,9 +4,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_kv::{ClientId, Op, Write};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_kv::internals::{ClientId, Op, Write};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 /// Clones a directory with everything below it.
 pub fn copy_dir(from: &Path, to: &Path) {

@@ -246,6 +246,7 @@ impl Decoder for FrameDecoder {
 
 impl Frame {
     /// Returns the approximate memory of the frame in bytes, as counted against the receive window.
+    #[doc(hidden)]
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         let fields = match &self.message {

@@ -16,8 +16,8 @@ pub(crate) mod meta;
 pub(crate) mod page_aligned_body;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_wal::format::Block;
-use outrigger_wal::{LogId, Lsn, PAGE_BYTES};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{Block, LogId, Lsn};
 
 pub(crate) use decoder::MAX_META_BYTES;
 pub use decoder::{FrameDecoder, FrameLimits, MAX_BODY_BYTES, MAX_GREETING_BYTES};
@@ -27,7 +27,7 @@ pub use meta::MAX_EPOCHS;
 use crate::codec::FieldWriter;
 use crate::error::Error;
 use crate::message::{Envelope, Message};
-pub use crate::shard_config::{MAX_ADDRESSES, MAX_REPLICAS};
+pub use crate::shard_config::MAX_ADDRESSES;
 
 /// Size from which the body of a response is not copied. A smaller one is copied: one buffer is
 /// sent faster than two, and a small slice should not keep the read buffer alive.

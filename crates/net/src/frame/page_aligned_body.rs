@@ -8,7 +8,7 @@
 
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, BytesMut};
-use outrigger_wal::{BufferPool, PAGE_BYTES};
+use outrigger_wal::internals::{BufferPool, PAGE_BYTES};
 
 use super::Frame;
 use crate::message::{Envelope, Message};

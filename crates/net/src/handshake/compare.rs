@@ -10,8 +10,7 @@
 
 use std::fmt;
 
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_wal::{Epoch, EpochEntry, Lsn};
 
 use crate::message::{History, RebuildRisk};
 

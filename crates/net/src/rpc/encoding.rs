@@ -40,29 +40,30 @@ pub trait Encoding: Sized {
 /// Implements [`Encoding`](crate::rpc::Encoding) for types that derive `Serialize` and
 /// `Deserialize`. They get the version of requests, unless they name their own with `version`.
 /// With `compressed`, it uses [`Codec::encode_compressed`](crate::rpc::Codec::encode_compressed).
+#[doc(hidden)]
 #[macro_export]
 macro_rules! derive_encoding {
     (@ $type:ty, $version:expr, $encode:ident, $decode:ident) => {
-        impl $crate::rpc::Encoding for $type {
+        impl $crate::internals::rpc::Encoding for $type {
             fn encode(&self) -> Result<::bytes::Bytes, $crate::CodecError> {
-                $crate::rpc::Codec { version: $version }.$encode(self)
+                $crate::internals::rpc::Codec { version: $version }.$encode(self)
             }
 
             fn decode(bytes: &::bytes::Bytes) -> Result<Self, $crate::CodecError> {
-                $crate::rpc::Codec { version: $version }.$decode(bytes)
+                $crate::internals::rpc::Codec { version: $version }.$decode(bytes)
             }
         }
     };
     (compressed $type:ty) => {
         $crate::derive_encoding!(
-            @ $type, $crate::rpc::VERSION, encode_compressed, decode_compressed
+            @ $type, $crate::internals::rpc::VERSION, encode_compressed, decode_compressed
         );
     };
     (version $version:expr => $($type:ty),+) => {
         $($crate::derive_encoding!(@ $type, $version, encode, decode);)+
     };
     ($($type:ty),+) => {
-        $crate::derive_encoding!(version $crate::rpc::VERSION => $($type),+);
+        $crate::derive_encoding!(version $crate::internals::rpc::VERSION => $($type),+);
     };
 }
 

@@ -9,7 +9,7 @@ const REDIAL: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_s
 ///
 /// ```
 /// use std::time::Duration;
-/// use outrigger_net::Backoff;
+/// use outrigger_net::internals::Backoff;
 ///
 /// let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(3));
 /// assert_eq!(backoff.next_delay().as_secs(), 1);
@@ -76,7 +76,7 @@ impl Backoff {
 /// once.
 ///
 /// ```
-/// use outrigger_net::redial_delay;
+/// use outrigger_net::internals::redial_delay;
 /// assert_eq!(redial_delay(0, 0).as_millis(), 5);
 /// assert!((500..=1_000).contains(&redial_delay(40, 12345).as_millis()));
 /// ```

@@ -77,6 +77,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns a handle to the time at which it last received something.
+    #[doc(hidden)]
     #[must_use]
     pub fn last_received(&self) -> LastReceived {
         self.last_received.clone()
@@ -90,6 +91,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Returns the capacity of the read buffer in bytes.
+    #[doc(hidden)]
     #[must_use]
     pub fn buffer_bytes(&self) -> usize {
         self.buffer.capacity()

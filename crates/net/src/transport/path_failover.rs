@@ -21,7 +21,7 @@ type Attempt = Pin<Box<dyn Future<Output = bool> + Send>>;
 /// this one would lose the others.
 type TryAddresses = dyn Fn(Vec<String>) -> Attempt + Send + Sync + RefUnwindSafe;
 
-/// When a [`Dialer`](crate::Dialer) gives up a silent connection for another of its addresses.
+/// When a [`Dialer`](crate::transport::Dialer) gives up a silent connection for another of its addresses.
 /// [`rpc::path_failover`](crate::rpc::path_failover) creates one.
 #[derive(Clone)]
 pub struct PathFailover {

@@ -4,10 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_net::{
-    ConnectionId, Error, Frame, FrameLimits, History, Message, OnEvent, Outbox, PeerEvent,
-    ReceivePermit, encode_frame,
-};
+use outrigger_net::internals::{ConnectionId, OnEvent, Outbox, PeerEvent, ReceivePermit};
+use outrigger_net::{Error, Frame, FrameLimits, History, Message, encode_frame};
 use outrigger_wal::InstanceId;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 

@@ -2,15 +2,16 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use bytes::Bytes;
-use outrigger_net::rpc::Service;
+use outrigger_net::internals::rpc::Service;
 use outrigger_net::{
     AcceptedDataLoss, Capabilities, ConfigVersion, Envelope, History, Message, MinInSync,
     RebuildRisk, RefusalReason, ReplicaInfo, ReplicaKind, Role, SessionId, ShardConfig,
     encode_frame,
 };
-use outrigger_wal::format::{Block, BlockBuilder, EpochEntry, RecordFlag, Seal};
+use outrigger_wal::internals::PAGE_BYTES;
 use outrigger_wal::{
-    ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId,
+    Block, BlockBuilder, ClusterId, DurableMark, Epoch, EpochEntry, InstanceId, LogId, Lsn,
+    RecordFlag, RunningHash, Seal, ShardId,
 };
 
 pub(crate) const LOG: LogId = LogId(0x0123_4567_89AB_CDEF);
@@ -130,7 +131,8 @@ pub(crate) fn data(start: Lsn, blocks: &[Block]) -> (Message, Vec<Bytes>) {
 /// Returns the stored bytes of the blocks after a received message.
 pub(crate) fn stored(frame: &outrigger_net::Frame) -> Vec<u8> {
     let Message::Data { start, lens, .. } = &frame.message else { return Vec::new() };
-    let blocks = outrigger_net::split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
+    let blocks =
+        outrigger_net::internals::split_blocks(*start, lens, frame.body.clone(), LOG).unwrap();
     blocks.iter().flat_map(|block| block.stored().to_vec()).collect()
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use outrigger_replica::{Replica, StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DirLock, make_dir};
+use outrigger_wal::internals::disk::{DirLock, make_dir};
 use serde::{Deserialize, Serialize};
 
 pub use self::store::{EngineStore, StoreRef};

@@ -9,12 +9,10 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use outrigger_replica::{
-    FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError, StoreHooks,
-};
-use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::Record;
-use outrigger_wal::{Epoch, Lsn, LsnRange};
+use outrigger_replica::internals::StoreHooks;
+use outrigger_replica::{FingerprintJob, PendingCommit, Replica, Snapshot, StateStore, StoreError};
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{Epoch, Lsn, LsnRange, Record};
 use parking_lot::Mutex;
 
 use crate::parts::{self, PART_BYTES, Reassembly};

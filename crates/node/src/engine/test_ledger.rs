@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use outrigger_replica::{FingerprintJob, PendingCommit, Snapshot, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::write_private;
-use outrigger_wal::format::Record;
+use outrigger_wal::internals::disk::write_private;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{StateStore, StoreError, StoreHooks};
-use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_replica::internals::StoreHooks;
+use outrigger_replica::{StateStore, StoreError};
+use outrigger_wal::{Epoch, Lsn, Record, RecordFlag};
 
 use super::EngineStore;
 use super::test_ledger::{Leak, Ledger, hashes};

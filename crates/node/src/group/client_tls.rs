@@ -1,7 +1,7 @@
 //! TLS for the embedder's own port, with the certificates of the group.
 
-use outrigger_net::PeerIdentity;
-use outrigger_net::rpc::Principal;
+use outrigger_net::internals::PeerIdentity;
+use outrigger_net::internals::rpc::Principal;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::Node;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use outrigger_replica::{
-    BlockRange, Replica, ReplicaSource, TransferResponse, batches, read_blocks,
+use outrigger_replica::Replica;
+use outrigger_replica::internals::{
+    BlockRange, ReplicaSource, TransferResponse, batches, read_blocks,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Block, BlockError, Record, RecordFlag};
+use outrigger_wal::{Block, BlockError, Lsn, Record, RecordFlag};
 use tokio::time::{Instant, timeout};
 
 use super::replica::running::Running;

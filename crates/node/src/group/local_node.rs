@@ -8,10 +8,11 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use outrigger_net::rpc::RpcTarget;
-use outrigger_net::{Port, ShardConfig, Tls};
-use outrigger_replica::voters::RegisterValue;
-use outrigger_wal::disk::DirLock;
+use outrigger_net::internals::Port;
+use outrigger_net::internals::rpc::RpcTarget;
+use outrigger_net::{ShardConfig, Tls};
+use outrigger_replica::internals::voters::RegisterValue;
+use outrigger_wal::internals::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};

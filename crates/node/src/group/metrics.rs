@@ -1,7 +1,7 @@
 //! The labels and histograms of a node. docs/embedding/groups.md lists all metrics.
 
 use metrics::{Histogram, Label, counter, histogram};
-use outrigger_replica::ReplicaMetrics;
+use outrigger_replica::internals::ReplicaMetrics;
 use outrigger_wal::ClusterId;
 
 pub(super) fn of_replica(group: ClusterId) -> ReplicaMetrics {

@@ -1,7 +1,7 @@
 //! A group of nodes that replicates a state machine or an engine, and fails over without a
 //! coordinator.
 //!
-//! The nodes agree on their primary and their members by voting ([`outrigger_replica::voters`]).
+//! The nodes agree on their primary and their members by voting ([`outrigger_replica::internals::voters`]).
 //! Timeouts start a failover, but the safety of a write never depends on a clock.
 //!
 //! This module does the I/O of a node and carries its writes. [`crate::node_core`] makes the
@@ -43,7 +43,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use outrigger_replica::{ReadLevel, RequestPort};
+use outrigger_replica::ReadLevel;
+use outrigger_replica::internals::RequestPort;
 use outrigger_wal::{Epoch, Lsn};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;

@@ -6,7 +6,7 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use outrigger_net::{Port, join_address, split_address};
+use outrigger_net::internals::{Port, join_address, split_address};
 use parking_lot::Mutex;
 
 use super::NodeConfig;

@@ -16,12 +16,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::ConnectionId;
-use outrigger_net::rpc::{ClientHandle, Reply, Services};
-use outrigger_replica::{
-    Replica, ReplicaSource, ReplicaSummary, StateStore, TransferRequest, TransferResponse,
-    TransferServer,
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::{ClientHandle, Reply, Services};
+use outrigger_replica::internals::{
+    ReplicaSource, ReplicaSummary, TransferRequest, TransferResponse, TransferServer,
 };
+use outrigger_replica::{Replica, StateStore};
 use outrigger_wal::Micros;
 use parking_lot::Mutex;
 

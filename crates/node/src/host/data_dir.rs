@@ -7,9 +7,10 @@
 use std::fs::DirEntry;
 use std::path::Path;
 
-use outrigger_replica::{DataPart, Identity, Replica, create_seeded_log};
-use outrigger_wal::disk::{DiskError, make_dir, remove_all};
-use outrigger_wal::{InstanceId, Lsn, RunningHash};
+use outrigger_replica::internals::{DataPart, create_seeded_log};
+use outrigger_replica::{Identity, Replica};
+use outrigger_wal::internals::disk::{make_dir, remove_all};
+use outrigger_wal::{DiskError, InstanceId, Lsn, RunningHash};
 
 use super::ownership::{self, INIT_MARKER, OWNER_MARKER};
 use super::replica_dir::{ReplicaDir, read_identity};
@@ -62,7 +63,7 @@ impl ReplicaDir {
     /// Nothing is staged, or the disk fails.
     #[cfg(feature = "archive")]
     pub fn init_restored(&mut self, identity: Identity) -> Result<(), Error> {
-        Ok(outrigger_archive::restore::create_replica(&self.lock, identity)?)
+        Ok(outrigger_archive::internals::restore::create_replica(&self.lock, identity)?)
     }
 
     /// Replaces the marker of an unfinished creation by that of the owner.

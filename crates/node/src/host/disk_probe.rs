@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{Probe, Shortage};
+use outrigger_wal::internals::disk::Probe;
+use outrigger_wal::{Micros, Shortage};
 
 use crate::error::Error;
 
@@ -160,7 +160,7 @@ mod tests {
     use outrigger_testkit::eventually;
 
     use super::*;
-    use outrigger_wal::disk::PROBE_NAME;
+    use outrigger_wal::internals::disk::PROBE_NAME;
 
     fn prober(dirs: &[&Path]) -> DirectoryProber {
         let dirs = dirs.iter().map(|dir| (*dir).to_owned()).collect();

@@ -1,18 +1,19 @@
 //! Applies a forced recovery to a data directory: fences the replica, admits it to the new
 //! generation, or sets its files aside.
 //!
-//! The decisions are made in [`outrigger_replica::generation`].
+//! The decisions are made in [`outrigger_replica::internals::generation`].
 
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_net::rpc::{RpcClient, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcTarget};
 use outrigger_net::{Role, Tls};
-use outrigger_replica::generation::{
+use outrigger_replica::internals::generation::{
     AdmissionError, GenerationState, PrimaryHistory, ReplicaReport, admit_log, fence_log,
 };
-use outrigger_replica::{DataPart, Identity, Replica, Rules, TransferRequest, TransferResponse};
-use outrigger_wal::disk::move_to;
+use outrigger_replica::internals::{DataPart, Rules, TransferRequest, TransferResponse};
+use outrigger_replica::{Identity, Replica};
+use outrigger_wal::internals::disk::move_to;
 use outrigger_wal::{ClusterId, InstanceId, Lsn};
 
 use super::data_dir::{SET_ASIDE_PREFIX, create_dir};

@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use outrigger_net::rpc::Services;
+use outrigger_net::internals::rpc::Services;
 use outrigger_net::{RebuildRisk, TcpOptions};
+use outrigger_replica::internals::DataPart;
 use outrigger_replica::{
-    BaseBackupNeed, ConfigStore, DataPart, Identity, PendingCommit, ReadLevel, ReplicaError,
-    StateStore, Status, StoreError,
+    BaseBackupNeed, ConfigStore, Identity, PendingCommit, ReadLevel, ReplicaError, StateStore,
+    Status, StoreError,
 };
-use outrigger_wal::disk::{DirLock, WriteMethod, make_dir};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::internals::disk::{DirLock, make_dir};
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId, WriteMethod};
 use tokio::sync::oneshot;
 
 use super::ownership::{self, INIT_MARKER};

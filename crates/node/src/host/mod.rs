@@ -23,14 +23,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_net::rpc::{ConnectionHandler, Services};
+use outrigger_net::internals::rpc::{ConnectionHandler, Services};
 use outrigger_net::{TcpOptions, Tls};
+use outrigger_replica::internals::{DataPart, Event};
 use outrigger_replica::{
-    ClientService, ConfigStore, DataPart, Event, Identity, Replica, ReplicaError, ReplicaOptions,
-    Role, StateStore, Status, StoreFault,
+    ClientService, ConfigStore, Identity, Replica, ReplicaError, ReplicaOptions, Role, StateStore,
+    Status, StoreFault,
 };
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{DirLock, DiskError};
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{DiskError, Micros};
 use parking_lot::Mutex;
 
 use self::backup_service::{BackupThread, RequestDispatcher};
@@ -44,7 +45,9 @@ use crate::release;
 use crate::settings::ReplicaSettings;
 
 #[cfg(feature = "archive")]
-use outrigger_archive::{Archive, ArchiveError, ArchiveInitializer, ArchiveOptions, Archiver};
+use outrigger_archive::ArchiveError;
+#[cfg(feature = "archive")]
+use outrigger_archive::internals::{Archive, ArchiveInitializer, ArchiveOptions, Archiver};
 
 pub use self::disk_probe::ProbeAge;
 pub use self::mirrored_log::{CommitLoss, MirroredLog, MirroredLogOptions};

@@ -10,11 +10,12 @@ use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use outrigger_replica::{DataPart, Replica, check_volumes};
-use outrigger_wal::InstanceId;
-use outrigger_wal::disk::{
-    Dir, DirLock, FileId, LOCK_NAME, PROBE_NAME, create_private, is_log_entry, make_dir, remove_all,
+use outrigger_replica::Replica;
+use outrigger_replica::internals::{DataPart, check_volumes};
+use outrigger_wal::internals::disk::{
+    DirLock, LOCK_NAME, PROBE_NAME, create_private, is_log_entry, make_dir, remove_all,
 };
+use outrigger_wal::{Dir, FileId, InstanceId};
 use rustix::fs::CWD;
 
 use crate::error::Error;
@@ -247,7 +248,7 @@ pub(crate) fn move_other_files_out_of_log(dir: &Path) -> Result<(), Error> {
 }
 
 #[cfg(feature = "archive")]
-use outrigger_archive::restore::has_begun as has_restore_begun;
+use outrigger_archive::internals::restore::has_begun as has_restore_begun;
 
 /// A program that cannot restore treats what a restore has left as somebody else's files.
 #[cfg(not(feature = "archive"))]

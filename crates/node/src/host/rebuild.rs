@@ -12,16 +12,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{
+use outrigger_net::internals::rpc::{
     Encoding, PendingResponse, RpcClient, RpcConnection, RpcError, RpcTarget, Service,
 };
 use outrigger_net::{Role, Tls};
-use outrigger_replica::{
-    Identity, RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging,
-    StagingDir, StateStore, StoreError, TransferRequest, TransferResponse,
+use outrigger_replica::internals::{
+    RebuildAction, RebuildError, RebuildPlan, RebuildStep, RebuildTarget, Staging, StagingDir,
+    TransferRequest, TransferResponse,
 };
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
+use outrigger_replica::{Identity, StateStore, StoreError};
+use outrigger_wal::{Epoch, FileId, InstanceId, Lsn, Micros};
 
 use super::ownership;
 use super::repair_worker::{OfflineRepair, repair_offline};
@@ -94,7 +94,7 @@ impl RebuildOptions {
 }
 
 /// Receives the progress of a rebuild.
-pub type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
+pub(crate) type OnProgress = Arc<dyn Fn(&RebuildProgress<'_>) + Send + Sync>;
 
 /// Progress of a rebuild.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,7 +117,7 @@ pub struct RebuildProgress<'a> {
 
 impl ReplicaDir {
     /// Replaces the replica by a base backup of its primary, which must run in a
-    /// [`ReplicaHost`](crate::ReplicaHost). This blocks its thread while it works on files.
+    /// [`ReplicaHost`](crate::host::ReplicaHost). This blocks its thread while it works on files.
     ///
     /// Commits that only this replica has are lost, unless [`RebuildOptions::keep_old`] is set. The
     /// caller has weighed that risk, or has asked an administrator.

@@ -5,7 +5,7 @@
 //! final rename of a repaired segment. A failed repair is reported and retried. If a range is
 //! corrupt on every replica, the instance is read-only until the range is repaired or recycled.
 //!
-//! [`outrigger_wal::Scrub`] schedules the reads, and [`outrigger_replica::repair`] verifies the
+//! [`outrigger_wal::internals::Scrub`] schedules the reads, and [`outrigger_replica::repair`] verifies the
 //! fetched blocks.
 
 use std::collections::BTreeSet;
@@ -15,14 +15,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
 use outrigger_net::{ReplicaInfo, Role, Tls};
-use outrigger_replica::{
-    ControlError, ControlFile, Identity, RepairError, RepairJob, Replica, RetainReason,
-    TransferRequest, UnrepairedRange, find_corrupt_ranges,
+use outrigger_replica::internals::{
+    ControlFile, RepairError, RepairJob, RetainReason, TransferRequest, UnrepairedRange,
+    find_corrupt_ranges,
 };
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, InlineDisk, PlainDisk, PlainOptions};
-use outrigger_wal::{Lsn, Micros, Scrub, ScrubStep};
+use outrigger_replica::{ControlError, Identity, Replica};
+use outrigger_wal::internals::disk::{Disk, DiskExt, InlineDisk, PlainDisk, PlainOptions};
+use outrigger_wal::internals::{Scrub, ScrubStep};
+use outrigger_wal::{DiskError, Lsn, Micros};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::time::timeout;

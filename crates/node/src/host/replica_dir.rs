@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use outrigger_replica::{ControlError, Identity, Replica, ReplicaError};
 use outrigger_wal::InstanceId;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::internals::disk::DirLock;
 
 use super::data_dir::create_dir;
 use super::ownership::{self, OWNER_MARKER};

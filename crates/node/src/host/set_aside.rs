@@ -7,8 +7,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_replica::{CORRUPTION_MARKER, DataPart, Replica, Status};
-use outrigger_wal::disk::{FileId, move_to, write_private};
+use outrigger_replica::internals::{CORRUPTION_MARKER, DataPart};
+use outrigger_replica::{Replica, Status};
+use outrigger_wal::FileId;
+use outrigger_wal::internals::disk::{move_to, write_private};
 
 use crate::error::Error;
 

@@ -21,10 +21,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_replica::{
-    CORRUPTION_MARKER, ControlFile, Replica, StateStore, Status, StoreCall, StoreError, StoreFault,
-};
-use outrigger_wal::disk::create_private;
+use outrigger_replica::internals::{CORRUPTION_MARKER, ControlFile};
+use outrigger_replica::{Replica, StateStore, Status, StoreCall, StoreError, StoreFault};
+use outrigger_wal::internals::disk::create_private;
 
 use crate::error::Error;
 
@@ -241,8 +240,9 @@ impl Checker {
 mod tests {
     use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
     use outrigger_replica::{Identity, PairStore, Snapshot};
-    use outrigger_wal::disk::{DiskExt, FileId, PlainDisk, PlainOptions};
-    use outrigger_wal::format::Record;
+    use outrigger_wal::FileId;
+    use outrigger_wal::Record;
+    use outrigger_wal::internals::disk::{DiskExt, PlainDisk, PlainOptions};
     use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
 
     use super::*;

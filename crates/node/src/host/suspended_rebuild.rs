@@ -9,7 +9,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use outrigger_replica::{Replica, StagingDir};
+use outrigger_replica::Replica;
+use outrigger_replica::internals::StagingDir;
 
 use crate::error::Error;
 

@@ -5,8 +5,9 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_net::rpc::RpcClient;
-use outrigger_net::{Credentials, Tls};
+use outrigger_net::Tls;
+use outrigger_net::internals::Credentials;
+use outrigger_net::internals::rpc::RpcClient;
 use parking_lot::Mutex;
 
 use super::config::{CertificateFiles, Mode, TlsConfig};
@@ -60,6 +61,7 @@ impl Certificates {
     ///
     /// # Errors
     /// The configuration is invalid, or has no usable certificate for this kind of process.
+    #[doc(hidden)]
     pub fn from_config(config: Option<&TlsConfig>, kind: ProcessKind) -> Result<Self, Error> {
         let Some(config) = config else { return Ok(Self::default()) };
         match config.mode()? {
@@ -113,24 +115,28 @@ impl Certificates {
     }
 
     /// Returns a client that presents this certificate.
+    #[doc(hidden)]
     #[must_use]
     pub fn client(&self) -> RpcClient {
         RpcClient::new(self.tls().cloned())
     }
 
     /// Returns when the certificate expires, as of its last renewal.
+    #[doc(hidden)]
     #[must_use]
     pub fn expiry(&self) -> Option<Expiry> {
         self.0.as_ref()?.expiry.lock().clone()
     }
 
     /// Returns what the revocation list in use revokes; `None` without an identity directory.
+    #[doc(hidden)]
     #[must_use]
     pub fn revocations(&self) -> Option<Revocations> {
         *self.0.as_ref()?.revocations.lock()
     }
 
     /// Returns why the files cannot be loaded again, for as long as that lasts.
+    #[doc(hidden)]
     #[must_use]
     pub fn reload_failure(&self) -> Option<ReloadFailure> {
         self.0.as_ref()?.reload_failure.lock().clone()

@@ -8,7 +8,7 @@
 //! leaves the process that holds the secret, so an expiry would protect nothing. It would only let
 //! a wrong clock split the group.
 
-use outrigger_net::{Credentials, Trust};
+use outrigger_net::internals::{Credentials, Trust};
 use rcgen::KeyPair;
 use ring::hkdf::{HKDF_SHA256, Salt};
 use rustls::pki_types::PrivateKeyDer;
@@ -85,7 +85,7 @@ fn derive(secret: &str, label: &[u8]) -> Result<[u8; 32], rcgen::Error> {
 mod tests {
     use std::time::Duration;
 
-    use outrigger_net::{PeerIdentity, certificate_uri};
+    use outrigger_net::internals::{PeerIdentity, certificate_uri};
     use outrigger_wal::InstanceId;
 
     use super::*;

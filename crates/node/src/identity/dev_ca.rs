@@ -13,8 +13,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outrigger_net::is_valid_name;
-use outrigger_wal::disk::{make_dir, replace, write_private};
+use outrigger_net::internals::is_valid_name;
+use outrigger_wal::internals::disk::{make_dir, replace, write_private};
 use rcgen::{
     CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber, date_time_ymd,
 };
@@ -232,7 +232,8 @@ mod tests {
     use super::super::ProcessKind;
     use super::super::directory::IdentityDirectory;
     use super::*;
-    use outrigger_net::{PeerIdentity, Tls};
+    use outrigger_net::Tls;
+    use outrigger_net::internals::PeerIdentity;
     use outrigger_wal::InstanceId;
 
     fn subject(kind: fn(String) -> Subject, name: &str) -> Subject {

@@ -12,8 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::{Credentials, Trust, certificate_uri};
-use outrigger_wal::disk::check_key;
+use outrigger_net::internals::{Credentials, Trust, certificate_uri};
+use outrigger_wal::internals::disk::check_key;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
@@ -195,7 +195,8 @@ fn read_revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer
 /// Reads a file with a private key.
 pub(super) fn read_key(path: &Path) -> Result<Vec<u8>, Error> {
     check_key(path).map_err(|cause| Error::config(path, Error::NO_LINE, cause))?;
-    outrigger_wal::disk::read_key(path).map_err(|cause| Error::file("cannot be read", path, cause))
+    outrigger_wal::internals::disk::read_key(path)
+        .map_err(|cause| Error::file("cannot be read", path, cause))
 }
 
 fn unusable(path: &Path, cause: String) -> Error {

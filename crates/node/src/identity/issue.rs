@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::{IdentityError, certificate_uri};
+use outrigger_net::internals::{IdentityError, certificate_uri};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,

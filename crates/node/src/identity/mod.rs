@@ -43,7 +43,7 @@ mod secret;
 
 use std::path::PathBuf;
 
-use outrigger_net::Resolver;
+use outrigger_net::internals::Resolver;
 use outrigger_wal::InstanceId;
 
 use crate::error::{Error, ErrorKind};
@@ -62,10 +62,13 @@ pub use self::secret::Secret;
 
 /// The kind of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ProcessKind {
     /// The agent of a host.
+    #[doc(hidden)]
     Agent,
     /// An instance, or the coordinator.
+    #[doc(hidden)]
     Instance(InstanceId),
     /// A command of an administrator or client.
     Command,

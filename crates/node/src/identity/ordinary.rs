@@ -6,7 +6,8 @@
 use std::fs;
 use std::path::Path;
 
-use outrigger_net::{Credentials, NameLists, Names, Trust};
+use outrigger_net::Names;
+use outrigger_net::internals::{Credentials, NameLists, Trust};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 

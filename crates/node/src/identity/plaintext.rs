@@ -25,6 +25,7 @@ impl Certificates {
     ///
     /// # Errors
     /// One is given, so the caller expects TLS.
+    #[doc(hidden)]
     pub fn from_config(config: Option<&TlsConfig>, _: ProcessKind) -> Result<Self, Error> {
         if config.is_none() {
             return Ok(Self(None));

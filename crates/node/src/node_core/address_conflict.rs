@@ -4,7 +4,7 @@
 //! introduces it, so the node at the address looks back. Both only report what they find, because
 //! neither can tell a second bootstrap from an address that was merely reused.
 
-use outrigger_replica::voters::RegisterValue;
+use outrigger_replica::internals::voters::RegisterValue;
 
 use super::NodeCore;
 use super::description::Description;

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::voters::MemberKind;
-use outrigger_replica::{Role, Rule};
+use outrigger_replica::Role;
+use outrigger_replica::internals::Rule;
+use outrigger_replica::internals::voters::MemberKind;
 
 use super::conditions::{JoinRefusal, Waiting, WaitingFor};
 use super::event::{MemberChange, Request, Response};

@@ -17,8 +17,8 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::seeded_log_start;
-use outrigger_replica::voters::{RegisterValue, VoterId};
+use outrigger_replica::internals::seeded_log_start;
+use outrigger_replica::internals::voters::{RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Lsn};
 
 use super::conditions::JoinRefusal;
@@ -261,7 +261,7 @@ pub(crate) fn first_voter(instance: InstanceId) -> VoterId {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use outrigger_replica::voters::MemberKind;
+    use outrigger_replica::internals::voters::MemberKind;
 
     use super::super::description::{BootstrapTerms, VoteState};
     use super::*;

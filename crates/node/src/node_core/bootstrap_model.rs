@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use outrigger_replica::voters::RegisterValue;
+use outrigger_replica::internals::voters::RegisterValue;
 use outrigger_wal::InstanceId;
 
 use super::bootstrap::tests::empty;

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_net::rpc::RpcTarget;
+use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind, Role};
-use outrigger_replica::generation::{GenerationState, ReplicaReport};
-use outrigger_replica::voters::{MemberKind, RegisterValue, VoterId};
+use outrigger_replica::internals::generation::{GenerationState, ReplicaReport};
+use outrigger_replica::internals::voters::{MemberKind, RegisterValue, VoterId};
 use outrigger_wal::{ClusterId, DurableMark, InstanceId, Lsn, ShardId};
 use serde::{Deserialize, Serialize};
 

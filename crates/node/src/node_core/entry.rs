@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_replica::voters::{Acceptor, MAX_VOTERS};
+use outrigger_replica::internals::voters::{Acceptor, MAX_VOTERS};
 use outrigger_wal::ClusterId;
 
 use super::bootstrap::{EntryStep, entry_step, first_voter};

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::RpcTarget;
+use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_net::{RebuildRisk, ShardConfig};
-use outrigger_replica::generation::{Fence, GenerationState, ReplicaReport};
-use outrigger_replica::voters::{self, Acceptor, MemberKind, ReplicaPosition, VoterRequest};
-use outrigger_replica::{
-    BaseBackupNeed, FailureCause, HostFault, Role, ServingBlocker, StoreFault,
+use outrigger_replica::internals::generation::{Fence, GenerationState, ReplicaReport};
+use outrigger_replica::internals::voters::{
+    self, Acceptor, MemberKind, ReplicaPosition, VoterRequest,
 };
+use outrigger_replica::internals::{HostFault, ServingBlocker};
+use outrigger_replica::{BaseBackupNeed, FailureCause, Role, StoreFault};
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 

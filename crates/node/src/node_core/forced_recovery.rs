@@ -6,7 +6,7 @@
 //! 3. It chooses the best log, and creates the first vote of the new generation.
 //! 4. It announces that generation until every survivor has entered it and a primary exists.
 //!
-//! [`outrigger_replica::generation`] decides who survives and which log is best, as it does for a
+//! [`outrigger_replica::internals::generation`] decides who survives and which log is best, as it does for a
 //! cluster.
 //!
 //! Every survivor, the driver included, closes its connections when it is fenced and when it enters
@@ -16,11 +16,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outrigger_net::{MinInSync, ReplicaInfo, ReplicaKind};
-use outrigger_replica::generation::{
+use outrigger_replica::internals::generation::{
     self, Choice, ForcedRecovery, ForcedRecoveryError, ForcedRecoveryRequest, HostReport,
     Placement, Progress, ReplicaReport,
 };
-use outrigger_replica::voters::{RegisterValue, VoterList};
+use outrigger_replica::internals::voters::{RegisterValue, VoterList};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 use serde::{Deserialize, Serialize};
 

@@ -16,7 +16,7 @@
 //!
 //! These decisions do no I/O. `joining` gathers their input and carries them out.
 
-use outrigger_replica::voters::{RegisterValue, VoterId, VoterList};
+use outrigger_replica::internals::voters::{RegisterValue, VoterId, VoterList};
 use outrigger_wal::InstanceId;
 
 use super::description::{Description, Survey};

@@ -11,10 +11,10 @@
 
 use std::time::Duration;
 
-use outrigger_replica::generation::{
+use outrigger_replica::internals::generation::{
     Fence, FenceError, GenerationOutcome, GenerationState, ReplicaReport,
 };
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId};
 use outrigger_wal::ClusterId;
 
 use super::bootstrap::first_voter;

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind};
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{MemberKind, MemberStep, NodeId, RegisterValue, VoterId};
-use outrigger_replica::{Rule, Rules};
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{
+    MemberKind, MemberStep, NodeId, RegisterValue, VoterId,
+};
+use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId};
 
 use super::bootstrap::tests::{empty, first, member, survey};

@@ -8,8 +8,8 @@
 //! 4. Its vote adopts any newer value that another vote holds.
 //! 5. It asks the primary to record it, if the group has not done so.
 
-use outrigger_replica::Rule;
-use outrigger_replica::voters::{Acceptor, VoterList};
+use outrigger_replica::internals::Rule;
+use outrigger_replica::internals::voters::{Acceptor, VoterList};
 
 use super::conditions::{JoinRefusal, Waiting, WaitingFor};
 use super::description::Survey;

@@ -1,16 +1,17 @@
 //! Adds, readmits or removes a member. The primary carries the change out step by step.
 //!
-//! `outrigger_replica::voters` decides each step from the recorded value, or `self_join` for a node
+//! `outrigger_replica::internals::voters` decides each step from the recorded value, or `self_join` for a node
 //! that adds itself. The primary asks a new node for its description before each step, and repeats
 //! the decision until nothing is left to change.
 
 use std::collections::BTreeSet;
 
 use outrigger_net::{ReplicaKind, ShardConfig};
-use outrigger_replica::voters::{
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::Rule;
+use outrigger_replica::internals::voters::{
     self, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterId, admit_member, remove_member,
 };
-use outrigger_replica::{Initiator, Rule};
 use outrigger_wal::{InstanceId, Micros};
 
 use super::NodeCore;

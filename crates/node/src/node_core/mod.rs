@@ -37,8 +37,10 @@ mod bootstrap;
 mod bootstrap_model;
 mod command_version;
 mod conditions;
+#[expect(missing_docs, reason = "internal")]
 mod description;
 mod entry;
+#[expect(missing_docs, reason = "internal")]
 mod event;
 mod failure;
 mod forced_recovery;
@@ -71,9 +73,9 @@ mod timeouts;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterId};
-use outrigger_replica::{Rule, Rules};
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterId};
+use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Micros};
 
 use self::entry::Entry;
@@ -93,7 +95,8 @@ pub(crate) use self::bootstrap::{first_voter, tests::first};
 pub use self::conditions::{
     JoinRefusal, NotCompared, Staleness, StateMismatch, Waiting, WaitingFor,
 };
-pub use self::description::{BootstrapTerms, Description, StateHash};
+pub(crate) use self::description::Description;
+pub use self::description::{BootstrapTerms, StateHash};
 pub(crate) use self::description::{SHARD, anybody_at, target};
 pub use self::event::{
     Action, FileJob, Input, MemberChange, Question, RebuildNeed, ReplicaOrder, ReplicaView,
@@ -105,13 +108,15 @@ pub use self::generations::generation_state_at_start;
 pub use self::open_replica::set_group_times;
 pub use self::readiness::Readiness;
 pub use self::seeds::JoinOptions;
-pub use self::self_join::JoinDenial;
-pub use self::status::{NodeRole, NodeStatus, RoutingState};
+pub(crate) use self::self_join::JoinDenial;
+pub(crate) use self::status::RoutingState;
+pub use self::status::{NodeRole, NodeStatus};
 pub use self::tasks::QuestionId;
 pub(crate) use self::timeouts::{DEFAULT_TAKEOVER, Timeouts};
 
 /// The settings and the identity with which a node starts.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "internal")]
 pub struct NodeOptions {
     pub address: String,
     pub previous_address: Option<String>,
@@ -354,11 +359,11 @@ impl NodeCore {
 
     fn handle(&mut self, input: Input) {
         match input {
-            Input::Tick => self.step_quorum(outrigger_replica::voters::Input::Tick),
+            Input::Tick => self.step_quorum(outrigger_replica::internals::voters::Input::Tick),
             Input::ReplicaChanged => self.expect_changes(),
             Input::ReplicaFailed { cause, text } => self.on_replica_failed(cause, text),
             Input::Voters(input) => {
-                if let outrigger_replica::voters::Input::Unreachable(voter) = input {
+                if let outrigger_replica::internals::voters::Input::Unreachable(voter) = input {
                     self.probe_silent_voter(voter);
                 }
                 self.step_quorum(input);

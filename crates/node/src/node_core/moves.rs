@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::voters::VoterId;
+use outrigger_replica::internals::voters::VoterId;
 use outrigger_wal::ClusterId;
 
 use super::description::Description;

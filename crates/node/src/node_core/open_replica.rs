@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::voters::{
+use outrigger_replica::Role;
+use outrigger_replica::internals::voters::{
     self, Acceptor, QuorumClient, QuorumOptions, RegisterValue, VoterId, VoterList, VoterRequest,
 };
-use outrigger_replica::{CoreOptions, HostFault, Role};
+use outrigger_replica::internals::{CoreOptions, HostFault};
 use outrigger_wal::Micros;
 
 use super::application::LastDenial;

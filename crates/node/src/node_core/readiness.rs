@@ -6,8 +6,9 @@
 use std::fmt::{self, Display, Formatter};
 
 use outrigger_net::{ReplicaKind, ShardConfig};
-use outrigger_replica::voters::RegisterValue;
-use outrigger_replica::{Fitness, Role, StoreFault};
+use outrigger_replica::internals::Fitness;
+use outrigger_replica::internals::voters::RegisterValue;
+use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 

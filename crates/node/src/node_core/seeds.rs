@@ -12,8 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::voters::MemberKind;
-use outrigger_replica::{Rule, Rules};
+use outrigger_replica::internals::voters::MemberKind;
+use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::ClusterId;
 
 use super::bootstrap::{EntryStep, first_value, incompatibility, join_step, lost_vote};
@@ -23,6 +23,7 @@ use super::description::{Description, Survey};
 /// The settings of a node that adds itself to a group, and lets other nodes do so.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JoinOptions {
+    /// The kind of member that the node asks to become.
     pub kind: MemberKind,
     /// The only group that the node may enter, in any generation.
     pub group: Option<ClusterId>,

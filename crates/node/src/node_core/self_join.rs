@@ -16,10 +16,10 @@
 //! These decisions do no I/O. `member_change` gathers their input and carries them out.
 
 use outrigger_net::{MinInSync, ReplicaKind};
-use outrigger_replica::voters::{
+use outrigger_replica::internals::voters::{
     MAX_VOTERS, MemberKind, MemberStep, NodeIdentity, RegisterValue, VoterChange, admit_member,
 };
-use outrigger_replica::{Rule, Rules};
+use outrigger_replica::internals::{Rule, Rules};
 use outrigger_wal::{ClusterId, InstanceId};
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ pub enum JoinDenial {
 pub(super) struct Joiner {
     pub(super) node: NodeIdentity,
     kind: MemberKind,
-    /// See [`Acceptor::removals_seen`](outrigger_replica::voters::Acceptor::removals_seen).
+    /// See [`Acceptor::removals_seen`](outrigger_replica::internals::voters::Acceptor::removals_seen).
     removals_seen: Option<u64>,
     holds_log: bool,
     may_vote: bool,

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_net::rpc::RpcTarget;
-use outrigger_replica::voters::{Acceptor, RegisterValue};
+use outrigger_net::internals::rpc::RpcTarget;
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue};
 use outrigger_replica::{Role, StoreFault};
 use outrigger_wal::{ClusterId, Lsn};
 use serde::{Deserialize, Serialize};

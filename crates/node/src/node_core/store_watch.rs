@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{CORRUPTION_MARKER, ServingBlocker, StoreFault};
+use outrigger_replica::StoreFault;
+use outrigger_replica::internals::{CORRUPTION_MARKER, ServingBlocker};
 use outrigger_wal::Micros;
 
 use super::NodeCore;

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use outrigger_net::ReplicaInfo;
-use outrigger_net::rpc::RpcTarget;
+use outrigger_net::internals::rpc::RpcTarget;
 use outrigger_replica::Role;
-use outrigger_replica::voters::{self, RegisterValue};
+use outrigger_replica::internals::voters::{self, RegisterValue};
 use outrigger_wal::Micros;
 
 use super::NodeCore;

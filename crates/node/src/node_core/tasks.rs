@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_net::rpc::RpcTarget;
-use outrigger_replica::voters::RegisterValue;
+use outrigger_net::internals::rpc::RpcTarget;
+use outrigger_replica::internals::voters::RegisterValue;
 use outrigger_wal::Micros;
 
 use super::NodeCore;
@@ -40,6 +40,7 @@ pub(super) enum Task {
     Request(RequestId),
 }
 
+/// Matches another node's answer with its question.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QuestionId(u64);
 

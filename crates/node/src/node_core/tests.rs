@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{RebuildRisk, ReplicaKind};
-use outrigger_replica::generation::{FencedLog, GenerationState, ReplicaReport};
-use outrigger_replica::voters::{
+use outrigger_replica::Role;
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::generation::{FencedLog, GenerationState, ReplicaReport};
+use outrigger_replica::internals::voters::{
     Acceptor, MemberKind, NodeId, RegisterValue, ReplicaPosition, VoterChange, VoterId,
 };
-use outrigger_replica::{Role, Rules};
 use outrigger_wal::{ClusterId, InstanceId, Lsn, Micros};
 
 use super::bootstrap::tests::empty;

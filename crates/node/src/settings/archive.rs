@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_archive::ArchiveOptions;
+use outrigger_archive::internals::ArchiveOptions;
 use serde::{Deserialize, Deserializer, de};
 
 use super::SettingError;

@@ -10,7 +10,8 @@ mod value;
 
 use std::time::Duration;
 
-use outrigger_replica::{AtLimit, ReplicaOptions, SlotBudget};
+use outrigger_replica::internals::SlotBudget;
+use outrigger_replica::{AtLimit, ReplicaOptions};
 use outrigger_wal::Compress;
 
 pub use self::error::SettingError;
@@ -32,7 +33,7 @@ crate::settings! {
     /// compatibility promise, so any version may rename or remove it.
     ///
     /// ```
-    /// # use outrigger_node::settings::ReplicaSettings;
+    /// # use outrigger_node::ReplicaSettings;
     /// let mut settings = ReplicaSettings::default();
     /// settings.replica_grace = std::time::Duration::from_millis(500);
     /// ```

@@ -17,6 +17,7 @@ const SIMILAR: f64 = 0.7;
 ///
 /// Unless some page gives a reason to change a setting, its documentation begins with `Advanced:`,
 /// which keeps it outside the compatibility promise.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! settings {
     (
@@ -42,10 +43,10 @@ macro_rules! settings {
         }
 
         #[doc(hidden)]
-        impl $crate::settings::Settings for $name {
-            fn table() -> Vec<$crate::settings::Setting> {
+        impl $crate::internals::settings::Settings for $name {
+            fn table() -> Vec<$crate::internals::settings::Setting> {
                 vec![$(
-                    $crate::settings::Setting::new::<$kind>(
+                    $crate::internals::settings::Setting::new::<$kind>(
                         stringify!($field),
                         concat!($($doc),+).trim_ascii(),
                         &$default,
@@ -54,13 +55,13 @@ macro_rules! settings {
             }
 
             fn numbers(&self) -> Vec<u64> {
-                vec![$($crate::settings::SettingValue::to_number(&self.$field)),*]
+                vec![$($crate::internals::settings::SettingValue::to_number(&self.$field)),*]
             }
 
             fn from_numbers(number_of: impl Fn(&str) -> Option<u64>) -> Self {
                 Self {$(
                     $field: number_of(stringify!($field))
-                        .and_then($crate::settings::SettingValue::from_number)
+                        .and_then($crate::internals::settings::SettingValue::from_number)
                         .unwrap_or($default),
                 )*}
             }

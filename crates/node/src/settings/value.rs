@@ -82,17 +82,18 @@ pub fn millis(duration: Duration) -> u64 {
 
 /// Makes an enum the value of a setting. Each variant has a word, and the number under which
 /// catalogs store it.
+#[doc(hidden)]
 #[macro_export]
 macro_rules! setting_words {
     ($kind:ty { $($variant:ident = ($word:literal, $number:literal)),* $(,)? }) => {
         #[doc(hidden)]
-        impl $crate::settings::SettingValue for $kind {
+        impl $crate::internals::settings::SettingValue for $kind {
             const UNIT: &'static str = concat!("one of", $(" `", $word, "`"),*);
 
-            fn parse(text: &str) -> Result<Self, $crate::settings::SettingError> {
+            fn parse(text: &str) -> Result<Self, $crate::internals::settings::SettingError> {
                 match text {
                     $($word => Ok(Self::$variant),)*
-                    _ => Err($crate::settings::SettingError::malformed(text, Self::UNIT)),
+                    _ => Err($crate::internals::settings::SettingError::malformed(text, Self::UNIT)),
                 }
             }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use outrigger_replica::{PendingCommit, Replica, ReplicaError};
-use outrigger_wal::format::max_record_bytes;
+use outrigger_wal::internals::format::max_record_bytes;
 use outrigger_wal::{Epoch, Lsn, LsnRange};
 use parking_lot::RwLock;
 use tokio::runtime::Handle;

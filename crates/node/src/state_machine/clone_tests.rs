@@ -7,8 +7,7 @@ use std::sync::{Arc, mpsc};
 
 use outrigger_replica::StateStore;
 use outrigger_testkit::eventually;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use serde::{Deserialize, Serialize};
 
 use super::entry::Stamp;

@@ -7,8 +7,9 @@
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use outrigger_replica::{StoreError, catch_panic};
-use outrigger_wal::disk::DiskError;
+use outrigger_replica::StoreError;
+use outrigger_replica::internals::catch_panic;
+use outrigger_wal::DiskError;
 use parking_lot::{Mutex, MutexGuard};
 
 pub(super) struct CloneThread {

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

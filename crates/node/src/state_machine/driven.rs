@@ -7,9 +7,9 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, StoreHooks};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::StoreHooks;
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::{Lsn, Record};
 
 use super::maintenance::MaintenanceTracker;
 use crate::parts::{Logged, Reassembly};

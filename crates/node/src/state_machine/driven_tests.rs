@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_replica::StateStore;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use super::entry::{self, Head, Stamp};
 use super::external::tests::Tables;

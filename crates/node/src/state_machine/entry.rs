@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use outrigger_net::CodecError;
 use outrigger_replica::StoreError;
-use outrigger_wal::format::Record;
+use outrigger_wal::Record;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{CommandCodec, CommandEncoding, MessageError};
@@ -102,7 +102,7 @@ pub(super) fn encode_reply<C, R>(
 
 /// Runs code of an embedder. A panic becomes an error that names the LSN.
 pub(super) fn catch_panic<T>(record: &Record, apply: impl FnOnce() -> T) -> Result<T, StoreError> {
-    outrigger_replica::catch_panic(apply)
+    outrigger_replica::internals::catch_panic(apply)
         .map_err(|text| failure(record, &format!("the state machine panicked: {text}")))
 }
 

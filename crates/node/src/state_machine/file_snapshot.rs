@@ -5,13 +5,18 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile, is_safe_name};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, is_volume_entry, make_dir, remove_all};
+use outrigger_replica::internals::is_safe_name;
+use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
+use outrigger_wal::internals::disk::{create_private, is_volume_entry, make_dir, remove_all};
+use outrigger_wal::{DiskError, Lsn};
 
 /// The node's own names in the directory of a state.
-const OWN_NAMES: [&str; 4] =
-    [SNAPSHOTS_DIR, NEW_MARKER, outrigger_replica::CORRUPTION_MARKER, STATE_MISMATCH_FILE];
+const OWN_NAMES: [&str; 4] = [
+    SNAPSHOTS_DIR,
+    NEW_MARKER,
+    outrigger_replica::internals::CORRUPTION_MARKER,
+    STATE_MISMATCH_FILE,
+];
 /// What comparisons have found. It lies here so that a rebuild replaces it together with the state.
 pub(crate) const STATE_MISMATCH_FILE: &str = "outrigger-state-mismatch";
 const SNAPSHOTS_DIR: &str = "outrigger-snapshots";

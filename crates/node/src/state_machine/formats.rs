@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_replica::format_check::{
+use outrigger_replica::internals::format_check::{
     Format, Outcome, Version, in_scratch, numbered, sample, samples,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::write_private;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::internals::disk::write_private;
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;

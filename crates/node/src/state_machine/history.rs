@@ -16,8 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use outrigger_replica::StoreError;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 use serde::{Deserialize, Serialize};
 
 use super::codec::{CommandCodec, CommandEncoding};

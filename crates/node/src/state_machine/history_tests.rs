@@ -5,8 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use outrigger_replica::StateStore;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use super::context::ReplayEnd;
 use super::entry::{self, Head, Stamp};

@@ -8,9 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use outrigger_replica::{FingerprintJob, Snapshot, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::format::Record;
+use outrigger_wal::{DiskError, Lsn, Record};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +27,7 @@ const READER_PATIENCE: Duration = Duration::from_millis(10);
 ///
 /// At most one clone of the state exists at a time, whether for a snapshot, for a fingerprint or
 /// for a slow reader.
-pub type MachineStore<S> = SnapshotStore<InMemory<S>>;
+pub(crate) type MachineStore<S> = SnapshotStore<InMemory<S>>;
 
 /// The state, as it is encoded into snapshots.
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -45,23 +45,24 @@ use std::sync::Arc;
 
 use outrigger_replica::{PendingCommit, Replica, StateStore, StoreError};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::internals::disk::DirLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use crate::sessions::WriteName;
-pub use codec::{CommandCodec, CommandEncoding};
+pub(crate) use codec::CommandCodec;
+pub use codec::CommandEncoding;
 pub use context::ApplyContext;
-pub use driven::DrivenStore;
+pub(crate) use driven::DrivenStore;
 pub use encoding::copy_through_snapshot;
 pub use external::{External, ExternalStateMachine};
 #[cfg(feature = "conformance")]
 pub(crate) use file_snapshot::Listing;
 pub(crate) use file_snapshot::STATE_MISMATCH_FILE;
 pub(crate) use file_snapshot::copy_files;
-pub use in_memory::MachineStore;
+pub(crate) use in_memory::MachineStore;
 pub use on_disk::{NodeEntries, OnDisk, OnDiskStateMachine, OnDiskStore};
-pub use replies::Replies;
+pub(crate) use replies::Replies;
 pub(crate) use replies::{ReplyId, ReplyTicket, WriteReply};
 
 /// A state in memory that changes only by commands.

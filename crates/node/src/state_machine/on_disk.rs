@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DirLock, make_dir};
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::batches;
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::internals::disk::{DirLock, make_dir};
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{FingerprintJob, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 

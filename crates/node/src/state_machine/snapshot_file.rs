@@ -22,10 +22,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{
-    DiskError, evict, link, make_dir, move_to, private_options, remove_all, replace,
+use outrigger_wal::internals::disk::{
+    evict, link, make_dir, move_to, private_options, remove_all, replace,
 };
+use outrigger_wal::{DiskError, Lsn};
 use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError, batches};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::Record;
+use outrigger_replica::internals::batches;
+use outrigger_replica::{FingerprintJob, Snapshot, StateStore, StoreError};
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 
 use super::codec::CommandCodec;

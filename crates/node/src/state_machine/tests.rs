@@ -6,8 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use serde::{Deserialize, Serialize};
 
 use super::entry::Stamp;

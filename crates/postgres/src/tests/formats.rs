@@ -5,7 +5,7 @@ use std::path::Path;
 
 use outrigger::OnDiskStateMachine;
 use outrigger::store::StoreError;
-use outrigger_replica::format_check::samples;
+use outrigger_replica::internals::format_check::samples;
 
 use super::first;
 use super::retention::{retain, with_archive};

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::DiskError;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 

@@ -1,7 +1,7 @@
 //! Errors of the small files that coordinators, agents and voters keep.
 
 use outrigger_net::CodecError;
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::DiskError;
 
 /// An error of one of the small files that coordinators, agents and voters keep.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

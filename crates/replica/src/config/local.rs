@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::LogReport;
 use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_wal::format::DEFAULT_SEGMENT_BYTES;
+use outrigger_wal::internals::format::DEFAULT_SEGMENT_BYTES;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 use parking_lot::Mutex;
 
@@ -131,6 +131,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The errors of [`LocalCluster::open`].
+    #[doc(hidden)]
     pub fn open_with(
         &self,
         dir: &Path,

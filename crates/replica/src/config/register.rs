@@ -54,6 +54,7 @@ pub struct DurableReport {
 impl DurableReport {
     /// Merges this report with a `later` one of the same replica. The result has the effect of both
     /// in sequence.
+    #[doc(hidden)]
     #[must_use]
     pub fn merge(self, later: Self) -> Self {
         if (later.epoch, later.durable) > (self.epoch, self.durable) { later } else { self }

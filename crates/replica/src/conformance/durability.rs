@@ -109,7 +109,7 @@ fn checkpoint_during_apply<H: Harness>(lab: &Lab<'_, H>) -> Result<(), Failure> 
     Ok(())
 }
 
-fn run_end(run: &[outrigger_wal::format::Record]) -> Lsn {
+fn run_end(run: &[outrigger_wal::Record]) -> Lsn {
     run.last().map_or(Lsn::ZERO, |last| last.end)
 }
 

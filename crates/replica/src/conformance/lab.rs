@@ -58,6 +58,6 @@ fn create_dir(dir: PathBuf) -> Result<PathBuf, StoreError> {
         return Err(StoreError::other(format_args!("{} exists already", dir.display())));
     }
 
-    outrigger_wal::disk::make_dir(&dir)?;
+    outrigger_wal::internals::disk::make_dir(&dir)?;
     Ok(dir)
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::RecordFlag;
+use outrigger_wal::{Lsn, RecordFlag};
 
 use super::lab::{Lab, Subject};
 use super::test_log::TestLog;

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use super::lab::{Lab, Subject};
 use super::{Failure, Harness};

@@ -2,8 +2,7 @@
 
 use std::collections::VecDeque;
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Block;
+use outrigger_wal::{Block, Lsn};
 
 /// Progress of applying.
 #[derive(Debug)]

@@ -11,8 +11,7 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::ConfigVersion;
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_wal::{Epoch, EpochEntry, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::peers::Peer;

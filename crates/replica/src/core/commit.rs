@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use outrigger_wal::disk::{DiskOp, OpId};
-use outrigger_wal::{Fetch, Lsn};
+use outrigger_wal::Lsn;
+use outrigger_wal::internals::Fetch;
+use outrigger_wal::internals::disk::{DiskOp, OpId};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, FailureCause};

@@ -8,7 +8,8 @@ use outrigger_net::{
     Capabilities, Envelope, History, Message, RebuildRisk, RefusalReason, Role as PeerRole,
     SessionId,
 };
-use outrigger_wal::{Error, Fetch, InstanceId, Lsn};
+use outrigger_wal::internals::Fetch;
+use outrigger_wal::{Error, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, LinkId};

@@ -7,8 +7,9 @@
 
 use bytes::Bytes;
 use outrigger_net::ConfigVersion;
-use outrigger_wal::disk::{DiskError, DiskOutput, OpId};
-use outrigger_wal::{DurableMark, Epoch, Log, Lsn};
+use outrigger_wal::internals::Log;
+use outrigger_wal::internals::disk::{DiskOutput, OpId};
+use outrigger_wal::{DiskError, DurableMark, Epoch, Lsn};
 
 use super::ReplicaCore;
 use super::event::Action;

@@ -5,8 +5,7 @@
 //! disk.
 
 use outrigger_net::ShardConfig;
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
+use outrigger_wal::{DurableMark, Epoch, EpochEntry, InstanceId, Lsn};
 
 use super::ReplicaCore;
 use super::event::Action;

@@ -13,7 +13,8 @@
 //! may be the only one that reaches a majority of the voters.
 
 use bytes::Bytes;
-use outrigger_net::{Message, ShardConfig, Verdict, compare_histories, split_blocks};
+use outrigger_net::internals::{Verdict, compare_histories, split_blocks};
+use outrigger_net::{Message, ShardConfig};
 use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
 
 use super::ReplicaCore;
@@ -313,7 +314,7 @@ impl ReplicaCore {
         out.push(Action::Event(Event::BecamePrimary { epoch: election.epoch, from: start, heard }));
         self.phase = Phase::Primary(PrimaryState {
             epoch: election.epoch,
-            first_block_end: start.saturating_add(outrigger_wal::PAGE_BYTES),
+            first_block_end: start.saturating_add(outrigger_wal::internals::PAGE_BYTES),
             generation,
             peers,
             has_announced_serving: false,

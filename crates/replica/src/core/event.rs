@@ -4,9 +4,10 @@
 
 use bytes::Bytes;
 use outrigger_net::{ConfigVersion, Envelope, Message, RebuildRisk, ShardConfig};
-use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, OpId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, Error, InstanceId, Lsn, RecoveredLog, RunningHash, SavedRange};
+use outrigger_wal::internals::disk::{DiskOp, DiskOutput, OpId};
+use outrigger_wal::{
+    Block, DiskError, Epoch, Error, InstanceId, Lsn, RecoveredLog, RunningHash, SavedRange,
+};
 
 use super::fitness::HostFault;
 use super::levels::SyncLevel;

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use outrigger_net::RebuildRisk;
-use outrigger_wal::disk::{DiskError, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Error, Lsn};
+use outrigger_wal::internals::disk::{DiskOp, DiskOutput, OpId};
+use outrigger_wal::{Block, DiskError, Error, FileId, Lsn};
 
 use super::ReplicaCore;
 use super::event::{Action, Event, FailureCause, LinkId};

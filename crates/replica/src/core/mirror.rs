@@ -9,13 +9,15 @@
 //! - S7: a mirror records a truncation in the control file before it removes any data.
 
 use bytes::Bytes;
+use outrigger_net::internals::{LocalIdentity, check_hello};
 use outrigger_net::{
-    Envelope, LocalIdentity, Message, RebuildRisk, ReceiverStage, RefusalReason, Role as PeerRole,
-    check_hello,
+    Envelope, Message, RebuildRisk, ReceiverStage, RefusalReason, Role as PeerRole,
 };
-use outrigger_wal::disk::{DiskError, Retries, Shortage};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, Error, Fetch, InstanceId, Log, Lsn, Micros, RecoveredLog, RunningHash};
+use outrigger_wal::internals::disk::Retries;
+use outrigger_wal::internals::{Fetch, Log};
+use outrigger_wal::{
+    Block, DiskError, Epoch, Error, InstanceId, Lsn, Micros, RecoveredLog, RunningHash, Shortage,
+};
 
 use super::ReplicaCore;
 use super::durable_floor::LogHistory;

@@ -88,25 +88,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{Envelope, History, Message, RefusalReason, SessionId, ShardConfig};
-use outrigger_wal::disk::{DiskError, DiskOutput, OpId, Retries};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, InstanceId, Log, Lsn, Micros, RecoveredLog};
+use outrigger_wal::internals::Log;
+use outrigger_wal::internals::disk::{DiskOutput, OpId, Retries};
+use outrigger_wal::{Block, DiskError, Epoch, InstanceId, Lsn, Micros, RecoveredLog};
 
 pub use backup_grant::{BackupGrant, BackupRefused, RetainReason};
 pub use corrupt_store::OldStore;
 pub(crate) use durable_floor::is_below_floor;
 pub use event::{Action, Event, FailureCause, Input, LinkId};
 pub use fitness::{Fitness, HostFault, ServingBlocker};
-pub use levels::{Levels, SyncLevel};
+pub(crate) use levels::Levels;
+pub use levels::SyncLevel;
 pub use mirror::BaseBackupNeed;
 #[cfg(feature = "model")]
 pub use model_check::Timer;
 pub use options::CoreOptions;
 pub use peers::{StreamState, StreamStatus};
 pub use phase::Role;
-pub use slots::{
-    AtLimit, Growth, Limit, SlotBudget, SlotNeed, SlotStatus, time_left as slot_time_left,
-};
+pub use slots::{AtLimit, Growth, Limit, SlotBudget, SlotNeed, time_left as slot_time_left};
 pub use switchover::SwitchoverRequest;
 
 use crate::control::ControlFile;

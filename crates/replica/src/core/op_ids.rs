@@ -1,6 +1,6 @@
 //! Ids of disk operations.
 
-use outrigger_wal::disk::OpId;
+use outrigger_wal::internals::disk::OpId;
 
 /// First operation id of the core itself. The log's operation ids lie below it.
 const FIRST_CORE_OP: u64 = 1 << 62;

@@ -1,8 +1,7 @@
 //! Collects the actions of one step, and fills in the envelope of each outgoing message.
 
 use outrigger_net::{Envelope, Message, RebuildRisk, SessionId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, Lsn, Micros};
+use outrigger_wal::{Block, Epoch, Lsn, Micros};
 
 use super::event::{Action, Event, LinkId};
 

@@ -28,9 +28,8 @@ mod status;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::{
-    History, Message, PathMonitor, ReplicaInfo, Sender, SenderStage, SessionId, ShardConfig,
-};
+use outrigger_net::internals::PathMonitor;
+use outrigger_net::{History, Message, ReplicaInfo, Sender, SenderStage, SessionId, ShardConfig};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 pub(super) use membership::{LEFT, OwnProgress};

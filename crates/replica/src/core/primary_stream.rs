@@ -1,6 +1,6 @@
 //! The stream from the primary, as a mirror sees it.
 //!
-//! `outrigger_net::receiver` verifies the received blocks. `outrigger_wal::Log::receive` refuses a
+//! `outrigger_net::receiver` verifies the received blocks. `outrigger_wal::internals::Log::receive` refuses a
 //! block that does not continue the log.
 
 use std::time::Duration;
@@ -10,8 +10,7 @@ use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, Error, History, Message, Receiver, ReceiverStage,
     SessionId,
 };
-use outrigger_wal::format::Block;
-use outrigger_wal::{Epoch, InstanceId, LogId, Lsn, Micros, RunningHash};
+use outrigger_wal::{Block, Epoch, InstanceId, LogId, Lsn, Micros, RunningHash};
 
 use super::catch_up_rounds::CatchUpRounds;
 use super::event::LinkId;

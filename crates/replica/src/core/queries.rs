@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use outrigger_net::ShardConfig;
-use outrigger_wal::{Appender, Epoch, InstanceId, Log, Lsn, Micros};
+use outrigger_wal::internals::{Appender, Log};
+use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
 use super::levels::Levels;
 use super::peers::StreamStatus;

@@ -5,8 +5,7 @@
 //! So the line is where the log was committed when the replica first reached a primary. No decision
 //! of the replica depends on it.
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::EpochEntry;
+use outrigger_wal::{EpochEntry, Lsn};
 
 use super::ReplicaCore;
 

@@ -1,7 +1,7 @@
 //! Fetches the blocks that each mirror needs next, from memory or from the segment files, and sends
 //! them.
 
-use outrigger_wal::Fetch;
+use outrigger_wal::internals::Fetch;
 
 use super::ReplicaCore;
 use super::event::Action;

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::{SenderStage, ShardConfig};
-use outrigger_wal::{InstanceId, Log, Lsn, Micros};
+use outrigger_wal::internals::Log;
+use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::backup_grant::{RetainReason, RetentionHolds};
 use super::event::{Action, Event, LinkId};

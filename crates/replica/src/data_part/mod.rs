@@ -20,10 +20,10 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::{
-    DiskError, Shortage, VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry, make_dir,
-    move_to, remove_all,
+use outrigger_wal::internals::disk::{
+    VOLUME_DIR, is_log_entry, is_mount_point, is_volume_entry, make_dir, move_to, remove_all,
 };
+use outrigger_wal::{DiskError, Shortage};
 
 pub(crate) use self::ownership::claim_volumes;
 pub use self::ownership::{VolumeError, check_volumes};

@@ -17,10 +17,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::{
-    DiskError, FileId, NEW_DISK_NAME, PROBE_NAME, VOLUME_DIR, make_dir, remove_all, replace,
-    write_private,
+use outrigger_wal::internals::disk::{
+    NEW_DISK_NAME, PROBE_NAME, VOLUME_DIR, make_dir, remove_all, replace, write_private,
 };
+use outrigger_wal::{DiskError, FileId};
 
 use super::{DataPart, STORE, failed, path_exists, wait_out_refusal};
 

@@ -2,7 +2,8 @@
 
 use std::os::unix::fs::symlink;
 
-use outrigger_wal::disk::{FileId, NEW_DISK_NAME};
+use outrigger_wal::FileId;
+use outrigger_wal::internals::disk::NEW_DISK_NAME;
 use tempfile::TempDir;
 
 use super::*;

@@ -12,8 +12,8 @@ mod samples;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_wal::disk::make_dir;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_wal::internals::disk::make_dir;
 use serde::de::DeserializeOwned;
 
 pub use self::samples::{Samples, sample, samples};

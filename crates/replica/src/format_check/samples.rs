@@ -9,8 +9,9 @@
 use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use outrigger_net::internals::FieldWriter;
 use outrigger_net::{
-    AcceptedDataLoss, ConfigVersion, FieldWriter, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
+    AcceptedDataLoss, ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig,
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use serde::Deserializer;

@@ -6,10 +6,10 @@
 //! the new generation. The log is therefore truncated to a prefix of the primary's log before it
 //! gets the new id.
 
-use outrigger_net::{History, RebuildRisk, Verdict, compare_histories};
-use outrigger_wal::disk::{Disk, DiskExt};
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn};
+use outrigger_net::internals::{Verdict, compare_histories};
+use outrigger_net::{History, RebuildRisk};
+use outrigger_wal::internals::disk::{Disk, DiskExt};
+use outrigger_wal::{DurableMark, Epoch, EpochEntry, InstanceId, Lsn};
 use serde::{Deserialize, Serialize};
 
 use super::fenced_log::{LogFilesError, read_history};
@@ -172,7 +172,7 @@ mod tests {
     use outrigger_net::ReplicaInfo;
 
     use super::*;
-    use crate::first_config;
+    use crate::config::register::first_config;
 
     #[test]
     fn only_the_primary_of_a_pair_knows_that_its_commits_needed_its_partner() {

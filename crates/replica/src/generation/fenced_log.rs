@@ -2,7 +2,7 @@
 //! control file, and reports the history of its log.
 
 use outrigger_net::{ConfigVersion, History};
-use outrigger_wal::disk::{Disk, DiskExt};
+use outrigger_wal::internals::disk::{Disk, DiskExt};
 use outrigger_wal::{ClusterId, Lsn, Micros};
 use serde::{Deserialize, Serialize};
 

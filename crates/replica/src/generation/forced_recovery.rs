@@ -7,10 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use outrigger_net::{
-    AcceptedDataLoss, History, MinInSync, RebuildRisk, ReplicaInfo, ShardConfig, Verdict,
-    compare_histories,
-};
+use outrigger_net::internals::{Verdict, compare_histories};
+use outrigger_net::{AcceptedDataLoss, History, MinInSync, RebuildRisk, ReplicaInfo, ShardConfig};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 

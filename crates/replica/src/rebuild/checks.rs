@@ -1,9 +1,10 @@
 //! Checks before a rebuild: the directory must not belong to another replica, and the source's
 //! description of the base backup and its files must be consistent.
 
-use outrigger_wal::disk::{Disk, DiskExt};
-use outrigger_wal::format::is_segment_bytes;
-use outrigger_wal::{Lsn, scan_blocks};
+use outrigger_wal::Lsn;
+use outrigger_wal::internals::disk::{Disk, DiskExt};
+use outrigger_wal::internals::format::is_segment_bytes;
+use outrigger_wal::internals::scan_blocks;
 
 use super::RebuildError;
 use super::staging::Staging;

@@ -1,8 +1,7 @@
 //! Errors of a rebuild.
 
 use outrigger_net::CodecError;
-use outrigger_wal::Epoch;
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::{DiskError, Epoch};
 
 use crate::control::{ControlError, Identity};
 use crate::store::StoreError;

@@ -5,7 +5,7 @@
 //! `staging` then moves the files into place.
 
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::DiskExt;
+use outrigger_wal::internals::disk::DiskExt;
 
 use super::RebuildError;
 use super::file_receiver::FileReceiver;

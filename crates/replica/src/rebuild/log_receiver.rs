@@ -6,9 +6,9 @@
 //! runs log recovery with the new replica's control file.
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Lsn, PAGE_BYTES, RecoverOptions, RunningHash, recover};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp};
+use outrigger_wal::internals::{PAGE_BYTES, RecoverOptions, recover};
+use outrigger_wal::{Block, FileId, Lsn, RunningHash};
 
 use super::RebuildError;
 use crate::control::Identity;
@@ -70,7 +70,7 @@ impl LogReceiver {
     /// Deletes everything in the directory of the log.
     pub(super) fn remove_log(disk: &mut dyn Disk) -> Result<(), RebuildError> {
         let mut disk = disk.blocking();
-        let (files, _) = disk.list(outrigger_wal::disk::Dir::Log)?;
+        let (files, _) = disk.list(outrigger_wal::Dir::Log)?;
         for file in files {
             disk.remove(file)?;
         }

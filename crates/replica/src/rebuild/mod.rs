@@ -27,7 +27,7 @@ mod target;
 
 pub use error::RebuildError;
 pub use file_receiver::StagedFiles;
-pub use plan::{Progress, RebuildAction, RebuildPlan};
+pub use plan::{RebuildAction, RebuildPlan};
 pub use promises::{rebuilt_control, stale_source};
 pub use staging::{Room, Staging, StagingDir};
 pub use state_file::RebuildStep;

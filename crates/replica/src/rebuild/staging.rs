@@ -16,10 +16,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use outrigger_wal::disk::{
-    Disk, DiskError, DiskExt, FileId, PlainDisk, PlainOptions, free_bytes, make_dir, move_to,
-    remove_all, replace,
+use outrigger_wal::internals::disk::{
+    Disk, DiskExt, PlainDisk, PlainOptions, free_bytes, make_dir, move_to, remove_all, replace,
 };
+use outrigger_wal::{DiskError, FileId};
 
 use super::RebuildError;
 use super::file_receiver::StagedFiles;

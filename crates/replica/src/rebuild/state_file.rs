@@ -5,9 +5,10 @@
 //! missing. The contents are encoded as a single [file slot](crate::slot) whose `generation` is 0.
 
 use bytes::Bytes;
-use outrigger_net::{CodecError, FieldReader, FieldWriter};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{BlockingDisk, FileId};
+use outrigger_net::CodecError;
+use outrigger_net::internals::{FieldReader, FieldWriter};
+use outrigger_wal::internals::disk::BlockingDisk;
+use outrigger_wal::{FileId, Lsn};
 
 use super::RebuildError;
 use crate::control::Identity;

@@ -13,7 +13,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{evict, make_dir};
+use outrigger_wal::internals::disk::{evict, make_dir};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::file_receiver::StagedFiles;

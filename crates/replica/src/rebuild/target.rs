@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_wal::disk::DiskExt;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_wal::internals::disk::DiskExt;
 use outrigger_wal::{Lsn, Micros};
 
 use super::RebuildError;
@@ -209,7 +209,7 @@ impl RebuildTarget {
             Phase::CleanUp => {
                 staging.clean_up(self.state.keep_old)?;
                 // ORDER: this is the last change, because the replica can start from here on.
-                staging.instance_dir().blocking().remove(outrigger_wal::disk::FileId::Rebuild)?;
+                staging.instance_dir().blocking().remove(outrigger_wal::FileId::Rebuild)?;
                 self.state.step = RebuildStep::Ready;
                 self.phase = Phase::Ready;
                 return Ok(RebuildAction::Continue);

@@ -8,9 +8,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{BlockingDisk, Disk, DiskError, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::{Block, BlockHeader, CLEAN_MARK_BYTES, CleanMark};
-use outrigger_wal::{LogId, Lsn, PAGE_BYTES, RunningHash};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::{BlockingDisk, Disk, DiskExt, DiskOp};
+use outrigger_wal::internals::format::{BlockHeader, CLEAN_MARK_BYTES, CleanMark};
+use outrigger_wal::{Block, DiskError, FileId, LogId, Lsn, RunningHash};
 
 use crate::transfer::blocks::{BlockAssembler, write_op};
 use crate::transfer::{BlockRange, TransferResponse};

@@ -7,7 +7,7 @@
 //! against.
 //!
 //! The new segment is written beside the old one, synced, and renamed. A crash at any step leaves
-//! the old segment or the new one. [`outrigger_wal::Scrub`] and recovery find corruption.
+//! the old segment or the new one. [`outrigger_wal::internals::Scrub`] and recovery find corruption.
 
 mod job;
 mod ranges;

@@ -6,8 +6,9 @@
 
 use std::ops::{ControlFlow, Range};
 
-use outrigger_wal::disk::Disk;
-use outrigger_wal::{Error, Lsn, salvage};
+use outrigger_wal::internals::disk::Disk;
+use outrigger_wal::internals::salvage;
+use outrigger_wal::{Error, Lsn};
 
 /// Returns the corrupt ranges of a log that nobody writes to, the last one first. They are repaired
 /// in this order, because the blocks after a range prove what it contained.

@@ -10,9 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use outrigger_wal::{
-    AppendEpoch, Appender, Epoch, Error, GroupWait, LogDriver, Lsn, LsnRange, Micros, Watermark,
-};
+use outrigger_wal::internals::{AppendEpoch, Appender, GroupWait, LogDriver, Watermark};
+use outrigger_wal::{Epoch, Error, Lsn, LsnRange, Micros};
 
 use super::driver::Shared;
 use super::metrics::CommitTimer;
@@ -237,6 +236,7 @@ impl PendingCommit {
     ///
     /// # Panics
     /// If the two are of different epochs.
+    #[doc(hidden)]
     pub fn extend_to(&mut self, later: &Self) {
         assert_eq!(self.epoch(), later.epoch(), "an LSN means nothing in another epoch");
         self.range.end = self.range.end.max(later.range.end);

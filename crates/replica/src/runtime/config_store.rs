@@ -103,11 +103,13 @@ impl ConfigSink {
 
     /// Tells a primary that the disk of a mirror fails or hangs. If commits wait for that mirror,
     /// the primary asks for its removal from the in-sync set. The call may be repeated.
+    #[doc(hidden)]
     pub fn mirror_disk_failed(&self, mirror: InstanceId) {
         self.push(Input::MirrorDiskFailed(mirror));
     }
 
     /// Makes the primary of this epoch step down, because no majority of the voters answers it.
+    #[doc(hidden)]
     pub fn quorum_lost(&self, epoch: Epoch) {
         self.push(Input::QuorumLost(epoch));
     }
@@ -119,6 +121,7 @@ impl ConfigSink {
     }
 
     /// Returns the mirror that takes over, if the replica is a primary in a switchover.
+    #[doc(hidden)]
     #[must_use]
     pub fn switchover_target(&self) -> Option<InstanceId> {
         self.status()?.switchover_target

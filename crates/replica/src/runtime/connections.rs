@@ -15,14 +15,15 @@ use std::thread::{JoinHandle, current};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{ClientHandle, ConnectionHandle, ConnectionHandler, Services};
-use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, Frame, FrameLimits, Listener, Message, OnEvent, Outbox,
-    PeerEvent, Port, ReceivePermit, RefusalReason, Role, Side, TransportConfig,
-    connect_to_any_with, encode_frame, run_tcp_connection,
+use outrigger_net::internals::rpc::{ClientHandle, ConnectionHandle, ConnectionHandler, Services};
+use outrigger_net::internals::{
+    ConnectionId, Listener, OnEvent, Outbox, PeerEvent, Port, ReceivePermit, Side, TransportConfig,
+    connect_to_any_with, run_tcp_connection,
 };
-use outrigger_wal::InstanceId;
-use outrigger_wal::disk::{DiskError, Shortage};
+use outrigger_net::{
+    Capabilities, Envelope, Frame, FrameLimits, Message, RefusalReason, Role, encode_frame,
+};
+use outrigger_wal::{DiskError, InstanceId, Shortage};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -542,16 +543,20 @@ async fn run_timer(started: oneshot::Receiver<Weak<Shared>>) {
 
 /// Handler for all connections that do not come from a primary.
 #[derive(Clone, Default)]
+#[non_exhaustive]
 pub enum ClientService {
     /// There is none: such connections are refused.
     #[default]
     Disabled,
     /// The replica performs the handshake and passes on requests of clients and operators.
+    #[doc(hidden)]
     Requests(Arc<Services>),
     /// The handler receives whole connections.
+    #[doc(hidden)]
     Connections(Arc<dyn ConnectionHandler>),
 }
 
+#[doc(hidden)]
 impl From<Option<Services>> for ClientService {
     fn from(services: Option<Services>) -> Self {
         services.map_or(Self::Disabled, |services| Self::Requests(Arc::new(services)))

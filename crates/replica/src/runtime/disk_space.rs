@@ -9,7 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use metrics::{Label, counter, gauge};
-use outrigger_wal::disk::free_bytes;
+use outrigger_wal::internals::disk::free_bytes;
 
 use super::driver::Shared;
 use super::{Role, Status};

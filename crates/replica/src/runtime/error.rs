@@ -2,7 +2,8 @@
 
 use std::io;
 
-use outrigger_wal::disk::{DiskError, LockError, Shortage};
+use outrigger_wal::internals::disk::LockError;
+use outrigger_wal::{DiskError, Shortage};
 
 use crate::control::ControlError;
 use crate::data_part::VolumeError;

@@ -62,6 +62,7 @@ impl Fingerprint {
     }
 }
 
+#[doc(hidden)]
 impl Replica {
     /// Begins a round on the primary: every replica takes a
     /// [fingerprint](crate::StateStore::fingerprint) when its store reaches the returned LSN, and

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use metrics::{Histogram, Label};
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{DiskOp, FileId, OpId};
+use outrigger_wal::internals::disk::{DiskOp, OpId};
+use outrigger_wal::{FileId, Micros};
 
 /// How a replica reports through the `metrics` crate. The default has no labels, and records no
 /// histograms, because exporters keep their samples until somebody collects them.

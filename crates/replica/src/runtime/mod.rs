@@ -39,9 +39,12 @@ use std::time::Duration;
 
 use ::metrics::{Label, counter};
 use driver::Shared;
-use outrigger_net::{ConfigVersion, Port, ShardConfig, TransportConfig};
-use outrigger_wal::disk::{DirLock, DiskError, InlineDisk, MethodConstraints, WriteMethod};
-use outrigger_wal::{Epoch, InstanceId, Lsn, Micros, SavedRange};
+use outrigger_net::internals::{Port, TransportConfig};
+use outrigger_net::{ConfigVersion, ShardConfig};
+use outrigger_wal::internals::disk::{DirLock, InlineDisk};
+use outrigger_wal::{
+    DiskError, Epoch, InstanceId, Lsn, MethodConstraints, Micros, SavedRange, WriteMethod,
+};
 
 use crate::control::{ControlFile, Identity};
 use crate::core::{
@@ -71,13 +74,17 @@ pub struct ReplicaOptions {
     /// Address to listen on for replicas and clients, `host:port`. Port 0 selects a free port.
     pub listen: String,
     /// Additional addresses to listen on, `host:port`. Default: none.
+    #[doc(hidden)]
     pub extra_listen: Vec<String>,
     /// A socket that outlives the replica, which then ignores `listen` and `extra_listen`. The
     /// replica serves all of its connections while it is open. Default: none.
+    #[doc(hidden)]
     pub port: Option<Port>,
     /// Timeouts and limits of the replica core.
+    #[doc(hidden)]
     pub core: CoreOptions,
     /// Timeouts and windows of the network.
+    #[doc(hidden)]
     pub net: TransportConfig,
     /// Minimum number of disk threads. Default 3.
     pub disk_threads: usize,
@@ -92,16 +99,21 @@ pub struct ReplicaOptions {
     pub tick: Duration,
     /// The reason, if the store is known to be corrupt. It has the effect of
     /// [`Replica::report_store_corruption`], before any other replica connects. Default: none.
+    #[doc(hidden)]
     pub store_corruption: Option<String>,
     /// Receives the LSN up to which the log has been read while the replica opens. Default: not
     /// reported.
+    #[doc(hidden)]
     pub recovery_progress: Option<Arc<AtomicU64>>,
     /// Whether the log is retained until an archiver says how much of it is archived. Without this,
     /// a restart may leave a gap in an archive that lags. Default `false`.
+    #[doc(hidden)]
     pub is_archived: bool,
     /// The labels and histograms of its metrics. Default: none.
+    #[doc(hidden)]
     pub metrics: ReplicaMetrics,
     /// Required for a store that [runs ahead](StateStore::runs_ahead). Default: none.
+    #[doc(hidden)]
     pub store_hooks: Option<Arc<dyn StoreHooks>>,
 }
 
@@ -284,6 +296,7 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::init`].
+    #[doc(hidden)]
     pub fn init_locked(lock: &DirLock, identity: Identity) -> Result<(), ReplicaError> {
         open::init_locked(lock, identity)
     }
@@ -292,7 +305,8 @@ impl Replica {
     /// files. The caller must know that the directory is its own.
     ///
     /// # Errors
-    /// As [`check_volumes`](crate::check_volumes), or a disk fails. The call can be repeated.
+    /// As [`check_volumes`](crate::data_part::check_volumes), or a disk fails. The call can be repeated.
+    #[doc(hidden)]
     pub fn claim_volumes(lock: &DirLock) -> Result<(), VolumeError> {
         claim_volumes(lock.dir())
     }
@@ -311,6 +325,7 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::read_identity`].
+    #[doc(hidden)]
     pub fn read_accepted_version(data_dir: &Path) -> Result<AcceptedVersion, ReplicaError> {
         open::accepted(data_dir)
     }
@@ -321,6 +336,7 @@ impl Replica {
     /// # Errors
     /// The same as for [`Replica::read_identity`]. If the instance is just writing the file, it may
     /// look corrupt; read it again.
+    #[doc(hidden)]
     pub fn read_control(data_dir: &Path) -> Result<ControlFile, ReplicaError> {
         open::control(data_dir)
     }
@@ -330,6 +346,7 @@ impl Replica {
     ///
     /// # Errors
     /// The directory is in use, holds no complete instance, or cannot be written.
+    #[doc(hidden)]
     pub fn set_cluster(
         data_dir: &Path,
         cluster: outrigger_wal::ClusterId,
@@ -342,15 +359,17 @@ impl Replica {
     ///
     /// # Errors
     /// The directory holds no complete instance.
+    #[doc(hidden)]
     pub fn with_files<T>(
         lock: &DirLock,
-        work: impl FnOnce(&mut dyn outrigger_wal::disk::Disk) -> T,
+        work: impl FnOnce(&mut dyn outrigger_wal::internals::disk::Disk) -> T,
     ) -> Result<T, ReplicaError> {
         open::with_files(lock.dir(), work)
     }
 
     /// Opens an instance: recovers its log, listens, and becomes mirror or primary as
-    /// `config_store` says. `service` handles client connections, if there are any.
+    /// `config_store` says. Pass [`ClientService::Disabled`] for `service`, and serve your clients
+    /// on a port of your own.
     ///
     /// # Errors
     /// [`ReplicaError`], for example if the directory is locked, the log is corrupt, or the port is
@@ -370,6 +389,7 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::open`].
+    #[doc(hidden)]
     pub fn open_locked(
         lock: impl Into<Arc<DirLock>>,
         options: ReplicaOptions,
@@ -385,6 +405,7 @@ impl Replica {
     /// # Errors
     /// [`ReplicaError::Locked`] if another process has locked it, [`ReplicaError::Control`] if it
     /// does not exist.
+    #[doc(hidden)]
     pub fn lock(data_dir: &Path) -> Result<DirLock, ReplicaError> {
         open::lock(data_dir)
     }
@@ -397,6 +418,7 @@ impl Replica {
 
     /// Returns why this replica accepts no connections at the moment, if the operating system lacks
     /// something. It keeps trying.
+    #[doc(hidden)]
     #[must_use]
     pub fn listener_refusal(&self) -> Option<DiskError> {
         self.shared.links.listener_refusal()
@@ -447,6 +469,7 @@ impl Replica {
     ///
     /// # Errors
     /// The same as for [`Replica::append`].
+    #[doc(hidden)]
     pub fn append_batch_in(
         &self,
         epoch: Option<Epoch>,
@@ -496,6 +519,7 @@ impl Replica {
     /// Ends `epoch` if this replica still serves in it, and proposes the next one, as it would after
     /// a restart. Once this has returned, the epoch takes no more records, and those that are not
     /// committed are in doubt. It waits for neither a disk nor the store.
+    #[doc(hidden)]
     pub fn abandon_epoch(&self, epoch: Epoch) {
         if self.serving_epoch() != Some(epoch) {
             return;
@@ -536,6 +560,7 @@ impl Replica {
     }
 
     /// Returns the status of the streams to all mirrors. Empty unless this replica is primary.
+    #[doc(hidden)]
     #[must_use]
     pub fn streams(&self) -> Vec<StreamStatus> {
         self.shared.streams()
@@ -549,6 +574,7 @@ impl Replica {
 
     /// Returns the epoch in which the byte before `end` was appended, as far as the epoch table
     /// goes back.
+    #[doc(hidden)]
     #[must_use]
     pub fn epoch_at(&self, end: Lsn) -> Option<Epoch> {
         self.shared.epoch_at(end)
@@ -558,6 +584,7 @@ impl Replica {
     ///
     /// It may ask the replica anything, but must not wait for it: a commit may be waiting for this
     /// thread. [`Replica::close`] releases it, together with a [`Replica`] that it holds.
+    #[doc(hidden)]
     pub fn on_event(&self, on_event: impl Fn(&Event) -> bool + Send + 'static) {
         self.shared.callbacks.listen(Box::new(on_event));
     }
@@ -588,6 +615,7 @@ impl Replica {
 
     /// As [`Self::until`], but calls `done` again only when the role or the serving epoch has
     /// changed, so that a long wait costs a busy replica nothing.
+    #[doc(hidden)]
     pub async fn until_role(&self, done: impl Fn(&Status) -> bool) -> Result<Status, ReplicaError> {
         self.watch_status(self.shared.role_changes.subscribe(), done).await
     }
@@ -616,23 +644,27 @@ impl Replica {
     ///
     /// # Errors
     /// [`BackupRefused`], for example if this replica does not serve, or if commits wait for `to`.
+    #[doc(hidden)]
     pub fn grant_backup(&self, to: InstanceId) -> Result<BackupGrant, BackupRefused> {
         self.shared.grant_backup(to)
     }
 
     /// Retains the log from `from` on, or releases it for `None`. Returns the current start of the
     /// log. Log from there on is retained when this returns.
+    #[doc(hidden)]
     pub fn retain_log(&self, reason: RetainReason, from: Option<Lsn>) -> Lsn {
         self.shared.retain_log(reason, from)
     }
 
     /// Reports a fault that only the host can see, or its end. A primary steps down for it as
     /// [`CoreOptions::step_down_after`] describes.
+    #[doc(hidden)]
     pub fn set_host_fault(&self, fault: Option<HostFault>) {
         self.shared.push(Input::HostFault(fault));
     }
 
     /// Tells the replica whether its store [is busy](StateStore::is_busy).
+    #[doc(hidden)]
     pub fn set_store_busy(&self, is_busy: bool) {
         self.shared.push(Input::StoreBusy(is_busy));
     }
@@ -643,6 +675,7 @@ impl Replica {
     }
 
     /// Returns access to the log's files for background work, one operation at a time.
+    #[doc(hidden)]
     #[must_use]
     pub fn log_files(&self) -> InlineDisk {
         self.shared.log_files()
@@ -650,6 +683,7 @@ impl Replica {
 
     /// Returns how often the log was reopened after a truncation. A repair reads this before it
     /// starts; see [`Replica::replace_segment`].
+    #[doc(hidden)]
     #[must_use]
     pub fn log_generation(&self) -> u64 {
         self.shared.log_generation()
@@ -666,11 +700,13 @@ impl Replica {
     ///
     /// # Durability
     /// The new segment is durable when this returns. Commits wait for that.
+    #[doc(hidden)]
     pub fn replace_segment(&self, log_generation: u64, segment: u64) -> Result<bool, DiskError> {
         self.shared.replace_segment(log_generation, segment)
     }
 
     /// Returns the corrupt ranges of the log that are not repaired yet.
+    #[doc(hidden)]
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<UnrepairedRange> {
         self.shared.corruption.list()
@@ -678,6 +714,7 @@ impl Replica {
 
     /// Sets the corrupt ranges of the log. While one of them is lost on every replica, appends fail
     /// with [`ReplicaError::ReadOnly`].
+    #[doc(hidden)]
     pub fn set_corrupt_ranges(&self, ranges: Vec<UnrepairedRange>) {
         for new in self.shared.corruption.replace(ranges) {
             self.shared.notify_listeners(Event::CorruptLog { at: new.from, text: new.cause });
@@ -685,12 +722,14 @@ impl Replica {
     }
 
     /// Returns the labels that every metric about this replica should have.
+    #[doc(hidden)]
     #[must_use]
     pub fn metric_labels(&self) -> &[Label] {
         &self.shared.metrics.labels
     }
 
     /// Reports to logs, metrics and listeners that corrupt log was repaired.
+    #[doc(hidden)]
     pub fn report_repaired(&self, range: &Range<Lsn>, received_bytes: u64) {
         let from = range.start;
         let to = range.end;
@@ -707,6 +746,7 @@ impl Replica {
     }
 
     /// Runs a future on the network thread. The handler of a service uses this for slow requests.
+    #[doc(hidden)]
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.shared.spawn(future);
     }
@@ -719,6 +759,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`ReplicaError::InDoubt`] if the last records were not committed within 2 s.
+    #[doc(hidden)]
     pub fn drain(&self) -> Result<(), ReplicaError> {
         self.shared.drain()
     }

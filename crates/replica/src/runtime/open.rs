@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use outrigger_wal::disk::{
-    Dir, DirLock, Disk, DiskExt, FileId, MethodConstraints, PlainDisk, PlainOptions, choose_method,
-    make_dir,
+use outrigger_wal::internals::disk::{
+    DirLock, Disk, DiskExt, PlainDisk, PlainOptions, choose_method, make_dir,
 };
-use outrigger_wal::{ClusterId, CreateOptions, Error, Lsn, Micros, create};
+use outrigger_wal::internals::{CreateOptions, create};
+use outrigger_wal::{ClusterId, Dir, Error, FileId, Lsn, MethodConstraints, Micros};
 
 use super::applier::Applier;
 use super::config_store::{ConfigSink, ConfigStore};

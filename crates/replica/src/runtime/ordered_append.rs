@@ -10,6 +10,7 @@ use super::metrics::CommitTimer;
 use super::{PendingCommit, Replica, ReplicaError, Status};
 use crate::core::FailureCause;
 
+#[doc(hidden)]
 impl Replica {
     /// As [`Replica::append_batch_in`], but blocks while the log takes no records. Returns `None`
     /// only when [`Replica::serving_epoch`] is no longer `epoch`, so that no later record of that

@@ -119,6 +119,7 @@ impl Replica {
     ///
     /// # Cancel safety
     /// Dropping the future only ends the wait.
+    #[doc(hidden)]
     pub async fn read_index(&self, timeout: Duration) -> Result<Lsn, ReplicaError> {
         self.within(timeout, confirm_primary(&self.shared)).await
     }

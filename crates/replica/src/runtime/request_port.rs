@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_net::rpc::{ClientHandle, ConnectionHandle, Services};
-use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, Frame, Listener, LocalIdentity, Message, Outbox,
-    PeerEvent, Port, RefusalReason, Role, TransportConfig,
+use outrigger_net::internals::rpc::{ClientHandle, ConnectionHandle, Services};
+use outrigger_net::internals::{
+    ConnectionId, Listener, LocalIdentity, Outbox, PeerEvent, Port, TransportConfig,
 };
+use outrigger_net::{Capabilities, Envelope, Frame, Message, RefusalReason, Role};
 use parking_lot::Mutex;
 
 use crate::control::Identity;

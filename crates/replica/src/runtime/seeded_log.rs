@@ -3,9 +3,12 @@
 //! The log starts at a non-zero LSN, as if everything before had been recycled. This forces an
 //! empty replica to fetch a base backup, since the initial state is not in the log.
 
-use outrigger_wal::disk::{DirLock, DiskExt, DiskOp, FileId, PlainDisk, PlainOptions};
-use outrigger_wal::format::{Block, EpochEntry, MAX_SEGMENT_BYTES, Seal, SegmentHead};
-use outrigger_wal::{DurableMark, Epoch, InstanceId, Lsn, PAGE_BYTES, RunningHash};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::{DirLock, DiskExt, DiskOp, PlainDisk, PlainOptions};
+use outrigger_wal::internals::format::{MAX_SEGMENT_BYTES, SegmentHead};
+use outrigger_wal::{
+    Block, DurableMark, Epoch, EpochEntry, FileId, InstanceId, Lsn, RunningHash, Seal,
+};
 
 use super::ReplicaError;
 use super::open::control_error;

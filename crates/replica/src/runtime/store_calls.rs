@@ -20,6 +20,7 @@ use super::driver::Shared;
 use crate::core::FailureCause;
 use crate::store::{Snapshot, StateStore, StoreCall, StoreError, StoreFaults};
 
+#[doc(hidden)]
 impl Replica {
     /// Writes a checkpoint of this replica's `store` on the calling thread, after any other one
     /// that is being written.

@@ -4,8 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, Shortage};
+use outrigger_wal::{DiskError, Lsn, Shortage};
 
 use crate::panic::{Panic, catch_panic};
 
@@ -200,11 +199,13 @@ impl StoreError {
     ///
     /// # Errors
     /// `call` has failed or panicked.
+    #[doc(hidden)]
     pub fn catch<T, E: From<Self>>(call: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         catch_panic(call).map_err(Self::Panicked)?
     }
 
     /// Returns whether the caller's run was invalid. The store is unchanged in that case.
+    #[doc(hidden)]
     #[must_use]
     pub const fn is_invalid_run(&self) -> bool {
         matches!(self, Self::InvalidRun { .. })

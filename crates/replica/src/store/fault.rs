@@ -50,6 +50,7 @@ impl StoreFault {
     }
 
     /// Returns what is corrupt, if this fault [is a corruption](Self::is_corruption).
+    #[doc(hidden)]
     #[must_use]
     pub fn corruption(&self) -> Option<String> {
         match &self.error {
@@ -64,6 +65,7 @@ impl StoreFault {
 
     /// Returns whether a primary should switch over to a replica with a sound store: its files are
     /// corrupt, or it keeps failing to supply the snapshot from which others are rebuilt.
+    #[doc(hidden)]
     #[must_use]
     pub const fn calls_for_switchover(&self) -> bool {
         self.is_corruption() || (matches!(self.call, StoreCall::Snapshot) && self.is_repeated)
@@ -73,6 +75,7 @@ impl StoreFault {
 impl StoreCall {
     /// Returns whether a store counts as sound although this call fails. A defect in a fingerprint
     /// tends to show on all replicas at once, and says nothing about their data.
+    #[doc(hidden)]
     #[must_use]
     pub const fn is_optional(self) -> bool {
         matches!(self, Self::Fingerprint)

@@ -11,8 +11,8 @@ use std::io::Write;
 use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, make_dir, read_ahead};
+use outrigger_wal::internals::disk::{create_private, make_dir, read_ahead};
+use outrigger_wal::{DiskError, Lsn};
 use rustix::buffer::spare_capacity;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -132,6 +132,7 @@ impl Snapshot {
     /// Makes [`next_chunk`](Self::next_chunk) fail once `is_revoked` returns `true`, so that a long
     /// upload lets go of a store that has to close. A transfer to another replica ends too. The
     /// function is dropped after the guard.
+    #[doc(hidden)]
     #[must_use]
     pub fn revocable(self, is_revoked: impl Fn() -> bool + Send + 'static) -> Self {
         let earlier = self.is_revoked;
@@ -254,6 +255,7 @@ impl Snapshot {
     ///
     /// # Errors
     /// Fails if a file cannot be read, or if its hash is wrong.
+    #[doc(hidden)]
     pub fn into_memory(mut self) -> Result<BTreeMap<String, Bytes>, StoreError> {
         let mut files: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         while let Some(chunk) = self.next_chunk(COPY_BYTES)? {

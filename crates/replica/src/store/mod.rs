@@ -23,8 +23,7 @@ pub use pairs::PairStore;
 
 use std::path::Path;
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 
 /// A state that is a deterministic function of the log.
 ///
@@ -35,7 +34,7 @@ use outrigger_wal::format::Record;
 ///   `apply`. Each sees the state after some call of `apply` or [`advance`](Self::advance), and
 ///   never an older state than the one before.
 /// - *Atomicity.* The records of a batch come in one run. All but the last have the flag
-///   [`BatchContinues`](outrigger_wal::format::RecordFlag::BatchContinues). A reader, a
+///   [`BatchContinues`](outrigger_wal::RecordFlag::BatchContinues). A reader, a
 ///   [`snapshot`](Self::snapshot) and a restart see the whole batch or nothing of it.
 /// - *Idempotence.* The store ignores records that end at or before [`applied`](Self::applied), so
 ///   that replay may start earlier. A `Node` filters them out for the store of an `Engine`.

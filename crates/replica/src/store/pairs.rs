@@ -6,9 +6,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, create_private, make_dir, replace};
-use outrigger_wal::format::Record;
+use outrigger_wal::internals::disk::{create_private, make_dir, replace};
+use outrigger_wal::{DiskError, Lsn, Record};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -59,6 +58,7 @@ impl PairStore {
     ///
     /// # Errors
     /// Fails if the file is missing or corrupt.
+    #[doc(hidden)]
     pub fn from_files(files: &BTreeMap<String, Bytes>) -> Result<Self, StoreError> {
         let saved = files.get(FILE).and_then(|bytes| State::decode(bytes));
         Ok(Self::at_checkpoint(saved.ok_or_else(|| corrupt(Path::new(FILE)))?, None))
@@ -88,6 +88,7 @@ impl PairStore {
     }
 
     /// Returns the store that a restart would find after a crash now.
+    #[doc(hidden)]
     #[must_use]
     pub fn after_crash(&self) -> Self {
         let inner = self.0.lock();

@@ -2,8 +2,7 @@
 //!
 //! A run that breaks the contract is refused as a whole, before anything is applied.
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use super::{RunError, StoreError};
 

@@ -2,9 +2,10 @@
 //! running log, and the client reassembles them from the responses.
 
 use bytes::{Bytes, BytesMut};
-use outrigger_wal::disk::{DiskError, DiskOp, FileId};
-use outrigger_wal::format::{Block, BlockError, BlockHeader, HEADER_BYTES};
-use outrigger_wal::{LogId, Lsn, PAGE_BYTES};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::DiskOp;
+use outrigger_wal::internals::format::{BlockHeader, HEADER_BYTES};
+use outrigger_wal::{Block, BlockError, DiskError, FileId, LogId, Lsn};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::protocol::PART_BYTES;

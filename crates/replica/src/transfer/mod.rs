@@ -9,10 +9,11 @@ mod server;
 mod source;
 
 pub use blocks::read_blocks;
-pub use chunk::{ChunkHash, ChunkRange, ListedFile};
+pub(crate) use chunk::ChunkHash;
+pub use chunk::{ChunkRange, ListedFile};
+pub(crate) use protocol::{BlockDigest, ReadDepth, UnreadableBlock};
 pub use protocol::{
-    BlockDigest, BlockRange, OpenParams, ReadDepth, ReplicaSummary, SessionInfo, TransferRequest,
-    TransferResponse, UnreadableBlock,
+    BlockRange, OpenParams, ReplicaSummary, SessionInfo, TransferRequest, TransferResponse,
 };
 pub use server::TransferServer;
 pub use source::{LogSource, ReplicaSource, TransferSource};

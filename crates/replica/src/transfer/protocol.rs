@@ -5,10 +5,9 @@
 //! raw data.
 
 use bytes::{Buf, Bytes};
-use outrigger_net::rpc::{self, Call, Encoding, Service};
+use outrigger_net::internals::rpc::{self, Call, Encoding, Service};
 use outrigger_net::{CodecError, ConfigVersion};
-use outrigger_wal::format::EpochEntry;
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, RunningHash, ShardId};
+use outrigger_wal::{ClusterId, Epoch, EpochEntry, InstanceId, LogId, Lsn, RunningHash, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::{ChunkHash, ChunkRange, ListedFile};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::ConnectionId;
+use outrigger_net::internals::ConnectionId;
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::blocks::{read_blocks, read_blocks_within, read_digests};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk};
-use outrigger_wal::{InstanceId, Lsn};
+use outrigger_wal::internals::disk::{DiskExt, InlineDisk};
+use outrigger_wal::{DiskError, FileId, InstanceId, Lsn};
 
 use super::ReplicaSummary;
 use crate::core::{BackupGrant, BackupRefused, RetainReason, Role};

@@ -11,7 +11,7 @@
 
 use bytes::Bytes;
 use outrigger_net::CodecError;
-use outrigger_net::rpc::{Codec, Encoding};
+use outrigger_net::internals::rpc::{Codec, Encoding};
 use outrigger_wal::{ClusterId, DurableMark, Epoch};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_wal::{InstanceId, Micros, PAGE_BYTES};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{InstanceId, Micros};
 
 use super::VoterReply;
 use super::list::VoterId;

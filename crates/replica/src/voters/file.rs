@@ -4,7 +4,7 @@
 //! missing or corrupt does not vote. After a failed write, the voter answers no requests until its
 //! file is reopened. The Paxos logic is in [`Acceptor`](super::Acceptor).
 
-use outrigger_net::rpc::Encoding;
+use outrigger_net::internals::rpc::Encoding;
 use outrigger_wal::DurableMark;
 
 use super::acceptor::Acceptor;

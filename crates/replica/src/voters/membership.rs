@@ -161,7 +161,7 @@ pub fn admit_member(
     }
 
     // No voter could save such a value, and each that tried would fail its node.
-    if outrigger_net::rpc::encode(&new).is_err() {
+    if outrigger_net::internals::rpc::encode(&new).is_err() {
         return MemberStep::Refuse("the group has too many replicas, or the address is too long");
     }
     propose(config, new)

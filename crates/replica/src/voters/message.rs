@@ -1,6 +1,6 @@
 //! Messages between a candidate and a voter.
 
-use outrigger_net::rpc::{Call, Service};
+use outrigger_net::internals::rpc::{Call, Service};
 use outrigger_net::{ConfigVersion, derive_encoding};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId};
 use serde::{Deserialize, Serialize};

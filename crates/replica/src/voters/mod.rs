@@ -35,15 +35,13 @@ mod voter;
 pub use acceptor::Acceptor;
 pub use event::{Action, Event, Input, QuorumOptions};
 pub use file::VoterFile;
-pub use list::{MAX_VOTERS, VoterChange, VoterChangeError, VoterId, VoterList};
+pub use list::{MAX_VOTERS, VoterChange, VoterId, VoterList};
 pub use membership::{MemberKind, MemberStep, NodeIdentity, admit_member, remove_member};
 pub use message::{PaxosReply, PaxosRequest, RejectReason, VoterReply, VoterRequest};
-pub use outcome::{
-    Ineligibility, ProposalError, ProposerAction, ProposerIdentity, QuorumRead, RolledBack,
-};
+pub use outcome::{ProposerAction, ProposerIdentity};
 pub use position::ReplicaPosition;
 pub use proposer::PaxosProposer;
 pub use quorum_client::QuorumClient;
-pub use removals::{NodeId, Removals};
+pub use removals::NodeId;
 pub use value::RegisterValue;
 pub use voter::Voter;

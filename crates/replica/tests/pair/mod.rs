@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use outrigger_net::{ConfigVersion, Message, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::{
-    Action, ControlFile, CoreOptions, Event, Identity, Input, LinkId, ReplicaCore, Rules,
+use outrigger_replica::Identity;
+use outrigger_replica::internals::{
+    Action, ControlFile, CoreOptions, Event, Input, LinkId, ReplicaCore, Rules,
 };
-use outrigger_wal::disk::{Disk, DiskExt, MemoryDisk};
-use outrigger_wal::{
-    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, LogId, Lsn, Micros, RecoverOptions,
-    ShardId, create, recover,
-};
+use outrigger_wal::internals::disk::{Disk, DiskExt, MemoryDisk};
+use outrigger_wal::internals::{CreateOptions, RecoverOptions, create, recover};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, Micros, ShardId};
 
 const CLUSTER: ClusterId = ClusterId(9);
 const SHARD: ShardId = ShardId(0);

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{
-    RebuildAction, RebuildError, RebuildPlan, RebuildTarget, Replica, StagingDir, StateStore,
-    StoreError,
+use outrigger_replica::internals::{
+    RebuildAction, RebuildError, RebuildPlan, RebuildTarget, StagingDir,
 };
-use outrigger_wal::disk::{PlainDisk, PlainOptions};
-use outrigger_wal::{VerifyOptions, verify};
+use outrigger_replica::{Replica, StateStore, StoreError};
+use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
+use outrigger_wal::internals::{VerifyOptions, verify};
 
 use super::{FileStore, Primary, REPLICA, Wire, identity};
 

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 use outrigger_replica::{FileSource, PairStore, Snapshot, StateStore, StoreError, StoreFile};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub struct FileStore {

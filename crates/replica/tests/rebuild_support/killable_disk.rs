@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, DiskOutput, MemoryDisk, OpId};
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::{Disk, DiskOp, DiskOutput, MemoryDisk, OpId};
 
 /// Number of operations that a process still performs before it is killed.
 #[derive(Clone)]

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_replica::{StagedFiles, StoreError};
+use outrigger_replica::StoreError;
+use outrigger_replica::internals::StagedFiles;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -19,20 +19,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_net::rpc::Encoding;
-use outrigger_net::{ConfigVersion, ConnectionId};
-use outrigger_replica::{
-    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, Identity, ListedFile,
-    LogSource, OldStore, PairStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget,
-    ReplicaError, ReplicaSummary, Room, Rules, StagedFiles, Staging, StateStore, StoreError,
-    TransferRequest, TransferResponse, TransferServer, TransferSource, UnrepairedRange,
-    recover_log,
+use outrigger_net::ConfigVersion;
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{
+    BackupGrant, BackupRefused, ControlFile, Fingerprint, FingerprintRound, ListedFile, LogSource,
+    OldStore, RebuildAction, RebuildError, RebuildPlan, RebuildTarget, ReplicaSummary, Room, Rules,
+    StagedFiles, Staging, TransferRequest, TransferResponse, TransferServer, TransferSource,
+    UnrepairedRange, recover_log,
 };
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
-use outrigger_wal::format::Block;
+use outrigger_replica::{Identity, PairStore, ReplicaError, StateStore, StoreError};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, Log, VerifyOptions, create, recover, verify};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, Lsn, Micros, ShardId,
-    VerifyOptions, create, recover, verify,
+    Block, ClusterId, Dir, DiskError, Epoch, FileId, InstanceId, LogId, LogOptions, Lsn, Micros,
+    ShardId,
 };
 
 pub use file_store::FileStore;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outrigger_net::{Capabilities, Envelope, History, Message, SessionId, ShardConfig};
-use outrigger_replica::{Action, Input, LinkId};
+use outrigger_replica::internals::{Action, Input, LinkId};
 use outrigger_wal::InstanceId;
 
 use crate::configs::{epoch, in_sync_replica, next};

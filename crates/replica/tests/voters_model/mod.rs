@@ -10,8 +10,8 @@
 mod world;
 
 use outrigger_net::ConfigVersion;
-use outrigger_replica::Rules;
-use outrigger_replica::voters::{PaxosRequest, RegisterValue};
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::voters::{PaxosRequest, RegisterValue};
 use outrigger_wal::Epoch;
 use stateright::{Checker, Model, Property};
 use world::{Change, NODES, Proposal, World};
@@ -313,7 +313,7 @@ fn two_new_voters_decide_nothing_without_a_majority_of_the_old_ones() {
     };
 
     assert!(keeps_writes(Rules::all()));
-    assert!(!keeps_writes(Rules::without(outrigger_replica::Rule::S8BothLists)));
+    assert!(!keeps_writes(Rules::without(outrigger_replica::internals::Rule::S8BothLists)));
 }
 
 /// No operator activates anything here, so the standby acts only after a pre-vote and a takeover.
@@ -346,7 +346,7 @@ fn no_interleaving_loses_an_acknowledged_write() {
 #[test]
 #[ignore = "soak: takes minutes"]
 fn every_rule_is_necessary() {
-    use outrigger_replica::Rule;
+    use outrigger_replica::internals::Rule;
 
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
     for rule in Rule::VOTERS {

@@ -20,11 +20,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::voters::{
+use outrigger_replica::Initiator;
+use outrigger_replica::internals::Rules;
+use outrigger_replica::internals::voters::{
     Acceptor, Action, Input, PaxosRequest, QuorumClient, QuorumOptions, RegisterValue, VoterChange,
     VoterId, VoterList, VoterReply, VoterRequest,
 };
-use outrigger_replica::{Initiator, Rules};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, Micros};
 
 pub(crate) const VOTERS: usize = 3;

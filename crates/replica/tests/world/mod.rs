@@ -8,13 +8,14 @@ use outrigger_net::{
     Capabilities, ConfigVersion, Envelope, History, Message, MinInSync, ReplicaInfo, ReplicaKind,
     Role as PeerRole, ShardConfig,
 };
-use outrigger_replica::{
-    Action, ControlFile, CoreOptions, Identity, Input, LinkId, ReplicaCore, Role, Rules,
+use outrigger_replica::internals::{
+    Action, ControlFile, CoreOptions, Input, LinkId, ReplicaCore, Rules,
 };
-use outrigger_wal::disk::{Disk, DiskExt, DiskOp, FileId, MemoryDisk, OpId};
+use outrigger_replica::{Identity, Role};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, create, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, DurableMark, Epoch, InstanceId, LogId, Lsn, Micros, ShardId, create,
-    recover,
+    ClusterId, DurableMark, Epoch, FileId, InstanceId, LogId, Lsn, Micros, ShardId,
 };
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(9);

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::internals::{
     AgentRequest, Dbid, ForcedRecoveryOptions, Host, ProcessState, ask_coordinator,
 };
-use outrigger_replica::DenialReason;
+use outrigger_replica::internals::DenialReason;
 use outrigger_wal::ShardId;
 use tokio::time::{Instant, sleep};
 

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches, arg};
-use outrigger_cluster::admin::{Answer, ClusterState, Diagnostics, Request, Task};
-use outrigger_cluster::{HistoryEntry, ask_coordinator};
-use outrigger_net::rpc::RpcClient;
+use outrigger_cluster::internals::admin::{Answer, ClusterState, Diagnostics, Request, Task};
+use outrigger_cluster::internals::{HistoryEntry, ask_coordinator};
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_node::{Certificates, ProcessKind};
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 use serde_json::json;
 
 use super::context::{ClusterOptions, Context};

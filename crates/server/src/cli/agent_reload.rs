@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 
-use outrigger_cluster::AgentConfig;
+use outrigger_cluster::internals::AgentConfig;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -29,7 +29,7 @@ pub(super) fn replace(running: u32, path: &Path, config: &AgentConfig) -> Result
 
     // ORDER: the handle is opened first, so it belongs to the process that the check looks at.
     let old = open_process(running).map_err(failed)?;
-    outrigger_cluster::check_reload(config, running)?;
+    outrigger_cluster::internals::check_reload(config, running)?;
     if let Some(file) = &config.metrics_tls {
         http::check_certificate(file)
             .map_err(|cause| Error::Option { option: "metrics_tls", cause: cause.to_string() })?;

@@ -4,8 +4,8 @@
 //! these columns can.
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::HistoryEntry;
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::internals::HistoryEntry;
+use outrigger_cluster::internals::admin::ClusterState;
 use serde_json::Value;
 
 use super::admin_client::AdminClient;

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, value_parser};
-use outrigger_cluster::{ClusterConfig, read_config};
-use outrigger_node::{CertificateAuthority, Subject};
+use outrigger_cluster::internals::{ClusterConfig, read_config};
+use outrigger_node::Subject;
+use outrigger_node::internals::CertificateAuthority;
 use serde_json::json;
 
 use super::admin_client::{DryRun, NO_CLUSTER};

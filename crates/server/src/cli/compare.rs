@@ -4,11 +4,11 @@
 //! compared. [`outrigger_replica::compare`] describes how replicas are compared.
 
 use clap::Args;
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::compare_replicas;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::compare_replicas;
 use outrigger_net::Role;
-use outrigger_net::rpc::RpcTarget;
-use outrigger_replica::{Comparison, ComparisonReport};
+use outrigger_net::internals::rpc::RpcTarget;
+use outrigger_replica::internals::{Comparison, ComparisonReport};
 use outrigger_wal::ShardId;
 
 use super::admin_client::AdminClient;

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use clap::{Args, Subcommand};
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::{ClusterConfig, Host, Locator, read_config};
-use outrigger_node::build_runtime;
-use outrigger_wal::disk::{replace, write_private};
+use outrigger_cluster::Locator;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_cluster::internals::{ClusterConfig, Host, read_config};
+use outrigger_node::internals::build_runtime;
+use outrigger_wal::internals::disk::{replace, write_private};
 use serde::{Deserialize, Serialize};
 
 use super::admin_client::{AdminClient, DryRun};
@@ -274,7 +275,7 @@ fn write(path: &Path, text: &str) -> Result<(), Error> {
 }
 
 fn parse_name(name: &str) -> Result<String, &'static str> {
-    if !outrigger_net::is_valid_name(name) {
+    if !outrigger_net::internals::is_valid_name(name) {
         return Err("use letters, digits, '.', '_' and '-'");
     }
     Ok(name.to_owned())

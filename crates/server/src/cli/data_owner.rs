@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use outrigger_cluster::{InstanceConfig, is_child_of_agent};
+use outrigger_cluster::internals::{InstanceConfig, is_child_of_agent};
 
 use crate::Error;
 

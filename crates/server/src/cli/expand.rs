@@ -7,9 +7,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterSpec, ClusterState, Outcome, Task};
-use outrigger_cluster::placement::{HostSpec, Layout, Mirroring, Role, expand};
-use outrigger_cluster::{Dbid, DesiredState, Instance};
+use outrigger_cluster::internals::admin::{ClusterSpec, ClusterState, Outcome, Task};
+use outrigger_cluster::internals::placement::{HostSpec, Layout, Mirroring, Role, expand};
+use outrigger_cluster::internals::{Dbid, DesiredState, Instance};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{

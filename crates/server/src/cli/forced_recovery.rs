@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_archive::{Archive, Inventory, Layout, Location, ShardSummary, detached};
-use outrigger_cluster::admin::{Answer, ClusterState, Request};
-use outrigger_cluster::{
+use outrigger_archive::Location;
+use outrigger_archive::internals::{Archive, Inventory, Layout, ShardSummary, detached};
+use outrigger_cluster::internals::admin::{Answer, ClusterState, Request};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, ArchivedContent, ClusterRecovery, ClusterRecoveryError,
     ForcedRecoveryAction, ForcedRecoveryInput, ForcedRecoveryOptions, ForcedRecoveryOutcome,
     ForcedRecoveryPlan, Host, Instance, MachineRequest, PROBE_TIMEOUT, ProcessState, ask_agent,
     ask_coordinator, ask_machine,
 };
-use outrigger_net::rpc::RpcClient;
-use outrigger_replica::Rules;
+use outrigger_net::internals::rpc::RpcClient;
+use outrigger_replica::internals::Rules;
 use outrigger_wal::{ClusterId, DurableMark, Lsn, ShardId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -47,7 +48,7 @@ pub(super) async fn run(
     check_not_copies(client, &options.agents).await?;
 
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let seed = u64::try_from(outrigger_node::random()? >> 64).unwrap_or_default();
+    let seed = u64::try_from(outrigger_node::internals::random()? >> 64).unwrap_or_default();
     let (mut recovery, mut action) = ClusterRecovery::begin(options, now, seed, Rules::all());
 
     let mut confirmed: Option<Box<ForcedRecoveryPlan>> = None;

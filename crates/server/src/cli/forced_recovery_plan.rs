@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use outrigger_archive::{Location, Time};
-use outrigger_cluster::{ArchiveLead, ContentRisk, ForcedRecoveryPlan, Instance, Survivor};
+use outrigger_cluster::internals::{
+    ArchiveLead, ContentRisk, ForcedRecoveryPlan, Instance, Survivor,
+};
 use outrigger_wal::ShardId;
 
 use super::page::{Cell, Label, Page, Row};

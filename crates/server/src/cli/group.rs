@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use outrigger_net::rpc::RpcError;
-use outrigger_node::{
-    Certificates, GroupState, MemberKind, NewGeneration, NodeReport, NodeRole, ProcessKind,
-    TlsArguments, build_runtime,
-};
+use outrigger_net::internals::rpc::RpcError;
+use outrigger_node::internals::{GroupState, NodeReport, TlsArguments, build_runtime};
+use outrigger_node::{Certificates, MemberKind, NewGeneration, NodeRole, ProcessKind};
 use outrigger_wal::Lsn;
 
 use super::admin_client::{DryRun, NO_CLUSTER, Timeouts};

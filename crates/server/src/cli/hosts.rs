@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::HostSpec;
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::HostSpec;
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterConfig, Dbid, Host, Instance, MachineRequest,
     PROBE_TIMEOUT, ask_agent, ask_machine, read_config,
 };
-use outrigger_net::rpc::RpcClient;
-use outrigger_replica::Denial;
+use outrigger_net::internals::rpc::RpcClient;
+use outrigger_replica::internals::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_archive::{Location, Plan, Target};
-use outrigger_cluster::RestoreRequest;
-use outrigger_cluster::placement::{
+use outrigger_archive::internals::Plan;
+use outrigger_archive::{Location, Target};
+use outrigger_cluster::internals::RestoreRequest;
+use outrigger_cluster::internals::placement::{
     CATALOG, FailureImpact, HostLoss, Layout, PlacedInstance, Role, failure_impact,
 };
 use outrigger_wal::{Lsn, ShardId};
@@ -107,7 +108,7 @@ impl Init {
             ));
         }
 
-        let runtime = outrigger_node::build_runtime()?;
+        let runtime = outrigger_node::internals::build_runtime()?;
         let request = request.or(follow);
         let prepare = |request: RestoreRequest| {
             let found = EarlierRestore::find(&caller, &config, &request, self.timeouts.response());

@@ -4,12 +4,11 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
-use outrigger_cluster::Signals;
-use outrigger_kv::{
-    Answer, Change, Client, ClientError, ClientOptions, MAX_ROWS, Page, ReadConsistency, Request,
-    Route, row_to_json,
-};
-use outrigger_node::{Certificates, ProcessKind, build_runtime};
+use outrigger_cluster::internals::Signals;
+use outrigger_kv::internals::{Answer, MAX_ROWS, Request, row_to_json};
+use outrigger_kv::{Change, Client, ClientError, ClientOptions, Page, ReadConsistency, Route};
+use outrigger_node::internals::build_runtime;
+use outrigger_node::{Certificates, ProcessKind};
 use outrigger_replica::SyncLevel;
 use outrigger_wal::ShardId;
 use serde_json::json;

@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
-use outrigger_cluster::{Dbid, DesiredState, Host, Instance, Rebuild, setting_number};
+use outrigger_cluster::internals::{Dbid, DesiredState, Host, Instance, Rebuild, setting_number};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::page::{Cell, Label, Page, Row, UNTITLED};
@@ -225,7 +225,7 @@ pub(super) fn new_row(
 ) -> Result<Instance, Error> {
     Ok(Instance {
         shard,
-        instance: InstanceId(outrigger_node::random()?),
+        instance: InstanceId(outrigger_node::internals::random()?),
         preferred_role: preferred,
         host: place.host.clone(),
         addresses: layout.addresses(place),

@@ -6,8 +6,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, InstanceState, OperationId, Outcome, Task};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{
+    ClusterState, InstanceState, OperationId, Outcome, Task,
+};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, DesiredState, Host, InstanceStatus, ProcessState,
 };
 use outrigger_node::ErrorKind;

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan};
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::admin::{
+    ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan,
+};
+use outrigger_cluster::internals::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
     move_mirrors,
 };
-use outrigger_cluster::{Dbid, Instance, MirroringPolicy};
-use outrigger_node::settings::SettingValue;
+use outrigger_cluster::internals::{Dbid, Instance, MirroringPolicy};
+use outrigger_node::internals::settings::SettingValue;
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::admin_client::{AdminClient, Confirm};

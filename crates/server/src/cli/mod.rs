@@ -45,7 +45,7 @@ mod wal;
 mod wipe;
 
 use clap::{Parser, Subcommand};
-use outrigger_cluster::{AgentConfig, ClusterConfig, ConfigFile, key_help};
+use outrigger_cluster::internals::{AgentConfig, ClusterConfig, ConfigFile, key_help};
 
 use self::admin_client::Timeouts;
 use crate::{Error, Verdict};
@@ -154,7 +154,7 @@ enum Verb {
     /// Rebuild a stopped instance from its primary, as `recover` has an agent do
     Rebuild(rebuild::Rebuild),
     /// Restore one data directory for an agent
-    #[command(hide = true, name = outrigger_cluster::RESTORE_COMMAND)]
+    #[command(hide = true, name = outrigger_cluster::internals::RESTORE_COMMAND)]
     RestoreContent(process::Process),
     // The names that WarehousePG's administrators know.
     #[command(hide = true)]
@@ -193,7 +193,7 @@ enum Standby {
 }
 
 fn block_on(command: impl Future<Output = Result<Verdict, Error>>) -> Result<Verdict, Error> {
-    outrigger_node::build_runtime()?.block_on(command)
+    outrigger_node::internals::build_runtime()?.block_on(command)
 }
 
 /// Runs a command.

@@ -6,9 +6,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use outrigger_cluster::{AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ask_agent};
-use outrigger_net::rpc::RpcClient;
-use outrigger_net::split_address;
+use outrigger_cluster::internals::{
+    AgentRequest, AgentResponse, AgentTarget, Host, NetworkView, ask_agent,
+};
+use outrigger_net::internals::rpc::RpcClient;
+use outrigger_net::internals::split_address;
 use outrigger_wal::ClusterId;
 
 use crate::Error;
@@ -111,7 +113,7 @@ fn fault(host: &Host, own: &NetworkView, other: &Host, seen: &NetworkView) -> Op
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::ResolvedAddress;
+    use outrigger_cluster::internals::ResolvedAddress;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     AgentConfig, INIT_VARIABLE, InstanceConfig, StartMode, Stop, read_config, run_agent,
     run_coordinator, run_instance,
 };
@@ -48,7 +48,7 @@ impl Agent {
         let config: AgentConfig = read_config(&self.config)?;
         super::data_owner::become_owner(&config.data_dir)?;
         if let Some(parent) = self.die_with {
-            outrigger_cluster::die_with(parent)?;
+            outrigger_cluster::internals::die_with(parent)?;
         }
 
         output::log_to_stderr(&config.log)?;
@@ -68,7 +68,7 @@ impl Agent {
 impl Process {
     pub(super) fn coordinator(self) -> Result<Verdict, Error> {
         let config = self.begin(true)?;
-        let router = outrigger_kv::start_router;
+        let router = outrigger_kv::internals::start_router;
         let stop = run_coordinator(&config, self.start_mode(), router, announce)?;
         verdict(stop, SHUT_DOWN)
     }
@@ -78,7 +78,7 @@ impl Process {
         check_is_key_value(&config)?;
 
         let mode = self.start_mode();
-        let open = &outrigger_kv::open_application;
+        let open = &outrigger_kv::internals::open_application;
         let stop = run_instance(&config, &self.config, mode, self.incarnation, open, announce)?;
         verdict(stop, SHUT_DOWN)
     }
@@ -98,10 +98,10 @@ impl Process {
 
     pub(super) fn restore(self) -> Result<Verdict, Error> {
         self.prepare("warn")?;
-        outrigger_cluster::run_restore(
+        outrigger_cluster::internals::run_restore(
             &self.config,
-            &outrigger_kv::open_store,
-            Some(outrigger_kv::FOLLOW_MARKS),
+            &outrigger_kv::internals::open_store,
+            Some(outrigger_kv::internals::FOLLOW_MARKS),
         )?;
         Ok(Verdict::Good)
     }
@@ -112,7 +112,7 @@ impl Process {
 
     fn prepare(&self, log: &str) -> Result<(), Error> {
         if let Some(parent) = self.die_with {
-            outrigger_cluster::die_with(parent)?;
+            outrigger_cluster::internals::die_with(parent)?;
         }
         output::log_to_stderr(log)
     }

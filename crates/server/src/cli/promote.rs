@@ -3,7 +3,7 @@
 //! No commit is lost without `--accept-data-loss`.
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, InstanceState, LossPolicy, Request};
+use outrigger_cluster::internals::admin::{Answer, InstanceState, LossPolicy, Request};
 use outrigger_wal::ShardId;
 use serde_json::json;
 

@@ -9,16 +9,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::admin::Request;
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::Request;
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CATALOG, CatalogBackup,
     CatalogState, Dbid, DesiredState, Host, Instance, InstanceSpec, MachineReport, MachineRequest,
     PROBE_TIMEOUT, ProcessState, StoredCatalogBackup, addresses_in_use, ask_agent, ask_machine,
     find_neighbours, readdressed,
 };
 use outrigger_net::Role;
-use outrigger_net::rpc::{Encoding, RpcClient, RpcTarget};
-use outrigger_replica::Denial;
+use outrigger_net::internals::rpc::{Encoding, RpcClient, RpcTarget};
+use outrigger_replica::internals::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -275,7 +275,7 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
 
     match renamed {
         Some(cluster) => Ok(cluster),
-        None => Ok(ClusterId::first(outrigger_node::random()?)),
+        None => Ok(ClusterId::first(outrigger_node::internals::random()?)),
     }
 }
 

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::{is_child_of_agent, run_rebuild};
-use outrigger_node::{RebuildOptions, RebuildProgress};
+use outrigger_cluster::internals::{is_child_of_agent, run_rebuild};
+use outrigger_node::internals::{RebuildOptions, RebuildProgress};
 use serde::Serialize;
 
 use super::Timeouts;
@@ -54,7 +54,7 @@ impl Rebuild {
         let config = super::data_owner::read_as_owner(&self.config)?;
         super::process::check_is_key_value(&config)?;
         if let Some(parent) = self.die_with {
-            outrigger_cluster::die_with(parent)?;
+            outrigger_cluster::internals::die_with(parent)?;
         }
         output::log_to_stderr(&config.agent.log)?;
 
@@ -75,18 +75,19 @@ impl Rebuild {
 
         let json = false;
         self.confirm.dry_run.stop_for(NO_CLUSTER, &format!("rebuild {}", dir.display()), json)?;
-        let options = RebuildOptions::new(self.from, outrigger_kv::store_opener(&config))
-            .with_bytes_per_second(self.max_rate)
-            .with_identity(Some(config.identity))
-            .with_repair(self.repair)
-            .with_keep_old(self.keep_old)
-            .with_keep_until_in_sync(is_child_of_agent())
-            .with_source_timeout(self.patience.response())
-            .with_on_progress(Arc::new(match self.progress {
-                ProgressArg::None => |_: &RebuildProgress<'_>| (),
-                ProgressArg::Text => print_text,
-                ProgressArg::Json => print_progress_json,
-            }));
+        let options =
+            RebuildOptions::new(self.from, outrigger_kv::internals::store_opener(&config))
+                .with_bytes_per_second(self.max_rate)
+                .with_identity(Some(config.identity))
+                .with_repair(self.repair)
+                .with_keep_old(self.keep_old)
+                .with_keep_until_in_sync(is_child_of_agent())
+                .with_source_timeout(self.patience.response())
+                .with_on_progress(Arc::new(match self.progress {
+                    ProgressArg::None => |_: &RebuildProgress<'_>| (),
+                    ProgressArg::Text => print_text,
+                    ProgressArg::Json => print_progress_json,
+                }));
 
         super::process::verdict(
             run_rebuild(&config, &options)?,

@@ -1,7 +1,7 @@
 //! `outrigger remove-host`: removes a host from the catalog and from the voters.
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Request};
+use outrigger_cluster::internals::admin::{ClusterState, Request};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::page::Page;

@@ -3,9 +3,9 @@
 //! An unknown name is refused before the coordinator is asked, with the closest known one.
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, Request};
-use outrigger_cluster::{LAYOUT, setting_number, settings_table};
-use outrigger_node::settings::Setting;
+use outrigger_cluster::internals::admin::{ClusterState, Request};
+use outrigger_cluster::internals::{LAYOUT, setting_number, settings_table};
+use outrigger_node::internals::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
 use super::page::{Cell, Label, Page, Row, UNTITLED};

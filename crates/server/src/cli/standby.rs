@@ -3,9 +3,9 @@
 //! A standby on the coordinator's own host is refused.
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterSpec, ClusterState, ReplicaPlan};
-use outrigger_cluster::placement::{InstanceLocation, Role};
-use outrigger_cluster::{DesiredState, Instance};
+use outrigger_cluster::internals::admin::{ClusterSpec, ClusterState, ReplicaPlan};
+use outrigger_cluster::internals::placement::{InstanceLocation, Role};
+use outrigger_cluster::internals::{DesiredState, Instance};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::check_data_dirs;

@@ -1,7 +1,7 @@
 //! `outrigger switchover`: makes the mirror of a shard its primary. No write fails.
 
 use clap::Args;
-use outrigger_cluster::admin::Task;
+use outrigger_cluster::internals::admin::Task;
 use outrigger_wal::ShardId;
 
 use super::admin_client::{AdminClient, Confirm};

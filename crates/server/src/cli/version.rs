@@ -3,9 +3,10 @@
 //! Each process is asked itself, so a program that is installed and not started yet does not show.
 
 use clap::Args;
-use outrigger_net::rpc::{RpcError, RpcTarget};
-use outrigger_net::{Role, agent_id};
-use outrigger_node::{Release, ReleaseRequest};
+use outrigger_net::Role;
+use outrigger_net::internals::agent_id;
+use outrigger_net::internals::rpc::{RpcError, RpcTarget};
+use outrigger_node::internals::{Release, ReleaseRequest};
 
 use super::admin_client::AdminClient;
 use super::page::{Cell, Label, Page, Row, UNTITLED};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_cluster::internals::admin::{Answer, ClusterState, Request, VoteState, VoteStatus};
+use outrigger_replica::internals::{Denial, DenialReason};
 use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, DryRun};

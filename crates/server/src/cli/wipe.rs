@@ -5,7 +5,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::{AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState};
+use outrigger_cluster::internals::{
+    AgentRequest, AgentResponse, ArchiveSettings, Host, ProcessState,
+};
 
 use super::admin_client::{AdminClient, Confirm};
 use super::hosts::{ask_host, hosts_from_file, unexpected_answer};

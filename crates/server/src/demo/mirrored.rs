@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::{CATALOG, Role};
-use outrigger_cluster::{DesiredState, ProcessState};
-use outrigger_kv::ReplicaJoin;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::{CATALOG, Role};
+use outrigger_cluster::internals::{DesiredState, ProcessState};
+use outrigger_kv::internals::ReplicaJoin;
 use outrigger_testkit::{
     Ack, Error, Load, acting_replica, ensure, find_shard, longest_pause, retry, switched_shards,
 };

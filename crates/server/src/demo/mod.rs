@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use crate::{Error, Verdict};
 use clap::{Args, ValueEnum, value_parser};
-use outrigger_cluster::Signals;
-use outrigger_node::build_runtime;
+use outrigger_cluster::internals::Signals;
+use outrigger_node::internals::build_runtime;
 use outrigger_testkit::{Cluster, ClusterSpec, MemorySampler};
 
 use self::story::Story;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_cluster::Dbid;
-use outrigger_cluster::placement::{CATALOG, Role};
+use outrigger_cluster::internals::Dbid;
+use outrigger_cluster::internals::placement::{CATALOG, Role};
 use outrigger_testkit::{
     Cluster, Error, Load, MemorySampler, Row, Verification, WritePath, Writer, ensure, retry,
     signal, verify,

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::{ClusterRunState, Dbid, ProcessState};
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_cluster::internals::{ClusterRunState, Dbid, ProcessState};
 use outrigger_testkit::{Error, Load, ensure, retry};
-use outrigger_wal::disk::move_to;
+use outrigger_wal::internals::disk::move_to;
 
 use super::MAX_WAIT;
 use super::report::Summary;

@@ -5,7 +5,7 @@
 
 use crate::Error;
 use clap::ValueEnum;
-use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role};
+use outrigger_cluster::internals::placement::{CATALOG, Layout, PlacedInstance, Role};
 use outrigger_wal::ShardId;
 use serde::Serialize;
 

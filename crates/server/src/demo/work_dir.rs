@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::Error;
-use outrigger_wal::disk::remove_all;
+use outrigger_wal::internals::disk::remove_all;
 
 use crate::output::print_error;
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outrigger_cluster::Signals;
+use outrigger_cluster::internals::Signals;
 use outrigger_kv::Client;
 use tokio::time::sleep;
 

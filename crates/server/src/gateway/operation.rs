@@ -7,7 +7,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::{HeaderMap, Method, Request, StatusCode, header};
-use outrigger_kv::{Client, ClientError, MAX_ROWS, MAX_VALUE_BYTES, row_to_json};
+use outrigger_kv::internals::{MAX_ROWS, row_to_json};
+use outrigger_kv::{Client, ClientError, MAX_VALUE_BYTES};
 use serde_json::json;
 
 use super::query;

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use outrigger_wal::format::{Block, Record, RecordFlag};
-use outrigger_wal::{Lsn, Wal, scan_blocks};
+use outrigger_wal::internals::scan_blocks;
+use outrigger_wal::{Block, Lsn, Record, RecordFlag, Wal};
 use serde::Serialize;
 
 use super::{log_directory, open};

@@ -1,6 +1,6 @@
 //! Offline inspection of logs and stores, without their instance.
 //!
-//! Logs are only read. [`outrigger_wal::verify`] decides what makes a log sound.
+//! Logs are only read. [`outrigger_wal::internals::verify`] decides what makes a log sound.
 
 mod dump;
 mod salvage;
@@ -9,8 +9,8 @@ mod verify;
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::DataPart;
-use outrigger_wal::disk::{PlainDisk, PlainOptions};
+use outrigger_replica::internals::DataPart;
+use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
 
 use crate::Error;
 

@@ -9,8 +9,8 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::format::{Block, RecordFlag};
-use outrigger_wal::{Continuity, Gap, Lsn, Part, Run, SalvageReport, salvage as read};
+use outrigger_wal::internals::salvage as read;
+use outrigger_wal::{Block, Continuity, Gap, Lsn, Part, RecordFlag, Run, SalvageReport};
 use serde::Serialize;
 
 use super::dump::record_line;

@@ -7,10 +7,12 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use outrigger_kv::{LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
-use outrigger_replica::{DataPart, Replay, StateStore};
-use outrigger_wal::disk::{DirLock, is_volume_entry};
-use outrigger_wal::{Lsn, VerifyOptions, scan_blocks, verify};
+use outrigger_kv::internals::{LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_replica::StateStore;
+use outrigger_replica::internals::{DataPart, Replay};
+use outrigger_wal::Lsn;
+use outrigger_wal::internals::disk::{DirLock, is_volume_entry};
+use outrigger_wal::internals::{VerifyOptions, scan_blocks, verify};
 
 use crate::output::{Lines, print_error};
 use crate::scratch::scratch_dir;

@@ -4,7 +4,8 @@
 
 use std::path::Path;
 
-use outrigger_wal::{Finding, Lsn, TornTail, VerifyOptions, VerifyReport};
+use outrigger_wal::internals::VerifyOptions;
+use outrigger_wal::{Finding, Lsn, TornTail, VerifyReport};
 use serde::Serialize;
 
 use super::{log_directory, open};
@@ -60,7 +61,7 @@ struct FindingJson {
 pub(crate) fn verify(dir: &Path, json: bool) -> Result<Verdict, Error> {
     let directory = log_directory(dir)?;
     let mut disk = open(&directory)?;
-    let report = outrigger_wal::verify(&mut disk, &VerifyOptions::default())
+    let report = outrigger_wal::internals::verify(&mut disk, &VerifyOptions::default())
         .map_err(|error| Error::log(&directory, error))?;
     let verdict = Verdict::good_if(report.is_sound());
     let printed = if json { print_json(&as_json(report)) } else { print_text(&directory, &report) };

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use outrigger_archive::{Archive, ArchiveError, Location, detached};
-use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::{ArchiveReport, ask_coordinator};
-use outrigger_net::rpc::RpcClient;
+use outrigger_archive::internals::{Archive, detached};
+use outrigger_archive::{ArchiveError, Location};
+use outrigger_cluster::internals::admin::{Answer, Request};
+use outrigger_cluster::internals::{ArchiveReport, ask_coordinator};
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep, timeout};
 

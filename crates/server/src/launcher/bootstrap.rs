@@ -9,19 +9,22 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, ClusterSpec, ClusterState, InstanceState, Request, Task};
-use outrigger_cluster::placement::{CATALOG, HostSpec, Layout, PlacedInstance, Role, plan};
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::{
+    Answer, ClusterSpec, ClusterState, InstanceState, Request, Task,
+};
+use outrigger_cluster::internals::placement::{
+    CATALOG, HostSpec, Layout, PlacedInstance, Role, plan,
+};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, ClusterConfig, ClusterRunState,
     DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState, ask_agent,
     ask_coordinator, first_voters, read_config, read_voters,
 };
-use outrigger_net::rpc::{Encoding, RpcClient};
+use outrigger_net::internals::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterList};
-use outrigger_replica::{Denial, DenialReason};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId};
+use outrigger_replica::internals::voters::{Acceptor, RegisterValue, VoterList};
+use outrigger_replica::internals::{Denial, DenialReason};
+use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, MIN_SEGMENT_BYTES};
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -97,7 +100,7 @@ async fn wait_in_sync(
         let mut missing = "the coordinator does not answer".to_owned();
         if let Ok(Answer::State(state)) = ask(Request::State).await {
             // A primary is in sync by definition, even if its process has never started.
-            let waiting = |replica: &&outrigger_cluster::admin::ReplicaState| {
+            let waiting = |replica: &&outrigger_cluster::internals::admin::ReplicaState| {
                 !replica.in_sync || !replica.is_reachable
             };
             let late: Vec<_> = state
@@ -198,7 +201,7 @@ async fn existing_or_new_cluster(
     let mut found = found.into_iter();
     match (found.next(), found.next()) {
         (Some(cluster), None) => Ok(cluster),
-        (None, _) => Ok(ClusterId::first(outrigger_node::random()?)),
+        (None, _) => Ok(ClusterId::first(outrigger_node::internals::random()?)),
         (Some(one), Some(other)) => Err(Error::Partial(format!(
             "the agents belong to several clusters ({one}, {other}); give the new cluster its \
              own agents"

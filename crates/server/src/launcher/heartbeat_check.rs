@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::{Answer, InstanceCondition, Request};
-use outrigger_cluster::ask_coordinator;
-use outrigger_net::rpc::RpcClient;
+use outrigger_cluster::internals::admin::{Answer, InstanceCondition, Request};
+use outrigger_cluster::internals::ask_coordinator;
+use outrigger_net::internals::rpc::RpcClient;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;

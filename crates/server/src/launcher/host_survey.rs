@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, CatalogBackup, DataDirState, DesiredState, Host,
     InstanceInventory, ProcessState, ask_agent,
 };
-use outrigger_net::rpc::{Encoding, RpcClient};
-use outrigger_replica::generation::GenerationState;
+use outrigger_net::internals::rpc::{Encoding, RpcClient};
+use outrigger_replica::internals::generation::GenerationState;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
 pub(crate) const EXITED_PROCESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -126,7 +126,10 @@ impl HostSurvey {
                 "no agent has sent the catalog, so an archive may lack commits".to_owned(),
             ];
         }
-        outrigger_cluster::unarchived(&self.backup.rows, &Vec::from_iter(self.instances()))
+        outrigger_cluster::internals::unarchived(
+            &self.backup.rows,
+            &Vec::from_iter(self.instances()),
+        )
     }
 
     pub(crate) fn instances(&self) -> impl Iterator<Item = &InstanceInventory> {

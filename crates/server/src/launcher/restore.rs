@@ -6,14 +6,15 @@
 
 use std::time::Duration;
 
-use outrigger_archive::{Archive, FollowMode, FollowSource, Inventory, Plan, Time, detached};
-use outrigger_cluster::admin::Request;
-use outrigger_cluster::placement::{Layout, Role};
-use outrigger_cluster::{
+use outrigger_archive::Time;
+use outrigger_archive::internals::{Archive, FollowMode, FollowSource, Inventory, Plan, detached};
+use outrigger_cluster::internals::admin::Request;
+use outrigger_cluster::internals::placement::{Layout, Role};
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterConfig, FollowSettings, HostJob, PartitionMap,
     RESTORED_EPOCH, RESTORED_SHARDS, RestoreRequest, ask_agent, ask_restore,
 };
-use outrigger_net::rpc::RpcClient;
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
 

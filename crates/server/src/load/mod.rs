@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use ack_log::AckLog;
 use indicatif::{ProgressBar, ProgressStyle};
-use outrigger_cluster::Signals;
+use outrigger_cluster::internals::Signals;
 use outrigger_kv::Client;
 use rate_limiter::RateLimiter;
 use rows::{Input, Row};

@@ -10,7 +10,8 @@ use std::io::{BufReader, Cursor, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES, parse_export_line};
+use outrigger_kv::internals::parse_export_line;
+use outrigger_kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 use super::read_ahead;
 use crate::Error;
@@ -392,7 +393,7 @@ pub(crate) fn airports() -> Result<Input, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outrigger_kv::{row_to_json, to_export_line};
+    use outrigger_kv::internals::{row_to_json, to_export_line};
 
     fn open(text: &[u8], key: &str) -> Result<Input, String> {
         open_with(text, key, OnMalformed::Refuse)

@@ -21,9 +21,8 @@ use outrigger_node::{
     Engine, External, ExternalStateMachine, ReplicatedState, StateHandle, StateMachine,
 };
 use outrigger_replica::{FingerprintJob, ReadLevel, Snapshot, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::Record;
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

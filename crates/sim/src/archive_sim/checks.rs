@@ -9,10 +9,11 @@
 use std::error::Error;
 use std::ops::RangeInclusive;
 
-use outrigger_archive::{
-    Archive, ArchiveError, Inventory, Position, RestorePoint, Source, Target, Time, restore, verify,
+use outrigger_archive::internals::{
+    Archive, Inventory, Position, RestorePoint, Source, restore, verify,
 };
-use outrigger_kv::MemoryStore;
+use outrigger_archive::{ArchiveError, Target, Time};
+use outrigger_kv::internals::MemoryStore;
 
 use super::KEEP;
 use super::replicas::{Shard, fingerprint};

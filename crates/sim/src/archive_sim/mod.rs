@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_archive::{
-    Archive, ArchiveOptions, ConsistentCut, Layout, Maintenance, RestorePoint, Rule, Source, Time,
+use outrigger_archive::Time;
+use outrigger_archive::internals::{
+    Archive, ArchiveOptions, ConsistentCut, Layout, Maintenance, RestorePoint, Rule, Source,
     Uploader,
 };
 use parking_lot::Mutex;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_archive::{ArchiveError, Condition, Objects, Time, Version};
+use outrigger_archive::internals::{Condition, Objects, Version};
+use outrigger_archive::{ArchiveError, Time};
 use parking_lot::Mutex;
 
 use super::FAULTS_END;

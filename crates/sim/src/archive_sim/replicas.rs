@@ -6,11 +6,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_archive::{ArchiveError, Position, Source, Time, View};
-use outrigger_kv::{MemoryStore, Op, Write};
-use outrigger_replica::{Identity, Replay, StateStore};
-use outrigger_wal::format::{Block, BlockBuilder, EpochBegin, RecordFlag, Seal};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, PAGE_BYTES};
+use outrigger_archive::internals::{Position, Source, View};
+use outrigger_archive::{ArchiveError, Time};
+use outrigger_kv::internals::{MemoryStore, Op, Write};
+use outrigger_replica::internals::Replay;
+use outrigger_replica::{Identity, StateStore};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::format::EpochBegin;
+use outrigger_wal::{
+    Block, BlockBuilder, ClusterId, Epoch, InstanceId, LogId, Lsn, RecordFlag, Seal,
+};
 use parking_lot::Mutex;
 
 use super::FAULTS_END;

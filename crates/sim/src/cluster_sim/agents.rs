@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, Dbid, Input,
 };
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::voters::{Voter, VoterFile};
-use outrigger_replica::{Denial, DenialReason, MemorySlots};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::voters::{Voter, VoterFile};
+use outrigger_replica::internals::{Denial, DenialReason, MemorySlots};
 use outrigger_wal::{ClusterId, Micros};
 
 use super::generations::{Question, was_left_out};

@@ -4,7 +4,7 @@
 //! agent was ordered to run it, the orders match the catalog, and the cluster status reports no
 //! problem.
 
-use outrigger_cluster::ProcessState;
+use outrigger_cluster::internals::ProcessState;
 
 use super::{CATALOG_NODES, ClusterSim};
 use crate::world::instance;

@@ -7,13 +7,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::{DiskVerdict, HeartbeatRequest};
-use outrigger_net::rpc::{Encoding, Service};
+use outrigger_cluster::internals::{DiskVerdict, HeartbeatRequest};
+use outrigger_net::internals::rpc::{Encoding, Service};
+use outrigger_net::internals::{LocalIdentity, check_welcome};
 use outrigger_net::{
-    Capabilities, ConfigVersion, Envelope, History, LocalIdentity, Message, Role, SessionId,
-    ShardConfig, check_welcome,
+    Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId, ShardConfig,
 };
-use outrigger_replica::{Action, ControlFile, Identity, Input, LinkId, SwitchoverRequest};
+use outrigger_replica::internals::{Action, ControlFile, Input, LinkId};
+use outrigger_replica::{Identity, SwitchoverRequest};
 use outrigger_wal::{Epoch, InstanceId, Lsn, Micros};
 
 use super::{CATALOG_NODES, ClusterSim};

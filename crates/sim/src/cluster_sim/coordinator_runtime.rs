@@ -8,14 +8,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     AgentRequest, AgentState, AlarmKind, Coordinator, CoordinatorIdentity, CoordinatorOptions,
     Event,
 };
 use outrigger_net::ShardConfig;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::voters::{self, QuorumClient, QuorumOptions, RegisterValue, VoterList};
-use outrigger_replica::{Action, Identity, Initiator, Input};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::voters::{
+    self, QuorumClient, QuorumOptions, RegisterValue, VoterList,
+};
+use outrigger_replica::internals::{Action, Input};
+use outrigger_replica::{Identity, Initiator};
 use outrigger_wal::{ClusterId, Epoch, Micros};
 
 use super::agents::{AgentConnection, host_name};
@@ -35,7 +38,7 @@ pub(super) struct CoordinatorRuntime {
 
 pub(super) enum RuntimeInput {
     Quorum(voters::Input),
-    Coordinator(outrigger_cluster::Input),
+    Coordinator(outrigger_cluster::internals::Input),
 }
 
 impl From<voters::Input> for RuntimeInput {
@@ -44,8 +47,8 @@ impl From<voters::Input> for RuntimeInput {
     }
 }
 
-impl From<outrigger_cluster::Input> for RuntimeInput {
-    fn from(input: outrigger_cluster::Input) -> Self {
+impl From<outrigger_cluster::internals::Input> for RuntimeInput {
+    fn from(input: outrigger_cluster::internals::Input) -> Self {
         Self::Coordinator(input)
     }
 }
@@ -108,7 +111,7 @@ impl ClusterSim {
             && self.can_reach(self.nodes[other].host, self.nodes[node].host);
         let core = if answers { self.core(other) } else { None };
         let commit = core.map(|core| core.commit()).unwrap_or_default();
-        let progress = outrigger_cluster::Input::CatalogReplicaProgress {
+        let progress = outrigger_cluster::internals::Input::CatalogReplicaProgress {
             instance: instance(other),
             connected: core.is_some(),
             durable: commit,
@@ -127,7 +130,7 @@ impl ClusterSim {
         let progress = match request {
             Action::SteppedDown { .. } => return,
             Action::Report { durable, commit, applied, .. } => {
-                Some(outrigger_cluster::Input::CatalogReplicaProgress {
+                Some(outrigger_cluster::internals::Input::CatalogReplicaProgress {
                     instance: instance(node),
                     connected: true,
                     durable,
@@ -158,7 +161,7 @@ impl ClusterSim {
             if epoch.is_some() && has_rival {
                 self.stats.rival_coordinators += 1;
             }
-            self.step_coordinator(node, outrigger_cluster::Input::Serving(epoch));
+            self.step_coordinator(node, outrigger_cluster::internals::Input::Serving(epoch));
         }
     }
 
@@ -169,7 +172,7 @@ impl ClusterSim {
         {
             runtime.next_deadline.take_if(|due| *due <= self.now);
             self.step_coordinator(node, voters::Input::Tick);
-            self.step_coordinator(node, outrigger_cluster::Input::Tick);
+            self.step_coordinator(node, outrigger_cluster::internals::Input::Tick);
         }
     }
 
@@ -199,7 +202,7 @@ impl ClusterSim {
                 }
                 RuntimeInput::Coordinator(input) => {
                     let mut actions = Vec::new();
-                    let is_tick = matches!(input, outrigger_cluster::Input::Tick);
+                    let is_tick = matches!(input, outrigger_cluster::internals::Input::Tick);
                     runtime.coordinator.receive(now, input, &mut actions);
 
                     // A busy process settles once for all events that have gathered.
@@ -265,8 +268,9 @@ impl ClusterSim {
                 }
 
                 let value = RegisterValue { config: config.clone(), voters };
-                waiting.push_back(outrigger_cluster::Input::Voters(value).into());
-                let known = outrigger_cluster::Input::CatalogConfig { config: config.clone() };
+                waiting.push_back(outrigger_cluster::internals::Input::Voters(value).into());
+                let known =
+                    outrigger_cluster::internals::Input::CatalogConfig { config: config.clone() };
                 waiting.push_back(known.into());
 
                 let coordinator_epoch = config.epoch.number;
@@ -299,10 +303,10 @@ impl ClusterSim {
     fn perform_coordinator_action(
         &mut self,
         node: usize,
-        action: outrigger_cluster::Action,
+        action: outrigger_cluster::internals::Action,
         waiting: &mut Waiting,
     ) {
-        use outrigger_cluster::Action;
+        use outrigger_cluster::internals::Action;
 
         match action {
             Action::Append { ticket, record } => {
@@ -319,7 +323,8 @@ impl ClusterSim {
                     Err(error) => {
                         let text = error.to_string();
                         waiting.push_back(
-                            outrigger_cluster::Input::AppendFailed { ticket, text }.into(),
+                            outrigger_cluster::internals::Input::AppendFailed { ticket, text }
+                                .into(),
                         );
                     }
                 }

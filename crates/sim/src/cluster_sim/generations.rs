@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use outrigger_cluster::admin::Request;
-use outrigger_cluster::{
+use outrigger_cluster::internals::admin::Request;
+use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentState, Catalog, ClusterRecovery, ClusterRecoveryError,
     ClusterRunState, ControlState, DataDirState, Dbid, ForcedRecoveryAction, ForcedRecoveryInput,
     ForcedRecoveryOptions, ForcedRecoveryOutcome, ForcedRecoveryPlan, Host, InstanceSpec,
 };
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::GenerationState;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::GenerationState;
 use outrigger_wal::{ClusterId, Micros, ShardId};
 
 use super::agents::{Client, host_name};
@@ -595,9 +595,9 @@ impl ClusterSim {
 
         let grant = self.grant_in(generation, node).ok_or(Exit::SourceUnavailable)?;
         self.admit_files(node, generation, &grant.into()).map_err(|error| match error {
-            outrigger_replica::generation::AdmissionError::HasOtherCommits { .. } => {
-                Exit::HasOtherCommits
-            }
+            outrigger_replica::internals::generation::AdmissionError::HasOtherCommits {
+                ..
+            } => Exit::HasOtherCommits,
             _ => Exit::Failed("it cannot be admitted"),
         })
     }

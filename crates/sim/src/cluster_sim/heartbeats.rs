@@ -1,7 +1,7 @@
 //! Simulated heartbeats: datagrams that are lost, delayed or duplicated, and the responses of
 //! instances. The production detector evaluates them.
 
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     FlappingReplica, Heartbeat, HeartbeatRequest, Input, InstancePhase, Readiness, ReplicaProgress,
 };
 use outrigger_replica::{Role, Status};
@@ -91,7 +91,7 @@ impl ClusterSim {
             free_mib: None,
             store_fault: None,
             readiness: status.map(|status| self.readiness(&status)).unwrap_or_default(),
-            usage: outrigger_cluster::Usage::NONE,
+            usage: outrigger_cluster::internals::Usage::NONE,
         }
     }
 

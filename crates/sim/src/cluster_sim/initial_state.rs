@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::{AgentState, CATALOG, DesiredState, InstanceSpec};
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{Acceptor, RegisterValue, VoterFile, VoterId, VoterList};
+use outrigger_cluster::internals::{AgentState, CATALOG, DesiredState, InstanceSpec};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{
+    Acceptor, RegisterValue, VoterFile, VoterId, VoterList,
+};
 use outrigger_wal::ShardId;
 
 use super::agents::{Host, agent_address, host_name};

@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_cluster::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
-use outrigger_replica::{BackupGrant, ControlFile, Input as CoreInput};
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{ClusterId, Micros};
+use outrigger_cluster::internals::{AgentInput, Dbid, DesiredState, ExitCause, InstanceSpec};
+use outrigger_replica::internals::{BackupGrant, ControlFile, Input as CoreInput};
+use outrigger_wal::{ClusterId, FileId, Micros};
 
 use super::coordinator_links::CoordinatorLink;
 use super::coordinator_runtime::CoordinatorRuntime;

@@ -28,9 +28,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_cluster::{DesiredState, Input};
+use outrigger_cluster::internals::{DesiredState, Input};
 use outrigger_net::Message;
-use outrigger_replica::{Action, Event as CoreEvent, LinkId, Role};
+use outrigger_replica::Role;
+use outrigger_replica::internals::{Action, Event as CoreEvent, LinkId};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::agents::Host;
@@ -38,7 +39,7 @@ use self::faults::StaleStandby;
 use self::generations::RecoveryAdmin;
 use self::instances::Instance;
 use self::operator::Operator;
-pub use self::plan::{Bug, ClusterFaults, ClusterPlan};
+pub use self::plan::{Bug, ClusterPlan};
 use self::snapshots::Snapshots;
 use self::verdict::VerdictCheck;
 use crate::world::{ControlPlane, Exit, Outcome, Packet, World, instance};

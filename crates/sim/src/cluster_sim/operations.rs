@@ -1,7 +1,7 @@
 //! The operations that the simulated administrator submits and cancels, and the loss of their
 //! coordinator at any step. Convergence requires that each of them gets an outcome.
 
-use outrigger_cluster::admin::{ClusterSpec, Replacement, ReplicaPlan, Request, Task};
+use outrigger_cluster::internals::admin::{ClusterSpec, Replacement, ReplicaPlan, Request, Task};
 use outrigger_wal::ShardId;
 
 use super::agents::host_name;

@@ -7,17 +7,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     Answer, ClusterSpec, LossPolicy, RecoverMode, ReplicaPlan, Request, Task,
 };
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     AgentRequest, CATALOG, ClusterRunState, Dbid, DesiredState, ExitCause, Host, Input, Instance,
     ProcessState, placement,
 };
-use outrigger_net::MinInSync;
-use outrigger_net::rpc::{Call, Encoding};
-use outrigger_net::{Capabilities, ConfigVersion, Envelope, History, Message, Role, SessionId};
-use outrigger_replica::{DenialReason, LinkId, voters};
+use outrigger_net::internals::rpc::{Call, Encoding};
+use outrigger_net::{
+    Capabilities, ConfigVersion, Envelope, History, Message, MinInSync, Role, SessionId,
+};
+use outrigger_replica::internals::{DenialReason, LinkId, voters};
 use outrigger_wal::{Epoch, InstanceId, LogId, Micros, ShardId};
 
 use super::agents::{agent_address, host_name};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::AgentState;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::voters::{Acceptor, VoterFile};
+use outrigger_cluster::internals::AgentState;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::voters::{Acceptor, VoterFile};
 
 use super::instances::dbid;
 use super::{CATALOG_NODES, ClusterSim, DATA_SHARDS, LAST_SHARD};

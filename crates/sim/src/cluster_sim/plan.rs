@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::Rules;
+use outrigger_replica::internals::Rules;
 use outrigger_wal::Micros;
 
 use outrigger_net::MinInSync;
@@ -296,7 +296,7 @@ impl ClusterPlan {
     pub(super) fn rules(&self) -> Rules {
         #[cfg(all(feature = "seeded-bugs", debug_assertions))]
         {
-            use outrigger_replica::Rule;
+            use outrigger_replica::internals::Rule;
             match self.bug {
                 Some(Bug::TrustStandby) => return Rules::without(Rule::S6Voters),
                 Some(Bug::AbandonEpoch) => return Rules::without(Rule::S8OwnEpoch),

@@ -1,10 +1,9 @@
 //! The shards of a simulated cluster keep their rows in the store of the key-value server.
 
 use bytes::Bytes;
-use outrigger_kv::{ClientId, MemoryStore, Rows};
+use outrigger_kv::internals::{ClientId, MemoryStore, Rows};
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 
 use crate::effects::{WriteId, WriteStatus};
 use crate::world::{RowStore, Store};
@@ -28,12 +27,11 @@ impl RowStore for MemoryStore {
 
     fn write_status(&self, write: WriteId) -> WriteStatus {
         match Rows::write_status(self, ClientId(write.client.into()), write.sequence) {
-            outrigger_kv::WriteStatus::Unknown => WriteStatus::Unknown,
-            outrigger_kv::WriteStatus::Applied { .. } => WriteStatus::Applied,
-            outrigger_kv::WriteStatus::Refused { .. } => WriteStatus::Refused,
-            outrigger_kv::WriteStatus::TooOld | outrigger_kv::WriteStatus::SessionEnded { .. } => {
-                WriteStatus::Forgotten
-            }
+            outrigger_kv::internals::WriteStatus::Unknown => WriteStatus::Unknown,
+            outrigger_kv::internals::WriteStatus::Applied { .. } => WriteStatus::Applied,
+            outrigger_kv::internals::WriteStatus::Refused { .. } => WriteStatus::Refused,
+            outrigger_kv::internals::WriteStatus::TooOld
+            | outrigger_kv::internals::WriteStatus::SessionEnded { .. } => WriteStatus::Forgotten,
         }
     }
 

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::MemorySlots;
-use outrigger_replica::voters::{Acceptor, VoterFile};
+use outrigger_replica::internals::MemorySlots;
+use outrigger_replica::internals::voters::{Acceptor, VoterFile};
 use outrigger_wal::ClusterId;
 
 use super::{CATALOG_NODES, ClusterSim};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::{Agent, AgentInput, AgentRequest, AgentResponse};
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
+use outrigger_cluster::internals::{Agent, AgentInput, AgentRequest, AgentResponse};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::voters::{Acceptor, Input, Voter, VoterFile, VoterReply};
 
 use super::agents::{Host, agent_address};
 use super::{Bug, Cluster, ClusterSim};

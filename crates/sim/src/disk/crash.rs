@@ -4,7 +4,7 @@
 //! Only completed durable writes, syncs and directory syncs are certain to survive.
 //! [`super::survival`] selects the pages that survive.
 
-use outrigger_wal::disk::DiskOp;
+use outrigger_wal::internals::disk::DiskOp;
 
 use super::state::{DiskState, PendingOp};
 use super::survival::CrashReport;

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use outrigger_wal::PAGE_BYTES;
-use outrigger_wal::disk::{Page, SparseBytes};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::{Page, SparseBytes};
 
 use super::survival::{CrashReport, Survival};
 use crate::rng::Rng;

@@ -1,13 +1,13 @@
 //! A simulated disk: a page cache over a platter, in simulated time, with crashes and faults.
 //!
-//! It gives exactly the guarantees of [`outrigger_wal::disk`]. Operations complete in an order
+//! It gives exactly the guarantees of [`outrigger_wal::internals::disk`]. Operations complete in an order
 //! drawn from the seed. After a power cut all durable data is present, plus any subset of the other
 //! 512-byte sectors. A kill preserves the page cache. One seed and one sequence of calls always
 //! give the same run, in debug and release builds.
 //!
 //! There are two ways to drive it. A simulator calls [`SimDisk::advance`] as its time advances.
 //! Synchronous callers use [`SimDiskOptions::immediate`], or wait when they reap, as
-//! [`outrigger_wal::disk::BlockingDisk`] does. A waiting caller is served at once, without
+//! [`outrigger_wal::internals::disk::BlockingDisk`] does. A waiting caller is served at once, without
 //! simulated time.
 //!
 //! Clones and [`SimDisk::reopen`] share one disk. After a crash, older handles answer
@@ -15,14 +15,14 @@
 //! process, and work through any handle.
 //!
 //! Short writes are not simulated, because the [`Disk`] trait hides them: a write completes or
-//! fails. Tests of `outrigger_wal::disk::plain` cover them.
+//! fails. Tests of `outrigger_wal::internals::disk::plain` cover them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{Dir, Disk, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::internals::disk::{Disk, DiskOp, DiskOutput, OpId};
+use outrigger_wal::{Dir, DiskError, FileId, Micros};
 
 mod crash;
 mod file;
@@ -37,8 +37,9 @@ mod trace;
 use file::SimFile;
 use state::DiskState;
 
-pub use options::{FaultRates, Latency, OpKind, SimDiskOptions};
-pub use survival::CrashReport;
+pub(crate) use options::FaultRates;
+pub use options::{Latency, OpKind, SimDiskOptions};
+pub(crate) use survival::CrashReport;
 
 /// A handle of a simulated disk.
 pub struct SimDisk {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_wal::disk::{Dir, FileId};
+use outrigger_wal::{Dir, FileId};
 
 use crate::rng::Rng;
 

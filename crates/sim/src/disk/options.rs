@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use outrigger_wal::disk::DiskOp;
+use outrigger_wal::internals::disk::DiskOp;
 
 /// Options of a [`super::SimDisk`].
 #[derive(Clone, Debug)]

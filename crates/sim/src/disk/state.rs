@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId, OpId, Shortage};
-use outrigger_wal::{Micros, PAGE_BYTES};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::internals::disk::{DiskOp, DiskOutput, OpId};
+use outrigger_wal::{Dir, DiskError, FileId, Micros, Shortage};
 
 use super::file::{SimFile, Snapshot, pages};
 use super::names::{Inode, Names};

@@ -1,7 +1,7 @@
 //! A running hash of all disk operations, to compare two runs of one seed. It is not cryptographic.
 
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{Dir, DiskError, DiskOp, DiskOutput, FileId, OpId};
+use outrigger_wal::internals::disk::{DiskOp, DiskOutput, OpId};
+use outrigger_wal::{Dir, DiskError, FileId, Micros};
 
 use crate::rng::mix;
 

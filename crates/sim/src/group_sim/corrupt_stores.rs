@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Input, StoreCall, StoreError, StoreFault};
+use outrigger_replica::internals::Input;
+use outrigger_replica::{StoreCall, StoreError, StoreFault};
 
 use super::GroupSim;
 use crate::world::{NodeState, instance};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outrigger_net::ShardConfig;
 use outrigger_node::ErrorKind;
-use outrigger_node::node_core::{Input, StateHash};
+use outrigger_node::internals::node_core::{Input, StateHash};
 use outrigger_wal::Lsn;
 
 use super::GroupSim;

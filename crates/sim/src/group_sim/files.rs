@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outrigger_node::node_core::{FileJob, Input};
+use outrigger_node::internals::node_core::{FileJob, Input};
 use outrigger_node::{Error, ErrorKind};
-use outrigger_replica::generation::{AdmissionError, GenerationState};
-use outrigger_replica::voters::{Acceptor, Voter, VoterFile};
+use outrigger_replica::internals::generation::{AdmissionError, GenerationState};
+use outrigger_replica::internals::voters::{Acceptor, Voter, VoterFile};
 
 use super::damage::Damage;
 use super::{GroupSim, corrupt_stores};

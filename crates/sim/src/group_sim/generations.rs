@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outrigger_node::WaitingFor;
-use outrigger_node::node_core::{ForceRequest, Request, Response};
-use outrigger_replica::voters::{Acceptor, MemberKind, RegisterValue};
+use outrigger_node::internals::node_core::{ForceRequest, Request, Response};
+use outrigger_replica::internals::voters::{Acceptor, MemberKind, RegisterValue};
 use outrigger_wal::Micros;
 
 use super::members::MemberChange;
@@ -169,9 +169,10 @@ impl GroupSim {
         let own = self.generation_of(node);
         let survives = |address: &String| {
             self.node_at(std::slice::from_ref(address)).is_some_and(|other| {
-                let is_successor = |it: &outrigger_replica::generation::GenerationState| {
-                    own.is_some_and(|own| it.is_of(own))
-                };
+                let is_successor =
+                    |it: &outrigger_replica::internals::generation::GenerationState| {
+                        own.is_some_and(|own| it.is_of(own))
+                    };
                 self.running(other).is_some()
                     && self.reaches(node, other)
                     && (self.generation_of(other) >= own

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::ConfigVersion;
-use outrigger_replica::voters::{Acceptor, MemberKind, RegisterValue};
+use outrigger_replica::internals::voters::{Acceptor, MemberKind, RegisterValue};
 use outrigger_wal::Lsn;
 
 use super::members::MemberChange;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use outrigger_node::node_core::FileJob;
+use outrigger_node::internals::node_core::FileJob;
 
 use super::GroupSim;
 

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_node::node_core::{self, BootstrapTerms, Request};
+use outrigger_node::internals::node_core::{self, BootstrapTerms, Request};
 use outrigger_replica::Role;
-use outrigger_replica::voters::{MemberKind, MemberStep, NodeIdentity, admit_member};
+use outrigger_replica::internals::voters::{MemberKind, MemberStep, NodeIdentity, admit_member};
 
 use super::process::GroupNode;
 use super::questions::Caller;

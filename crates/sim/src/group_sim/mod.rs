@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use outrigger_net::{MinInSync, ReplicaKind, ShardConfig};
 use outrigger_node::StateMismatch;
-use outrigger_node::node_core::{Input, NodeCore, Request, set_group_times};
-use outrigger_replica::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
-use outrigger_replica::{ConfigError, Event, ReplicaCore};
+use outrigger_node::internals::node_core::{Input, NodeCore, Request, set_group_times};
+use outrigger_replica::internals::voters::{self, Acceptor, RegisterValue, Voter, VoterId};
+use outrigger_replica::internals::{ConfigError, Event, ReplicaCore};
 use outrigger_wal::{ClusterId, Lsn};
 
 use self::generations::RecoveryAdmin;
@@ -216,7 +216,7 @@ fn first_address(node: usize) -> String {
 }
 
 impl ControlPlane for Group {
-    fn request(world: &mut GroupSim, node: usize, request: outrigger_replica::Action) {
+    fn request(world: &mut GroupSim, node: usize, request: outrigger_replica::internals::Action) {
         if let Some(input) = quorum_input(node, request) {
             world.send_to_quorum(THREAD_HOP, world.process_id(node), input);
         }

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_node::node_core::{Request, set_group_times};
-use outrigger_replica::voters::MemberKind;
+use outrigger_node::internals::node_core::{Request, set_group_times};
+use outrigger_replica::internals::voters::MemberKind;
 use outrigger_wal::Lsn;
 
 use super::members::MemberChange;

@@ -7,16 +7,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use outrigger_node::node_core::{
+use outrigger_node::internals::node_core::{
     Action, BootstrapTerms, FileJob, Input, JoinOptions, NodeCore, NodeOptions, QuestionId,
     RandomValues, RebuildNeed, ReplicaOrder, ReplicaView, RequestId, generation_state_at_start,
 };
 use outrigger_node::{Error, ErrorKind, Failure};
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{
     self, Acceptor, MemberKind, Voter, VoterFile, VoterId, VoterRequest,
 };
-use outrigger_replica::{ConfigError, FailureCause, MemorySlots, StoreFault, SwitchoverRequest};
+use outrigger_replica::internals::{ConfigError, MemorySlots};
+use outrigger_replica::{FailureCause, StoreFault, SwitchoverRequest};
 use outrigger_wal::Micros;
 
 use super::damage::Damage;
@@ -407,7 +408,7 @@ impl GroupSim {
     }
 
     fn execute_order(&mut self, node: usize, order: ReplicaOrder) {
-        use outrigger_replica::Input as ReplicaInput;
+        use outrigger_replica::internals::Input as ReplicaInput;
 
         match order {
             ReplicaOrder::Recorded(config) => {

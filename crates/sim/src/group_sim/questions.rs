@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use outrigger_node::node_core::{Input, Question, QuestionId, Request, RequestId, Response};
+use outrigger_node::internals::node_core::{
+    Input, Question, QuestionId, Request, RequestId, Response,
+};
 use outrigger_wal::InstanceId;
 
 use super::GroupSim;

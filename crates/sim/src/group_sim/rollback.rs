@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::MemorySlots;
-use outrigger_replica::voters::{Acceptor, VoterFile};
+use outrigger_replica::internals::MemorySlots;
+use outrigger_replica::internals::voters::{Acceptor, VoterFile};
 
 use super::GroupSim;
 

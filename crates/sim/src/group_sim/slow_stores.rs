@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{ReplicaCore, StoreCall, StoreError, StoreFault};
+use outrigger_replica::internals::ReplicaCore;
+use outrigger_replica::{StoreCall, StoreError, StoreFault};
 use outrigger_wal::Epoch;
 
 use super::GroupSim;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use outrigger_net::{Envelope, Message, encode_frame};
-use outrigger_replica::{Input, LinkId};
+use outrigger_replica::internals::{Input, LinkId};
 
 use super::world::World;
 

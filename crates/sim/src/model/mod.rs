@@ -15,13 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outrigger_net::MinInSync;
-use outrigger_replica::Rules;
+use outrigger_replica::internals::Rules;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 pub use plans::{LINKS_PLAN, MODEL_PLANS, ModelPlan, without_rule};
-pub use steps::Bounds;
+pub(crate) use steps::Bounds;
 use steps::Step;
-pub use world::Coverage;
+pub(crate) use world::Coverage;
 use world::World;
 
 const PROPERTY: &str = "nothing acknowledged is lost, and at most one replica serves";

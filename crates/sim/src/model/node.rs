@@ -9,14 +9,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_replica::{
-    ControlError, ControlFile, CoreOptions, Identity, LinkId, ReplicaCore, Rules, recover_log,
+use outrigger_replica::internals::{
+    ControlFile, CoreOptions, LinkId, ReplicaCore, Rules, recover_log,
 };
-use outrigger_wal::disk::{DiskExt, DiskOp, FileId, MemoryDisk, OpId};
-use outrigger_wal::format::Block;
+use outrigger_replica::{ControlError, Identity};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, MemoryDisk, OpId};
+use outrigger_wal::internals::{CreateOptions, RecoverOptions, create, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoverOptions, RecoveredLog,
-    RunningHash, ShardId, create, recover,
+    Block, ClusterId, Error, FileId, InstanceId, LogId, Lsn, Micros, RecoveredLog, RunningHash,
+    ShardId,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xC1);

@@ -2,7 +2,7 @@
 //!
 //! [`Bounds`] explains the limits, and docs/design/testing.md what the model leaves out.
 
-use outrigger_replica::Rule;
+use outrigger_replica::internals::Rule;
 
 use super::{Bounds, StartState};
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use outrigger_replica::{Initiator, Input, Role, SwitchoverRequest, Timer};
+use outrigger_replica::internals::{Input, Timer};
+use outrigger_replica::{Initiator, Role, SwitchoverRequest};
 use outrigger_wal::Lsn;
 
 use super::connections::{Conn, Delivery, Endpoint, Item};
@@ -535,7 +536,8 @@ impl World {
             return;
         }
 
-        let commit = self.core(node).map_or(Lsn::ZERO, outrigger_replica::ReplicaCore::commit);
+        let commit =
+            self.core(node).map_or(Lsn::ZERO, outrigger_replica::internals::ReplicaCore::commit);
         let committed_end = self.committed.last().map_or(Lsn::ZERO, |(end, _)| *end);
         if commit > committed_end {
             self.record_violation(format!(

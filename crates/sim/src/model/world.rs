@@ -9,11 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, SessionId, ShardConfig};
-use outrigger_replica::{
-    Action, DurableReport, Event, Initiator, Input, Register, ReplicaCore, Role, Rules,
-};
-use outrigger_wal::disk::{DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::{DurableMark, Epoch, Lsn, RunningHash};
+use outrigger_replica::internals::{Action, Event, Input, ReplicaCore, Rules};
+use outrigger_replica::{DurableReport, Initiator, Register, Role};
+use outrigger_wal::internals::disk::{DiskOp, DiskOutput, OpId};
+use outrigger_wal::{DurableMark, Epoch, FileId, Lsn, RunningHash};
 
 use super::connections::{Conn, Item, StaleMessage};
 use super::node::{NOW, Node, Pending, instance, node_of};
@@ -282,7 +281,7 @@ impl World {
             // A replica dials again at once, because the network decides what happens first.
             if events.is_empty()
                 && let Some(core) = self.node(node).core.as_mut()
-                && core.expire_timer(outrigger_replica::Timer::Redial)
+                && core.expire_timer(outrigger_replica::internals::Timer::Redial)
             {
                 events.push_back(Input::Tick);
             }

@@ -1,11 +1,12 @@
 //! Keeps the register of the simulated shard where a cluster keeps it: in the production catalog,
 //! which survives a restart by its checkpoint and the log after it.
 
-use outrigger_cluster::{Catalog, CatalogState, Change, Record, Ticket};
+use outrigger_cluster::internals::{Catalog, CatalogState, Change, Record, Ticket};
 use outrigger_net::ShardConfig;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{MemorySlots, Register, Rules, StateStore as _};
-use outrigger_wal::format::{Record as LogRecord, RecordFlag};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{MemorySlots, Rules};
+use outrigger_replica::{Register, StateStore as _};
+use outrigger_wal::{Record as LogRecord, RecordFlag};
 
 use super::ShardSim;
 use super::config_store::{DurableRegister, Swap};

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use outrigger_net::{ConfigVersion, ReplicaKind, ShardConfig};
-use outrigger_replica::{DurableReport, Initiator, Register, Rules};
+use outrigger_replica::internals::Rules;
+use outrigger_replica::{DurableReport, Initiator, Register};
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 
 use crate::checker::Verdict;

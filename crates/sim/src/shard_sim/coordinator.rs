@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::Action;
+use outrigger_replica::internals::Action;
 use outrigger_wal::Lsn;
 
 use super::ShardSim;

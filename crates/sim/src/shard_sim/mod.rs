@@ -16,11 +16,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Action, Event as CoreEvent, SwitchoverRequest};
+use outrigger_replica::SwitchoverRequest;
+use outrigger_replica::internals::{Action, Event as CoreEvent};
 use outrigger_wal::{Lsn, Micros};
 
 use self::config_store::{ConfigStore, DurableRegister};
-pub use self::script::StaleAck;
 use crate::world::{
     ControlPlane, DiskSnapshot, Exit, NodeState, Outcome, Plan, SHARD, World, first_config,
     instance,

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::{Input, Rule, SwitchoverRequest};
+use outrigger_replica::SwitchoverRequest;
+use outrigger_replica::internals::{Input, Rule};
 use outrigger_wal::Epoch;
 
 use super::ShardSim;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{HostFault, Input, SwitchoverRequest};
-use outrigger_wal::format::{Block, COMPRESSION_NONE};
-use outrigger_wal::{InstanceId, Lsn, Micros};
+use outrigger_replica::SwitchoverRequest;
+use outrigger_replica::internals::{HostFault, Input};
+use outrigger_wal::internals::format::COMPRESSION_NONE;
+use outrigger_wal::{Block, InstanceId, Lsn, Micros};
 
 use super::ShardSim;
 use crate::clock::Pause;
@@ -70,7 +71,7 @@ impl ShardSim {
     pub fn compressed_blocks(&self, node: usize) -> usize {
         let mut disk = self.disk(node).duplicate(0).reopen();
         let start = self.core(node).map_or(Lsn::ZERO, |core| core.log().start());
-        let blocks = outrigger_wal::scan_blocks(&mut disk, start);
+        let blocks = outrigger_wal::internals::scan_blocks(&mut disk, start);
         let is_compressed = |block: &Block| block.header().compression != COMPRESSION_NONE;
         blocks.map_or(0, |blocks| blocks.flatten().filter(is_compressed).count())
     }

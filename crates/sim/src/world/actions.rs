@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use outrigger_net::Message;
-use outrigger_replica::{Action, Event as CoreEvent, FailureCause, Input, LinkId};
-use outrigger_wal::disk::{Disk as _, DiskError, DiskOp, FileId, OpId, Shortage};
-use outrigger_wal::format::{Block, BlockHeader};
-use outrigger_wal::{Epoch, Lsn, RunningHash};
+use outrigger_replica::FailureCause;
+use outrigger_replica::internals::{Action, Event as CoreEvent, Input, LinkId};
+use outrigger_wal::internals::disk::{Disk as _, DiskOp, OpId};
+use outrigger_wal::internals::format::BlockHeader;
+use outrigger_wal::{Block, DiskError, Epoch, FileId, Lsn, RunningHash, Shortage};
 
 use super::node::DiskActivity;
 use super::trace_format::format_action;

@@ -10,7 +10,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::{Input, Role};
+use outrigger_replica::Role;
+use outrigger_replica::internals::Input;
 use outrigger_wal::{Epoch, Lsn};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -5,10 +5,9 @@
 //! and never the only good slot. The checker verifies what recovery does with it.
 
 use bytes::Bytes;
-use outrigger_replica::ControlFile;
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::FileId;
-use outrigger_wal::format::BlockHeader;
+use outrigger_replica::internals::ControlFile;
+use outrigger_wal::internals::format::BlockHeader;
+use outrigger_wal::{FileId, Lsn};
 
 use super::node::{Node, SEGMENT_BYTES};
 use super::{ControlPlane, World};

@@ -8,10 +8,10 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outrigger_node::EngineStore;
-use outrigger_replica::{Input, Snapshot, StateStore, StoreError, StoreHooks};
-use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_node::internals::EngineStore;
+use outrigger_replica::internals::{Input, StoreHooks};
+use outrigger_replica::{Snapshot, StateStore, StoreError};
+use outrigger_wal::{Epoch, Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 

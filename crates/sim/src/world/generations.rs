@@ -9,12 +9,12 @@ use std::ops::Range;
 
 use outrigger_net::ShardConfig;
 use outrigger_replica::Identity;
-use outrigger_replica::generation::{
+use outrigger_replica::internals::generation::{
     AdmissionError, GenerationState, LogFilesError, PrimaryHistory, ReplicaReport, admit_log,
     fence_log,
 };
-use outrigger_wal::disk::FileId;
-use outrigger_wal::{ClusterId, Lsn, PAGE_BYTES};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{ClusterId, FileId, Lsn};
 
 use super::node::Node;
 use super::shard::Shard;

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Input, SwitchoverRequest};
+use outrigger_replica::SwitchoverRequest;
+use outrigger_replica::internals::Input;
 
 use super::node::instance;
 use super::{ControlPlane, RecordedConfig, World};

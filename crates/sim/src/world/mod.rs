@@ -39,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::time::Duration;
 
-use outrigger_replica::{Action, Event as CoreEvent, LinkId};
+use outrigger_replica::internals::{Action, Event as CoreEvent, LinkId};
 use outrigger_wal::{ClusterId, Micros};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

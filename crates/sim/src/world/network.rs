@@ -9,8 +9,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::{Envelope, Frame, FrameDecoder, FrameLimits, Message, encode_frame};
-use outrigger_replica::{Input, LinkId};
+use outrigger_net::internals::FrameDecoder;
+use outrigger_net::{Envelope, Frame, FrameLimits, Message, encode_frame};
+use outrigger_replica::internals::{Input, LinkId};
 use outrigger_wal::Micros;
 use tokio_util::codec::Decoder as _;
 

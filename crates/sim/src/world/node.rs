@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use outrigger_replica::{
-    ControlError, ControlFile, Identity, LinkId, ReplicaCore, Rules, recover_log,
-};
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOutput, OpId};
+use outrigger_replica::internals::{ControlFile, LinkId, ReplicaCore, Rules, recover_log};
+use outrigger_replica::{ControlError, Identity};
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOutput, OpId};
+use outrigger_wal::internals::{CreateOptions, create, recover};
 use outrigger_wal::{
-    ClusterId, CreateOptions, Error, InstanceId, LogId, Lsn, Micros, RecoveredLog, RunningHash,
-    ShardId, create, recover,
+    ClusterId, DiskError, Error, InstanceId, LogId, Lsn, Micros, RecoveredLog, RunningHash, ShardId,
 };
 
 use super::clients::PendingWrite;
@@ -316,7 +315,7 @@ struct ExclusiveDisk<'a> {
 }
 
 impl Disk for ExclusiveDisk<'_> {
-    fn submit(&mut self, op: OpId, io: outrigger_wal::disk::DiskOp) {
+    fn submit(&mut self, op: OpId, io: outrigger_wal::internals::disk::DiskOp) {
         self.disk.submit(op, io);
     }
 

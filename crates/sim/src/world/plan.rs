@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use outrigger_net::MinInSync;
-use outrigger_replica::{CoreOptions, Rules};
+use outrigger_replica::internals::{CoreOptions, Rules};
 
 use super::network::NetworkConditions;
 use super::topology::Topology;

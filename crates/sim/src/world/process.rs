@@ -4,9 +4,10 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_replica::{Action, Event as CoreEvent, Identity, Input, ReplicaCore, Role};
-use outrigger_wal::disk::{Disk as _, DiskError};
-use outrigger_wal::{Epoch, Lsn};
+use outrigger_replica::internals::{Action, Event as CoreEvent, Input, ReplicaCore};
+use outrigger_replica::{Identity, Role};
+use outrigger_wal::internals::disk::Disk as _;
+use outrigger_wal::{DiskError, Epoch, Lsn};
 
 use super::node::{DiskActivity, NodeState, OpenError, Process, ProcessId, instance};
 use super::shard::Shard;

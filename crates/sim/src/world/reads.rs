@@ -1,7 +1,7 @@
 //! Linearizable reads. One that is confirmed must see everything that was committed, by any
 //! primary, when it arrived.
 
-use outrigger_replica::Input;
+use outrigger_replica::internals::Input;
 use outrigger_wal::{Epoch, Lsn};
 
 use super::node::Process;

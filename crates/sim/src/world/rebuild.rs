@@ -3,11 +3,12 @@
 //! The production code decides whether the primary grants that, whether the replica accepts it as a
 //! source, and what the new control file says. The transfer itself is a copy of the primary's disk.
 
-use outrigger_replica::{
+use outrigger_replica::internals::{
     BackupGrant, ControlFile, OldStore, ReplicaCore, SessionInfo, Truncation, rebuilt_control,
     stale_source,
 };
-use outrigger_wal::disk::{DiskExt, FileId};
+use outrigger_wal::FileId;
+use outrigger_wal::internals::disk::DiskExt;
 
 use super::node::{DiskSnapshot, Node, SEGMENT_BYTES, instance};
 use super::{ControlPlane, World};

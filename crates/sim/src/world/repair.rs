@@ -2,11 +2,11 @@
 //! them from another running replica, as a rebuild does first.
 
 use bytes::Bytes;
-use outrigger_replica::{
-    LogSource, RepairError, RepairJob, ReplicaSummary, Role, find_corrupt_ranges, read_blocks,
+use outrigger_replica::Role;
+use outrigger_replica::internals::{
+    LogSource, RepairError, RepairJob, ReplicaSummary, find_corrupt_ranges, read_blocks,
 };
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, FileId};
+use outrigger_wal::{DiskError, FileId, Lsn};
 
 use super::node::{LOG, Node, NodeState, SEGMENT_BYTES};
 use super::{ControlPlane, World};

@@ -1,10 +1,9 @@
 //! The rows that simulated clients write, and the store that applies each write at most once.
 
 use bytes::{Buf, BufMut, Bytes};
-use outrigger_node::{Known, SessionLimits, Sessions, WriteName};
+use outrigger_node::internals::{Known, SessionLimits, Sessions, WriteName};
 use outrigger_replica::{PairStore, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 
 use crate::effects::{WriteId, WriteStatus};
 

@@ -8,14 +8,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use outrigger_replica::{StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Block, Record, RecordFlag};
+use outrigger_wal::{Block, Lsn, Record, RecordFlag};
 use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(feature = "simulators")]
-use outrigger_cluster::Catalog;
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::{MemorySlots, Rules};
+use outrigger_cluster::internals::Catalog;
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::internals::{MemorySlots, Rules};
 use std::sync::Arc;
 
 use super::engine::SimulatedEngine;
@@ -199,7 +198,7 @@ impl Store {
             #[cfg(feature = "simulators")]
             State::Catalog { catalog, .. } => {
                 for record in &run {
-                    outrigger_cluster::Record::decode(&record.body)
+                    outrigger_cluster::internals::Record::decode(&record.body)
                         .map_err(|error| error.to_string())?;
                 }
                 catalog.apply(&run).map_err(|error| error.to_string())?;

@@ -1,7 +1,7 @@
 //! One-line descriptions of inputs, actions and configurations for the trace.
 
 use outrigger_net::ShardConfig;
-use outrigger_replica::{Action, Event as CoreEvent, Input};
+use outrigger_replica::internals::{Action, Event as CoreEvent, Input};
 
 pub(crate) fn format_input(input: &Input) -> String {
     match input {

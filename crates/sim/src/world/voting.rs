@@ -6,8 +6,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use outrigger_replica::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
-use outrigger_replica::{Action, ConfigError, DurableReport, Initiator};
+use outrigger_replica::internals::voters::{Input, PaxosRequest, Voter, VoterReply, VoterRequest};
+use outrigger_replica::internals::{Action, ConfigError};
+use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::Micros;
 
 use super::node::{ProcessId, instance};

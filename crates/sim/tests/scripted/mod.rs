@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use outrigger_net::ReplicaKind;
-use outrigger_replica::Rules;
-use outrigger_sim::{Plan, ShardSim};
+use outrigger_replica::internals::Rules;
+use outrigger_sim::internals::{Plan, ShardSim};
 
 /// The node number of the configuration store in a shard with two replicas.
 pub(crate) const CONFIG_STORE: usize = 2;

@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     Answer, ClusterState, InstanceState, RecoverMode, Request, ShardState, Task,
 };
-use outrigger_cluster::placement::{CATALOG, PlacedInstance, Role};
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::{CATALOG, PlacedInstance, Role};
+use outrigger_cluster::internals::{
     AgentRequest, AgentTarget, ArchiveReport, HistoryEntry, ProcessState, ask_agent,
     ask_coordinator,
 };
-use outrigger_kv::{Client, ClientOptions, Route, Status};
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcTarget, Service};
+use outrigger_kv::internals::Status;
+use outrigger_kv::{Client, ClientOptions, Route};
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcTarget, Service};
 use outrigger_node::{Certificates, ProcessKind};
 use outrigger_wal::{ClusterId, InstanceId, ShardId};
 
@@ -195,11 +196,15 @@ impl Cluster {
             };
 
             match client
-                .read(&outrigger_kv::Request::Scan { from, limit: SCAN_ROWS, buckets: None })
+                .read(&outrigger_kv::internals::Request::Scan {
+                    from,
+                    limit: SCAN_ROWS,
+                    buckets: None,
+                })
                 .await?
             {
-                outrigger_kv::Answer::Rows(page) if page.is_empty() => return Ok(rows),
-                outrigger_kv::Answer::Rows(page) => rows.extend(page),
+                outrigger_kv::internals::Answer::Rows(page) if page.is_empty() => return Ok(rows),
+                outrigger_kv::internals::Answer::Rows(page) => rows.extend(page),
                 _ => return Err("unexpected answer to a scan".into()),
             }
         }
@@ -210,11 +215,11 @@ impl Cluster {
         let exchange = async {
             let connection =
                 connect(&self.rpc, self.addresses(placed), placed.shard, REQUEST_TIMEOUT).await?;
-            call(&connection, &outrigger_kv::Request::Status { shard: None }).await
+            call(&connection, &outrigger_kv::internals::Request::Status { shard: None }).await
         };
 
         match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?? {
-            outrigger_kv::Answer::Status(status) => Ok(status),
+            outrigger_kv::internals::Answer::Status(status) => Ok(status),
             _ => Err(format!("dbid {} did not send its status", placed.dbid).into()),
         }
     }
@@ -243,10 +248,10 @@ pub(crate) async fn connect(
 
 pub(crate) async fn call(
     connection: &RpcConnection,
-    request: &outrigger_kv::Request,
-) -> Result<outrigger_kv::Answer, Error> {
+    request: &outrigger_kv::internals::Request,
+) -> Result<outrigger_kv::internals::Answer, Error> {
     let response = connection.request(Service::Rows, request.encode()?)?;
-    Ok(outrigger_kv::Answer::decode(response.wait().await?)?)
+    Ok(outrigger_kv::internals::Answer::decode(response.wait().await?)?)
 }
 
 /// Returns the state of one shard.

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::write_private;
+use outrigger_wal::internals::disk::write_private;
 
 use crate::{Error, error_at};
 

@@ -8,9 +8,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outrigger_cluster::Dbid;
-use outrigger_kv::{Answer, Change, Client, ClientError, CommitPosition, Request, Route};
-use outrigger_net::rpc::RpcClient;
+use outrigger_cluster::internals::Dbid;
+use outrigger_kv::internals::{Answer, Request};
+use outrigger_kv::{Change, Client, ClientError, CommitPosition, Route};
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -105,7 +106,7 @@ pub struct Load {
 impl Load {
     /// Starts a load without writers. Their requests fail after `request_timeout`.
     pub fn start(request_timeout: Duration) -> Result<Self, Error> {
-        let runtime = outrigger_node::build_runtime()?;
+        let runtime = outrigger_node::internals::build_runtime()?;
         let handle = runtime.handle().clone();
         let (keep_alive, dropped) = oneshot::channel();
         let thread = std::thread::Builder::new().name("writers".to_owned());
@@ -267,7 +268,7 @@ impl Tally {
         addresses: Vec<String>,
         limit: Duration,
     ) {
-        let Ok(client) = outrigger_node::random() else { return };
+        let Ok(client) = outrigger_node::internals::random() else { return };
         let mut connection = None;
         let mut sequence = 0;
         while let Some(rows) = self.next_batch(&mut writer) {

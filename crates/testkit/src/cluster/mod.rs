@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
-use outrigger_cluster::{ClusterConfig, Dbid, read_config};
-use outrigger_kv::Buckets;
-use outrigger_net::rpc::RpcClient;
+use outrigger_cluster::internals::placement::{CATALOG, Layout, PlacedInstance, Role, plan};
+use outrigger_cluster::internals::{ClusterConfig, Dbid, read_config};
+use outrigger_kv::internals::Buckets;
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ShardId;
 use rustix::process::{Pid, Signal};
 
@@ -302,7 +302,7 @@ impl Cluster {
     /// Tells the guard to leave the files, so that a failure can be examined.
     pub fn keep_files(&self) {
         // The caller is about to report that failure, which another error would hide.
-        drop(outrigger_wal::disk::write_private(self.spec.dir.join("keep"), ""));
+        drop(outrigger_wal::internals::disk::write_private(self.spec.dir.join("keep"), ""));
     }
 }
 

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::placement::CATALOG;
-use outrigger_kv::{LsmOptions, LsmStore, Op, Rows, Write};
+use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_kv::internals::{LsmOptions, LsmStore, Op, Rows, Write};
 use outrigger_replica::StateStore;
-use outrigger_wal::disk::{PlainDisk, PlainOptions};
-use outrigger_wal::format::{Block, RecordFlag};
-use outrigger_wal::{Lsn, ShardId, scan_blocks};
+use outrigger_wal::internals::disk::{PlainDisk, PlainOptions};
+use outrigger_wal::internals::scan_blocks;
+use outrigger_wal::{Block, Lsn, RecordFlag, ShardId};
 use serde::Serialize;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
@@ -325,7 +325,7 @@ pub fn store_digest(dir: &Path) -> Result<(Lsn, usize, u128), Error> {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::Dbid;
+    use outrigger_cluster::internals::Dbid;
     use outrigger_kv::CommitPosition;
 
     use super::*;

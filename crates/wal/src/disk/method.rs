@@ -39,6 +39,7 @@ pub struct WriteMethod {
     pub in_flight: usize,
 }
 
+#[doc(hidden)]
 impl WriteMethod {
     /// Threads that write through the page cache: works everywhere.
     pub const BUFFERED: Self =

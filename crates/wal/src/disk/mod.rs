@@ -95,10 +95,12 @@ pub enum FileId {
 
 impl FileId {
     /// Temporary name of the clean-close mark. Recovery removes a file with this name.
+    #[doc(hidden)]
     pub const NEW_CLEAN_MARK: Self = Self::Prepared(u32::MAX);
 
     /// Temporary name of a repaired segment, before it replaces the corrupt one. Recovery removes a
     /// file with this name.
+    #[doc(hidden)]
     pub const REPAIRED_SEGMENT: Self = Self::Prepared(u32::MAX - 3);
 
     /// Marker file: exists while the name of a rewritten segment may be in the page cache only.
@@ -133,6 +135,7 @@ impl FileId {
     }
 
     /// Returns the file with this name in `dir`; `None` for a foreign name.
+    #[doc(hidden)]
     #[must_use]
     pub fn parse(dir: Dir, name: &str) -> Option<Self> {
         let hex = |text: &str| u64::from_str_radix(text, 16).ok();
@@ -317,6 +320,7 @@ pub enum DiskError {
 impl DiskError {
     /// Wraps the error of a call that has written nothing if it fails, such as opening, listing or
     /// reading.
+    #[doc(hidden)]
     #[must_use]
     pub fn of_open(path: &Path, operation: &'static str, error: &io::Error) -> Self {
         match Shortage::of(error) {
@@ -328,6 +332,7 @@ impl DiskError {
     }
 
     /// Wraps the error of a call that may have changed a file in part, such as a write or an fsync.
+    #[doc(hidden)]
     #[must_use]
     pub fn of_write(path: &Path, operation: &'static str, error: &io::Error) -> Self {
         if let Some(fault) = Self::within(error) {
@@ -345,6 +350,7 @@ impl DiskError {
     }
 
     /// Returns the error for a thread that could not be started.
+    #[doc(hidden)]
     #[must_use]
     pub fn no_thread(name: &str) -> Self {
         let file = format!("the {name} thread");

@@ -26,6 +26,7 @@ pub enum Shortage {
     Threads,
 }
 
+#[doc(hidden)]
 impl Shortage {
     /// Time after which work that the operating system has refused is tried again.
     pub const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -63,6 +63,7 @@ impl Block {
     ///
     /// # Errors
     /// As for [`Block::open`].
+    #[doc(hidden)]
     pub fn open_pages(pages: Bytes, at: Lsn, log: LogId) -> Result<Self, BlockError> {
         let mut block = Self::open(pages.clone(), at, log)?;
         let stored = block.stored.len();
@@ -107,6 +108,7 @@ impl Block {
     }
 
     /// Returns the header.
+    #[doc(hidden)]
     #[must_use]
     pub const fn header(&self) -> &BlockHeader {
         &self.header
@@ -131,6 +133,7 @@ impl Block {
     }
 
     /// Returns the kind of the block.
+    #[doc(hidden)]
     #[must_use]
     pub const fn kind(&self) -> Kind {
         self.header.kind
@@ -168,6 +171,7 @@ impl Block {
 
     /// Returns the stored bytes with their padding of zeros, a multiple of the page size, if both
     /// are contiguous in memory.
+    #[doc(hidden)]
     #[must_use]
     pub const fn pages(&self) -> Option<&Bytes> {
         self.pages.as_ref()
@@ -175,6 +179,7 @@ impl Block {
 
     /// Returns the number of zeros from the stored bytes to the end of their last page. They are
     /// written, but not sent to replicas.
+    #[doc(hidden)]
     #[must_use]
     pub fn padding_bytes(&self) -> usize {
         self.stored.len().next_multiple_of(PAGE) - self.stored.len()
@@ -184,6 +189,7 @@ impl Block {
     ///
     /// # Errors
     /// [`BlockError::Compression`] if the payload does not decompress to exactly its length.
+    #[doc(hidden)]
     pub fn plain(&self) -> Result<Bytes, BlockError> {
         let stored = self.stored_payload();
         if self.header.compression == COMPRESSION_NONE || self.header.kind != Kind::Data {
@@ -212,18 +218,21 @@ impl Block {
     }
 
     /// Returns the payload of a [`Kind::SegmentHead`]; `None` for other kinds.
+    #[doc(hidden)]
     #[must_use]
     pub fn segment_head_entry(&self) -> Option<SegmentHead> {
         self.control(Kind::SegmentHead).and_then(|payload| SegmentHead::take(&payload))
     }
 
     /// Returns the payload of a [`Kind::EpochBegin`]; `None` for other kinds.
+    #[doc(hidden)]
     #[must_use]
     pub fn epoch_begin_entry(&self) -> Option<EpochBegin> {
         self.control(Kind::EpochBegin).and_then(|payload| EpochBegin::take(&payload))
     }
 
     /// Returns the payload of a [`Kind::Open`]; `None` for other kinds.
+    #[doc(hidden)]
     #[must_use]
     pub fn open_entry(&self) -> Option<OpenMark> {
         self.control(Kind::Open).and_then(|payload| OpenMark::take(&payload))

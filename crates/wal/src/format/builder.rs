@@ -63,6 +63,7 @@ impl BlockBuilder {
     }
 
     /// Creates an empty block with capacity for `bytes` bytes, header included.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self {
@@ -110,7 +111,7 @@ impl BlockBuilder {
 
     /// Whether a record with a body of `body_len` bytes fits into a block of the largest size.
     #[must_use]
-    pub fn fits(&self, body_len: usize) -> bool {
+    pub(crate) fn fits(&self, body_len: usize) -> bool {
         record_frame_bytes(body_len)
             .checked_add(self.bytes.len() as u64)
             .is_some_and(|len| len <= u64::from(MAX_BLOCK_BYTES))
@@ -131,6 +132,7 @@ impl BlockBuilder {
     }
 
     /// Returns the current length in bytes: header and records.
+    #[doc(hidden)]
     #[must_use]
     pub fn true_len(&self) -> u32 {
         self.unpadded_len.unwrap_or_else(|| len_u32(&self.bytes))
@@ -171,6 +173,7 @@ impl Default for BlockBuilder {
     }
 }
 
+#[doc(hidden)]
 impl Block {
     /// Creates a Pad that takes `extent` bytes of log space: a multiple of 4096, up to the end of
     /// the segment.

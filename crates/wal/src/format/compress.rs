@@ -32,7 +32,7 @@ pub enum Compress {
 }
 
 /// Supported compression levels: those of zstd, without the ones that are slower than any disk.
-pub const COMPRESS_LEVELS: RangeInclusive<i32> = 1..=9;
+pub(crate) const COMPRESS_LEVELS: RangeInclusive<i32> = 1..=9;
 
 /// Largest number of idle contexts of each kind.
 const MAX_IDLE_CONTEXTS: usize = 8;

@@ -13,7 +13,7 @@ use super::limits::is_segment_bytes;
 use crate::lsn::{Epoch, InstanceId, LogId, Lsn, PAGE_BYTES, RunningHash, ShardId};
 
 /// Largest number of epochs in a [`SegmentHead`].
-pub const MAX_EPOCH_ENTRIES: usize = 64;
+pub(crate) const MAX_EPOCH_ENTRIES: usize = 64;
 
 const EPOCH_BYTES: usize = 24;
 const ENTRY_BYTES: usize = 48;
@@ -34,6 +34,7 @@ pub struct EpochEntry {
     pub instance: InstanceId,
 }
 
+#[doc(hidden)]
 impl EpochEntry {
     /// Writes the entry's 48 bytes.
     pub fn put(&self, out: &mut impl BufMut) {

@@ -24,7 +24,7 @@ pub const HEADER_BYTES: usize = 96;
 pub const MAGIC: [u8; 8] = [0x89, b'O', b'R', b'G', 0x0D, 0x0A, 0x1A, 0x0A];
 
 /// Format version that this module reads and writes.
-pub const VERSION: u16 = 1;
+pub(crate) const VERSION: u16 = 1;
 
 /// [`BlockHeader::compression`]: the payload is not compressed.
 pub const COMPRESSION_NONE: u8 = 0;

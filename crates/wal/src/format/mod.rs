@@ -7,7 +7,7 @@
 //! a torn write or corruption.
 //!
 //! ```
-//! use outrigger_wal::format::{Block, BlockBuilder, RecordFlag, Seal};
+//! use outrigger_wal::{Block, BlockBuilder, RecordFlag, Seal};
 //! use outrigger_wal::{LogId, Lsn, RunningHash};
 //!
 //! let seal = Seal {
@@ -45,14 +45,15 @@ mod tests;
 
 pub use block::Block;
 pub use builder::{BlockBuilder, Seal};
-pub use clean::{CLEAN_MARK_BYTES, CleanMark, CleanMarkError};
+pub(crate) use clean::CleanMarkError;
+pub use clean::{CLEAN_MARK_BYTES, CleanMark};
 pub(crate) use compress::Compress;
-pub use compress::{COMPRESS_LEVELS, CompressingSealer};
-pub use control::{EpochBegin, EpochEntry, MAX_EPOCH_ENTRIES, OpenMark, SegmentHead};
+pub use compress::CompressingSealer;
+pub(crate) use control::MAX_EPOCH_ENTRIES;
+pub use control::{EpochBegin, EpochEntry, OpenMark, SegmentHead};
 pub use error::BlockError;
-pub use header::{
-    BlockHeader, COMPRESSION_NONE, COMPRESSION_ZSTD, HEADER_BYTES, Kind, MAGIC, VERSION,
-};
+pub(crate) use header::VERSION;
+pub use header::{BlockHeader, COMPRESSION_NONE, COMPRESSION_ZSTD, HEADER_BYTES, Kind, MAGIC};
 pub use limits::{
     DEFAULT_SEGMENT_BYTES, MAX_BLOCK_BYTES, MAX_RECORD_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
     is_segment_bytes, max_record_bytes,

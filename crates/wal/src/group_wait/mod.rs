@@ -18,7 +18,7 @@ use crate::group_commit::{Successor, WriterRole};
 use crate::lsn::{Lsn, Micros};
 use crate::watermark::Wait;
 
-/// The owner of a [`Log`](crate::Log), as waiting writers see it.
+/// The owner of a [`Log`](crate::log::Log), as waiting writers see it.
 pub trait LogDriver {
     /// Returns the appender of the log.
     fn appender(&self) -> &Appender;

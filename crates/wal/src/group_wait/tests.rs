@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake};
 
 use super::*;
+use crate::append::Appender;
+use crate::create::{CreateOptions, create};
 use crate::disk::{Disk, MemoryDisk, OpId};
 use crate::group_commit::MAX_HOLD;
-use crate::{
-    Appender, CreateOptions, Epoch, InstanceId, Log, LogId, LogOptions, RecoverOptions, ShardId,
-    Watermark, create, recover,
-};
+use crate::log::Log;
+use crate::recover::{RecoverOptions, recover};
+use crate::watermark::Watermark;
+use crate::{Epoch, InstanceId, LogId, LogOptions, ShardId};
 
 const SYNC_TIME: Duration = Duration::from_micros(100);
 

@@ -645,7 +645,7 @@ impl Log {
     /// because it may contain later blocks. A poisoned log stays as it is.
     ///
     /// Unless the log is [standalone](LogOptions::standalone), the caller must have persisted a
-    /// [`retain_from`](crate::RecoverOptions::retain_from) in the segment of `floor` or later.
+    /// [`retain_from`](crate::recover::RecoverOptions::retain_from) in the segment of `floor` or later.
     pub fn recycle_below(&mut self, floor: Lsn, out: &mut Vec<(OpId, DiskOp)>) -> Lsn {
         // Retain the segment of the last block below the floor, even if a segment ends at the
         // floor. The log may be truncated at its floor, and without any block nothing says what

@@ -292,13 +292,13 @@ mod tests {
     use std::collections::VecDeque;
 
     use super::*;
+    use crate::create::{CreateOptions, create};
     use crate::disk::Disk;
     use crate::disk::memory::MemoryDisk;
     use crate::format::Compress;
     use crate::log::LogOptions;
     use crate::lsn::{Epoch, InstanceId, LogId, Lsn, ShardId};
     use crate::recover::{RecoverOptions, recover};
-    use crate::{CreateOptions, create};
 
     /// The log is polled only after an append that asks for it, after a completion, and at its
     /// deadline. All write slots are filled nevertheless.

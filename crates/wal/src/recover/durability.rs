@@ -35,6 +35,7 @@ impl DurableMark {
 
     /// Returns the LSN up to which this mark counts in a log with these epochs: at most up to the
     /// start of a later epoch.
+    #[doc(hidden)]
     #[must_use]
     pub fn valid_up_to(self, epochs: &[EpochEntry]) -> Lsn {
         cap_at_next_epoch(self, epochs.iter())

@@ -115,6 +115,7 @@ pub struct SavedRange {
 
 /// A recovered log. All of it is durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct RecoveredLog {
     /// Id of the log.
     pub log: LogId,
@@ -140,12 +141,15 @@ pub struct RecoveredLog {
     pub segments: Vec<u64>,
     /// Complete files that can become segments, by the number in their `Prepared` name. Only a
     /// cleanly closed log has them.
+    #[doc(hidden)]
     pub spares: Vec<u32>,
     /// Segments that cannot be overwritten in place, as after `cp -a` on XFS, each with the length
     /// of the affected part at its start, in bytes. The log gets its own space for them before it
     /// writes there.
+    #[doc(hidden)]
     pub shared: BTreeMap<u64, u64>,
     /// Index of block starts.
+    #[doc(hidden)]
     pub index: BlockIndex,
     /// Torn tail that was removed: an incomplete write at the end of the log.
     pub torn_tail: Option<SavedRange>,

@@ -17,7 +17,7 @@ use crate::lsn::{LogId, Lsn, RunningHash, ShardId};
 use crate::recover::{CleanMarkState, LogBytes, LogDirectory};
 
 pub(crate) use blocks::check_not_recycled;
-pub use blocks::{Blocks, scan_blocks};
+pub use blocks::scan_blocks;
 
 /// Options of [`verify()`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

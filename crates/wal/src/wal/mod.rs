@@ -7,7 +7,7 @@
 //!   all.
 //! - The handle is cheap to clone, works on any thread, and needs no async runtime.
 //!
-//! For a replicated log, use `outrigger-replica`, which runs the same [`Log`](crate::Log).
+//! For a replicated log, use `outrigger-replica`, which runs the same [`Log`](crate::log::Log).
 
 pub(crate) mod combining_lock;
 mod driver;

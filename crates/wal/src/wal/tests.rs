@@ -12,7 +12,8 @@ use crate::disk::plain::FaultInjector;
 use crate::disk::{DiskError, DiskOp, FileId, Shortage};
 use crate::group_wait::LogDriver;
 use crate::lsn::PAGE_BYTES;
-use crate::{Error, Lsn, Wal, WalOptions, Watermark};
+use crate::watermark::Watermark;
+use crate::{Error, Lsn, Wal, WalOptions};
 
 /// Small segments, no watermark between two steps of a test, and all reads go to the files.
 fn options() -> WalOptions {

@@ -1,7 +1,7 @@
 //! Timer thread that drives the log when a deadline passes.
 //!
 //! The thread sleeps until the earliest requested deadline, and does not poll. The deadlines come
-//! from [`crate::Log::deadline`].
+//! from [`crate::log::Log::deadline`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -26,7 +26,8 @@ const NO_TASK: u64 = u64::MAX;
 ///
 /// ```
 /// use std::sync::Arc;
-/// use outrigger_wal::{Lsn, Watermark};
+/// use outrigger_wal::Lsn;
+/// use outrigger_wal::internals::Watermark;
 ///
 /// let mark = Arc::new(Watermark::new(Lsn(0)));
 /// mark.advance(Lsn(4096));

@@ -23,14 +23,15 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_sim::SimDisk;
-use outrigger_wal::disk::{Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId};
-use outrigger_wal::format::{
-    Block, BlockBuilder, BlockHeader, COMPRESSION_ZSTD, CleanMark, HEADER_BYTES, RecordFlag, Seal,
+use outrigger_sim::internals::SimDisk;
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp, DiskOutput, OpId};
+use outrigger_wal::internals::format::{BlockHeader, COMPRESSION_ZSTD, CleanMark, HEADER_BYTES};
+use outrigger_wal::internals::{
+    CreateOptions, Log, RecoverOptions, VerifyOptions, Wait, Watermark, create, recover, verify,
 };
 use outrigger_wal::{
-    CreateOptions, Epoch, Error, InstanceId, Log, LogId, LogOptions, Lsn, Micros, RecoverOptions,
-    RunningHash, ShardId, VerifyOptions, Wait, Watermark, create, recover, verify,
+    Block, BlockBuilder, DiskError, Epoch, Error, FileId, InstanceId, LogId, LogOptions, Lsn,
+    Micros, RecordFlag, RunningHash, Seal, ShardId,
 };
 
 const LOG: LogId = LogId(0xB0A7);

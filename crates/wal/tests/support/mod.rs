@@ -9,14 +9,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Dir, Disk, DiskExt, DiskOp, FileId};
-use outrigger_wal::format::{
-    Block, BlockBuilder, BlockHeader, COMPRESSION_ZSTD, CleanMark, EpochBegin, EpochEntry,
-    HEADER_BYTES, Kind, OpenMark, RecordFlag, Seal, SegmentHead,
+use outrigger_wal::internals::disk::{Disk, DiskExt, DiskOp};
+use outrigger_wal::internals::format::{
+    BlockHeader, COMPRESSION_ZSTD, CleanMark, EpochBegin, HEADER_BYTES, Kind, OpenMark, SegmentHead,
 };
+use outrigger_wal::internals::{DurabilityEvidence, RecoverOptions, recover};
 use outrigger_wal::{
-    DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, LogId, Lsn, RecoverOptions,
-    RecoveredLog, RunningHash, ShardId, recover,
+    Block, BlockBuilder, Dir, DurableMark, Epoch, EpochEntry, Error, FileId, InstanceId, LogId,
+    Lsn, RecordFlag, RecoveredLog, RunningHash, Seal, ShardId,
 };
 
 pub(crate) const LOG: LogId = LogId(0x5EED);

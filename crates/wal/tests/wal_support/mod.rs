@@ -14,13 +14,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use outrigger_sim::{Rng, SimDisk, SimDiskOptions};
-use outrigger_wal::disk::{Disk, DiskError, DiskOp, FileId, OpId};
-use outrigger_wal::format::{COMPRESSION_NONE, Kind, RecordFlag};
+use outrigger_sim::Rng;
+use outrigger_sim::internals::{SimDisk, SimDiskOptions};
+use outrigger_wal::internals::disk::{Disk, DiskOp, OpId};
+use outrigger_wal::internals::format::{COMPRESSION_NONE, Kind};
+use outrigger_wal::internals::{
+    CreateOptions, DurabilityEvidence, Log, RecoverOptions, VerifyOptions, create, recover,
+    scan_blocks, verify,
+};
 use outrigger_wal::{
-    Compress, CreateOptions, DurabilityEvidence, DurableMark, Epoch, Error, InstanceId, Log, LogId,
-    LogOptions, Lsn, LsnRange, Micros, RecoverOptions, RecoveredLog, ShardId, VerifyOptions,
-    create, recover, scan_blocks, verify,
+    Compress, DiskError, DurableMark, Epoch, Error, FileId, InstanceId, LogId, LogOptions, Lsn,
+    LsnRange, Micros, RecordFlag, RecoveredLog, ShardId,
 };
 
 pub(crate) const LOG: LogId = LogId(0xA11CE);
@@ -188,7 +192,7 @@ impl Story {
 
         let mut start = whole.start;
         for body in bodies {
-            let frame = outrigger_wal::format::record_frame_bytes(body.len());
+            let frame = outrigger_wal::internals::format::record_frame_bytes(body.len());
             let end = start.saturating_add(frame);
             self.known.push_back(Known { at: LsnRange { start, end }, body, batch: whole.start });
             start = end;

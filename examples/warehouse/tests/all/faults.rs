@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use outrigger_cluster::placement::{PlacedInstance, Role};
-use outrigger_cluster::{Dbid, ShardId};
+use outrigger_cluster::ShardId;
 use outrigger_testkit::{
-    Cluster, ClusterSpec, Endpoint, Namespaces, TIMEOUT, acting_replica, ensure, eventually_async,
-    retry, signal,
+    Cluster, ClusterSpec, Dbid, Endpoint, Namespaces, PlacedInstance, Role, TIMEOUT,
+    acting_replica, ensure, eventually_async, retry, signal,
 };
 use outrigger_warehouse::Warehouse;
 use rustix::process::Signal;

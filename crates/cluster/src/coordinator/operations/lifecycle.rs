@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 
 use super::StepContext;
 use super::start_check::StartCheck;

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use outrigger_replica::Rule;
+use outrigger_replica::internals::Rule;
 
 use super::StepContext;
 use crate::admin::{ClusterSpec, Outcome, Wait};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_replica::{Denial, DenialReason};
+use outrigger_replica::internals::{Denial, DenialReason};
 
 use crate::agent::AgentRequest;
 use crate::catalog::tables::{Dbid, DesiredState, Instance};

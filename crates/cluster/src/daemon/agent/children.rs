@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use outrigger_net::Backoff;
-use outrigger_node::{Error, Removal, remove_owned};
+use outrigger_net::internals::Backoff;
+use outrigger_node::Error;
+use outrigger_node::internals::{Removal, remove_owned};
 use outrigger_replica::Identity;
 use outrigger_wal::ClusterId;
-use outrigger_wal::disk::write_private;
+use outrigger_wal::internals::disk::write_private;
 use rustix::process::{Pid, Signal};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -599,7 +600,7 @@ fn explain_exit(
 
 /// Returns whether no instance has ever written into a directory.
 fn is_vacant(dir: &Path) -> bool {
-    let entries = outrigger_node::directory_entries(dir);
+    let entries = outrigger_node::internals::directory_entries(dir);
     entries.is_ok_and(|entries| entries.iter().all(|entry| entry.file_name() == "lost+found"))
 }
 

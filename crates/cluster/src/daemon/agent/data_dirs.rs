@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use outrigger_node::{Error, check_available, directory_owner};
+use outrigger_node::Error;
+use outrigger_node::internals::{check_available, directory_owner};
 use outrigger_wal::InstanceId;
 
 use crate::agent::InstanceSpec;
@@ -150,7 +151,7 @@ fn resolve(path: &Path) -> Result<PathBuf, Error> {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_node::{OWNER_MARKER, write_owner_marker};
+    use outrigger_node::internals::{OWNER_MARKER, write_owner_marker};
     use std::fs;
     use std::os::unix::fs::symlink;
 

@@ -9,12 +9,13 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
-use outrigger_node::{Error, ReplicaDir, directory_entries, is_without_data};
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::{ControlFile, DataPart, Identity, Replica, check_volumes};
-use outrigger_wal::disk::{Dir, FileId};
-use outrigger_wal::format::{Block, BlockError};
-use outrigger_wal::{DurableMark, Lsn, PAGE_BYTES};
+use outrigger_node::Error;
+use outrigger_node::internals::{ReplicaDir, directory_entries, is_without_data};
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::{ControlFile, DataPart, check_volumes};
+use outrigger_replica::{Identity, Replica};
+use outrigger_wal::internals::PAGE_BYTES;
+use outrigger_wal::{Block, BlockError, Dir, DurableMark, FileId, Lsn};
 
 use crate::agent::{AgentState, ControlState, DataDirState, InstanceSpec};
 use crate::archive::InstanceArchive;

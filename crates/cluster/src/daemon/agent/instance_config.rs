@@ -6,12 +6,11 @@ use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use outrigger_net::{join_address, split_address};
+use outrigger_net::internals::{join_address, split_address};
 use outrigger_node::Error;
 use outrigger_replica::Identity;
-use outrigger_wal::ClusterId;
-use outrigger_wal::disk::{replace, write_private};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
+use outrigger_wal::internals::disk::{replace, write_private};
+use outrigger_wal::{ClusterId, MIN_SEGMENT_BYTES};
 
 use crate::agent::InstanceSpec;
 use crate::catalog::tables::Dbid;
@@ -50,7 +49,7 @@ pub(super) fn write(
         return Ok(path);
     }
 
-    outrigger_node::create_dir(directory)?;
+    outrigger_node::internals::create_dir(directory)?;
 
     // The file is replaced atomically, because a process that is starting may be reading it.
     let new = directory.join(format!("{dbid}.toml.new"));

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
-use outrigger_net::rpc::{ConnectionHandle, Naming, Reply, Services};
-use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, History, Listener, Message, PeerEvent, RefusalReason,
-    Resolver, Role, TransportConfig, agent_id, join_address, truncated,
+use outrigger_net::internals::rpc::{ConnectionHandle, Naming, Reply, Services};
+use outrigger_net::internals::{
+    ConnectionId, Listener, PeerEvent, Resolver, TransportConfig, agent_id, join_address, truncated,
 };
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
 use outrigger_node::{Certificates, Error, ErrorKind};
-use outrigger_replica::voters::VoterRequest;
+use outrigger_replica::internals::voters::VoterRequest;
 use outrigger_wal::{ClusterId, InstanceId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::UnboundedSender;
@@ -170,7 +170,7 @@ fn services(
     let machine = events.clone();
     let restores = Arc::new(Mutex::new(Restores::new(config)));
 
-    outrigger_node::serve_release(Services::default())
+    outrigger_node::internals::serve_release(Services::default())
         .serve(move |request: VoterRequest, reply| {
             drop(votes.send(AgentEvent::Vote(request, reply)))
         })
@@ -191,7 +191,7 @@ fn services(
             }
             AgentRequest::LogEvent { text } => {
                 let text = truncated(&text, MAX_ROW_TEXT_BYTES).replace(char::is_control, " ");
-                tracing::warn!(target: crate::EVENT_TARGET, "{text}");
+                tracing::warn!(target: crate::daemon::EVENT_TARGET, "{text}");
                 reply.send(&AgentResponse::Accepted { number: 0 });
             }
             AgentRequest::Certificate => {

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use outrigger_node::Error;
-use outrigger_wal::disk::private_options;
+use outrigger_wal::internals::disk::private_options;
 
 use crate::catalog::tables::Dbid;
 

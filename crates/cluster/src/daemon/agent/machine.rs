@@ -9,9 +9,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use outrigger_net::rpc::RpcClient;
-use outrigger_net::{Resolver, join_address, split_address};
-use outrigger_node::{Error, replica_error};
+use outrigger_net::internals::rpc::RpcClient;
+use outrigger_net::internals::{Resolver, join_address, split_address};
+use outrigger_node::Error;
+use outrigger_node::internals::replica_error;
 use outrigger_replica::Replica;
 use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -88,7 +89,7 @@ impl Machine {
             client,
             dir: dir.to_owned(),
             listen: listen.flatten().map(|address| address.ip()).collect(),
-            incarnation: outrigger_node::random()?,
+            incarnation: outrigger_node::internals::random()?,
             recorded: load(&dir.join(FILE_NAME))?.unwrap_or_default(),
             quarantine_reason: None,
             cluster: state.cluster(),

@@ -23,12 +23,13 @@ mod wipe;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use outrigger_net::rpc::{Encoding, Reply, RpcClient};
-use outrigger_node::{Certificates, Error, ProcessKind, check_exposure, create_dir};
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::VoterRequest;
-use outrigger_replica::{DualSlotFile, FileKind, FileSlots};
-use outrigger_wal::disk::DirLock;
+use outrigger_net::internals::rpc::{Encoding, Reply, RpcClient};
+use outrigger_node::internals::{check_exposure, create_dir};
+use outrigger_node::{Certificates, Error, ProcessKind};
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::VoterRequest;
+use outrigger_replica::internals::{DualSlotFile, FileKind, FileSlots};
+use outrigger_wal::internals::disk::DirLock;
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -93,12 +94,12 @@ pub fn run_agent(
     die_with_agent: bool,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
     // ORDER: the release is the version of the addresses. It is checked again under the lock.
-    outrigger_node::check_release(dir)?;
+    outrigger_node::internals::check_release(dir)?;
     let mut addresses = KnownAddresses::load(dir)?;
 
     check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
@@ -107,8 +108,8 @@ pub fn run_agent(
     warn_if_exposed(dir);
 
     let lock = DirLock::acquire(dir)?;
-    outrigger_node::check_release(dir)?;
-    outrigger_node::record_release(&lock);
+    outrigger_node::internals::check_release(dir)?;
+    outrigger_node::internals::record_release(&lock);
 
     let advice = "move these two files away; the coordinator then sends its orders again";
     let failed = |error| Error::slots(dir, error, advice);
@@ -117,7 +118,7 @@ pub fn run_agent(
     let mut state = match body {
         None => AgentState::default(),
         Some(body) => AgentState::decode(&body).map_err(|cause| {
-            failed(outrigger_replica::ConfigError::Malformed {
+            failed(outrigger_replica::internals::ConfigError::Malformed {
                 place: state_file.location(),
                 cause,
             })
@@ -478,7 +479,10 @@ impl AgentLoop {
         let place = self.state_file.location();
         let failed = |error| Error::at(place.clone(), error);
         let body = state.encode().map_err(|cause| {
-            failed(outrigger_replica::ConfigError::Malformed { place: place.clone(), cause })
+            failed(outrigger_replica::internals::ConfigError::Malformed {
+                place: place.clone(),
+                cause,
+            })
         })?;
 
         self.children.set_cluster(state.cluster());

@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use outrigger_node::Error;
-use outrigger_replica::DataPart;
-use outrigger_wal::disk::is_volume_entry;
+use outrigger_replica::internals::DataPart;
+use outrigger_wal::internals::disk::is_volume_entry;
 use rustix::fs::{Access, AtFlags, CWD, accessat, statvfs};
 
 /// A disk with less room counts as full.

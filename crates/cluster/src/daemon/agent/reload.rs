@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use outrigger_node::{Certificates, Error, ProcessKind, check_exposure};
+use outrigger_node::internals::check_exposure;
+use outrigger_node::{Certificates, Error, ProcessKind};
 
 use super::process;
 use crate::config::{AgentConfig, InstanceConfig};
@@ -27,7 +28,7 @@ pub fn check_reload(config: &AgentConfig, running: u32) -> Result<(), Error> {
         ));
     }
 
-    outrigger_node::check_release(dir)?;
+    outrigger_node::internals::check_release(dir)?;
     check_exposure(&config.listen, config.tls.as_ref(), config.plaintext)?;
     Certificates::load(config.tls.as_deref(), ProcessKind::Agent)?;
     check_same_certificates(config)?;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 
-use outrigger_archive::restore::unstage;
+use outrigger_archive::internals::restore::unstage;
 use outrigger_node::Error;
 use parking_lot::Mutex;
 
@@ -53,7 +53,7 @@ impl Restores {
                 for process in self.processes.drain(..) {
                     cancel(&mut process.lock());
                 }
-                outrigger_node::create_dir(&self.dir)?;
+                outrigger_node::internals::create_dir(&self.dir)?;
                 save(&path, &job)?;
             }
 
@@ -87,7 +87,7 @@ impl Restores {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
         }
-        outrigger_node::remove_entry(&path)
+        outrigger_node::internals::remove_entry(&path)
     }
 
     fn start(

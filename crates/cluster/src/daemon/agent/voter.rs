@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Encoding, Reply, RpcClient};
-use outrigger_node::{VoterHost, vote_slots};
-use outrigger_replica::voters::{Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest};
-use outrigger_replica::{ConfigError, Rules};
+use outrigger_net::internals::rpc::{Encoding, Reply, RpcClient};
+use outrigger_node::internals::{VoterHost, vote_slots};
+use outrigger_replica::internals::voters::{
+    Acceptor, PaxosRequest, VoterFile, VoterReply, VoterRequest,
+};
+use outrigger_replica::internals::{ConfigError, Rules};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::AgentEvent;

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use outrigger_node::{Error, Removal, remove_entry, remove_owned, vote_slots};
+use outrigger_node::Error;
+use outrigger_node::internals::{Removal, remove_entry, remove_owned, vote_slots};
 
 use super::machine::{self, Machine};
 use super::restores::Restores;

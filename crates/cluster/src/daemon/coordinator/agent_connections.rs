@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::rpc::{RpcClient, RpcConnection, RpcError};
+use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcError};
 use tokio::sync::mpsc::{
     Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel,
 };

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_net::Tls;
-use outrigger_node::{Error, RebuildOptions, ReplicaDir, create_dir};
-use outrigger_replica::{FileSlots, Replica, Rules, StateStore, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::FileId;
+use outrigger_node::Error;
+use outrigger_node::internals::{RebuildOptions, ReplicaDir, create_dir};
+use outrigger_replica::internals::{FileSlots, Rules};
+use outrigger_replica::{Replica, StateStore, StoreError};
+use outrigger_wal::{FileId, Lsn};
 
 use crate::catalog::Catalog;
 use crate::config::InstanceConfig;

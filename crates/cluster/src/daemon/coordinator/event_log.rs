@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use outrigger_net::ShardConfig;
-use outrigger_node::HANG_LIMIT;
-use outrigger_wal::disk::Shortage;
-use outrigger_wal::{InstanceId, Micros};
+use outrigger_node::internals::HANG_LIMIT;
+use outrigger_wal::{InstanceId, Micros, Shortage};
 
 use crate::admin::{
     CertificateReport, ClusterState, Diagnostics, Incident, Journal, Notice, Subject,

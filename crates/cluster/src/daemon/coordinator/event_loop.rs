@@ -9,22 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
-use outrigger_net::{
-    Capabilities, ConnectionId, Envelope, ExpectedPeers, History, LocalIdentity, MAX_NAME_BYTES,
-    Message, PeerIdentity, RefusalReason, Role, check_hello, naming,
+use outrigger_net::internals::rpc::{Call, ConnectionHandle, ConnectionHandler, Naming, Reply};
+use outrigger_net::internals::{
+    ConnectionId, ExpectedPeers, LocalIdentity, MAX_NAME_BYTES, PeerIdentity, check_hello, naming,
 };
-use outrigger_node::{HANG_LIMIT, PrimarySilence, ReplicaHost, VoterClient};
-use outrigger_replica::{LinkId, Replica, StateStore, Status, StreamState, StreamStatus};
-use outrigger_wal::disk::DiskError;
-use outrigger_wal::{Epoch, LogId, Lsn, Micros};
+use outrigger_net::{Capabilities, Envelope, History, Message, RefusalReason, Role};
+use outrigger_node::internals::{HANG_LIMIT, PrimarySilence, ReplicaHost, VoterClient};
+use outrigger_replica::internals::{LinkId, StreamState, StreamStatus};
+use outrigger_replica::{Replica, StateStore, Status};
+use outrigger_wal::{DiskError, Epoch, LogId, Lsn, Micros};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::agent_connections::AgentConnections;
 use super::event_log::EventLog;
 use super::event_queue::{Batch, EventQueue};
-use crate::EVENT_TARGET;
 use crate::admin::{Answer, CertificateReport, Notice, Request};
 use crate::archive::ClusterArchive;
 use crate::catalog::tables::Dbid;
@@ -33,6 +32,7 @@ use crate::client::routes::RoutesPublisher;
 use crate::coordinator::{
     Action, CATALOG, Coordinator, CoordinatorIdentity, Event as CoordinatorEvent, Input,
 };
+use crate::daemon::EVENT_TARGET;
 use crate::daemon::heartbeat_prober::HeartbeatProber;
 use crate::daemon::monitoring::{ClusterReport, HISTORY_ENTRIES, ReplicaReporter};
 use crate::service::partition_map_writer::MapRequest;

@@ -22,15 +22,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::{ExpectedPeers, Tls, TransportConfig};
-use outrigger_node::{
-    Certificates, Error, PrimarySilence, ProcessKind, ReplicaDir, ReplicaHost, ReplicaParts,
-    VoterClient, VoterEvent, check_exposure, create_dir, random,
+use outrigger_net::Tls;
+use outrigger_net::internals::{ExpectedPeers, TransportConfig};
+use outrigger_node::internals::{
+    PrimarySilence, ReplicaDir, ReplicaHost, ReplicaParts, VoterClient, VoterEvent, check_exposure,
+    create_dir, random,
 };
-use outrigger_replica::voters::{QuorumOptions, VoterList};
-use outrigger_replica::{ConfigStore, Event, FileSlots, Identity, Replica, Rules};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, Lsn, Micros};
+use outrigger_node::{Certificates, Error, ProcessKind};
+use outrigger_replica::internals::voters::{QuorumOptions, VoterList};
+use outrigger_replica::internals::{Event, FileSlots, Rules};
+use outrigger_replica::{ConfigStore, Identity, Replica};
+use outrigger_wal::{ClusterId, Lsn, MIN_SEGMENT_BYTES, Micros};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -78,11 +80,11 @@ pub fn run_coordinator(
     start_router: StartRouter,
     on_listening: OnListening,
 ) -> Result<Stop, Error> {
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     let _within = runtime.enter();
     let mut signals = Signals::new()?;
     let dir = &config.data_dir;
-    outrigger_node::check_release(dir)?;
+    outrigger_node::internals::check_release(dir)?;
     crate::daemon::known_addresses::inherit()?;
     check_exposure(&config.listen, config.agent.tls.as_ref(), config.agent.plaintext)?;
 

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use outrigger_net::Resolver;
+use outrigger_net::internals::Resolver;
 use outrigger_node::Error;
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
@@ -72,7 +72,7 @@ impl HeartbeatProber {
         is_signed: bool,
         on_event: impl Fn(Input) + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let runtime = outrigger_node::build_runtime()?;
+        let runtime = outrigger_node::internals::build_runtime()?;
         let (requests, queue) = unbounded_channel();
         let source = source.filter(|source| !source.is_unspecified());
         let keys = is_signed.then(InstanceKeys::default);
@@ -84,7 +84,7 @@ impl HeartbeatProber {
             dial_turns: DialTurns::default(),
         };
 
-        outrigger_node::spawn_thread("probe", move || {
+        outrigger_node::internals::spawn_thread("probe", move || {
             runtime.block_on(task.run(queue));
             // A pending name resolution must not keep the thread alive.
             runtime.shutdown_background();

@@ -9,7 +9,7 @@ mod replica;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outrigger_node::HANG_LIMIT;
+use outrigger_node::internals::HANG_LIMIT;
 use parking_lot::Mutex;
 
 use crate::admin::{ClusterState, Diagnostics};
@@ -40,9 +40,11 @@ pub enum Unhealthy {
     #[error(transparent)]
     Replica(outrigger_node::Unhealthy),
     /// Its replica has waited without progress from one report to the next.
+    #[doc(hidden)]
     #[error("the replica is not ready: {0}")]
     NotReady(WaitReason),
     /// A child of this agent should run, and has exited.
+    #[doc(hidden)]
     #[error("the process of dbid {0} has exited")]
     ChildExited(Dbid),
     /// This agent cannot load the certificate files of its host again, for this reason.
@@ -52,6 +54,7 @@ pub enum Unhealthy {
 
 /// What a replica of the catalog knows about the cluster.
 #[derive(Debug)]
+#[expect(missing_docs, reason = "internal")]
 pub enum ClusterReport {
     /// This process is the coordinator.
     Active {

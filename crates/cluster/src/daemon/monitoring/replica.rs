@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use metrics::{counter, gauge};
-use outrigger_node::ReplicaHost;
+use outrigger_node::internals::ReplicaHost;
 use outrigger_replica::Status;
 use outrigger_wal::Lsn;
 

@@ -31,7 +31,8 @@ use super::earlier_by;
 use super::heartbeat::Heartbeat;
 use crate::timers::Timers;
 
-pub use event::{DetectorAction, DetectorCounters, DetectorInput, Observation};
+pub(crate) use event::DetectorCounters;
+pub use event::{DetectorAction, DetectorInput, Observation};
 pub use health::{FailureReason, Health};
 pub use options::DetectOptions;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use outrigger_node::settings::{ReplicaSettings, millis};
+use outrigger_node::ReplicaSettings;
+use outrigger_node::internals::settings::millis;
 
 use crate::config::settings::ClusterSettings;
 

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::PartitionMap;
+use outrigger_cluster::internals::PartitionMap;
 use outrigger_replica::StateStore;
-use outrigger_wal::format::{Record, RecordFlag};
-use outrigger_wal::{ClusterId, Lsn, Micros, ShardId};
+use outrigger_wal::{ClusterId, Lsn, Micros, Record, RecordFlag, ShardId};
 
 use super::super::handler::ownership_reply;
 use super::super::{BucketMigration, MigrationAction, MigrationReply, MigrationRequest, Rechecks};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{RpcTarget, Service, hello};
+use outrigger_net::internals::rpc::{RpcTarget, Service, hello};
 use outrigger_net::{Envelope, Message, Role, encode_frame};
 use outrigger_testkit::eventually;
 use outrigger_wal::{InstanceId, ShardId};

@@ -295,7 +295,8 @@ fn clients_switch_to_the_coordinator_that_serves() {
 
     // The other coordinator takes over, and clients are disconnected here.
     let table = cluster.routing_table();
-    cluster.publish(outrigger_cluster::RoutingTable { is_serving: false, ..table.clone() });
+    cluster
+        .publish(outrigger_cluster::internals::RoutingTable { is_serving: false, ..table.clone() });
     other.publisher.publish(table);
 
     let second = cluster.runtime.block_on(client.write_request(vec![put(&key, "2")]));

@@ -4,7 +4,7 @@
 //! shard accepts a late duplicate. A router that missed the move can neither settle nor write.
 
 use bytes::Bytes;
-use outrigger_net::rpc::{PendingResponse, Service};
+use outrigger_net::internals::rpc::{PendingResponse, Service};
 use outrigger_replica::SyncLevel;
 
 use super::super::super::protocol::{Answer, CommitPosition, Request};

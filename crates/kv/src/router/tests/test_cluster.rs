@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_cluster::{
+use outrigger_cluster::internals::{
     ApplicationRequests, ClientPort, PrimaryRoute, RoutingTable, RoutingTablePublisher,
 };
 use outrigger_net::Role;
-use outrigger_net::rpc::{
+use outrigger_net::internals::rpc::{
     ClientHandle, PendingResponse, RequestHandler, RpcConnection, RpcTarget,
     Service as ServiceNumber, Services,
 };
 use outrigger_replica::{ClientService, LocalCluster, Replica, StateStore};
-use outrigger_wal::format::MIN_SEGMENT_BYTES;
-use outrigger_wal::{ClusterId, InstanceId, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, MIN_SEGMENT_BYTES, ShardId};
 use tempfile::TempDir;
 
 use super::super::super::buckets::{
@@ -234,7 +233,9 @@ impl TestCluster {
             instance: InstanceId::default(),
             role,
         };
-        self.runtime.block_on(outrigger_net::rpc::RpcClient::new(None).connect(&target)).unwrap()
+        self.runtime
+            .block_on(outrigger_net::internals::rpc::RpcClient::new(None).connect(&target))
+            .unwrap()
     }
 
     pub(super) fn request(&self, connection: &RpcConnection, request: &Request) -> Answer {

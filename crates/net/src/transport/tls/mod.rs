@@ -38,7 +38,7 @@ use crate::peer_identity::{IdentityError, PeerIdentity};
 const PROTOCOL: &[u8] = b"outrigger";
 
 /// A connection whose two sides are authenticated.
-pub type SecureStream<S> = TlsStream<ReadLimited<S>>;
+pub(crate) type SecureStream<S> = TlsStream<ReadLimited<S>>;
 
 /// Certificates and key of one side, and the certificates that it trusts.
 pub struct Credentials {
@@ -61,6 +61,8 @@ impl fmt::Debug for Credentials {
 }
 
 /// TLS identity of one side, for any number of connections. Clones share it.
+///
+/// `Certificates` in `outrigger-node` loads one from files, and renews it.
 #[derive(Clone)]
 pub struct Tls {
     current: Arc<RwLock<Arc<ActiveIdentity>>>,
@@ -121,6 +123,7 @@ impl Credentials {
     }
 }
 
+#[doc(hidden)]
 impl Tls {
     /// Creates an identity from these certificates.
     ///

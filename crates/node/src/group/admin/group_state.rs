@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outrigger_net::Tls;
-use outrigger_net::rpc::{RpcConnection, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{RpcConnection, RpcError, RpcTarget};
 use outrigger_wal::{ClusterId, InstanceId};
 use tokio::time::{Instant, sleep};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-pub use outrigger_replica::voters::MemberKind;
+pub use outrigger_replica::internals::voters::MemberKind;
 use outrigger_wal::ClusterId;
 use tokio::time::{Instant, sleep};
 
@@ -202,7 +202,7 @@ pub(crate) fn force_request(
     Ok(ForceRequest {
         lost: lost.into_iter().map(Into::into).collect(),
         unix_seconds: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        nonce: crate::random()?,
+        nonce: crate::process::random()?,
     })
 }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outrigger_net::rpc::{RpcConnection, RpcError};
+use outrigger_net::internals::rpc::{RpcConnection, RpcError};
 use outrigger_net::{ReplicaKind, ShardConfig, Tls};
-use outrigger_replica::{Fitness, ReadLevel, Role, StreamState, StreamStatus};
+use outrigger_replica::internals::{Fitness, StreamState, StreamStatus};
+use outrigger_replica::{ReadLevel, Role};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

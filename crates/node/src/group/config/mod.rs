@@ -9,11 +9,12 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outrigger_net::{TcpOptions, split_address};
+use outrigger_net::TcpOptions;
+use outrigger_net::internals::split_address;
 use outrigger_replica::SyncLevel;
-use outrigger_replica::voters::MemberKind;
+use outrigger_replica::internals::voters::MemberKind;
 use outrigger_wal::ClusterId;
-use outrigger_wal::format::is_segment_bytes;
+use outrigger_wal::internals::format::is_segment_bytes;
 use serde::{Deserialize, Deserializer};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -442,7 +443,7 @@ impl NodeConfig {
         }
 
         // Every peer of a new group votes.
-        if self.peers.len() > outrigger_replica::voters::MAX_VOTERS {
+        if self.peers.len() > outrigger_replica::internals::voters::MAX_VOTERS {
             return Err(self.invalid(format!("{} peers are too many", self.peers.len())));
         }
         Ok(())

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::RpcError;
-use outrigger_replica::voters::{self, VoterId, VoterRequest};
+use outrigger_net::internals::rpc::RpcError;
+use outrigger_replica::internals::voters::{self, VoterId, VoterRequest};
 use outrigger_wal::Micros;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;

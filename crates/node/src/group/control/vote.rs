@@ -3,9 +3,9 @@
 //! The vote answers requests without going through the core, because saving an answer waits for the
 //! disk. It notifies the core of every change that it saves.
 
-use outrigger_replica::ConfigError;
-use outrigger_replica::voters::{Acceptor, VoterReply, VoterRequest};
-use outrigger_wal::disk::Shortage;
+use outrigger_replica::internals::ConfigError;
+use outrigger_replica::internals::voters::{Acceptor, VoterReply, VoterRequest};
+use outrigger_wal::Shortage;
 use parking_lot::Mutex;
 
 use super::inbox::Inbox;

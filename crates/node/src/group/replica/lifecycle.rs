@@ -11,12 +11,12 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use outrigger_net::TransportConfig;
-use outrigger_replica::generation::{GenerationState, ReplicaReport};
-use outrigger_replica::voters::{Acceptor, VoterId};
-use outrigger_replica::{RequestPort, Rules, StateStore, StoreError, SyncLevel};
-use outrigger_wal::disk::Shortage;
-use outrigger_wal::{ClusterId, Lsn, Micros};
+use outrigger_net::internals::TransportConfig;
+use outrigger_replica::internals::generation::{GenerationState, ReplicaReport};
+use outrigger_replica::internals::voters::{Acceptor, VoterId};
+use outrigger_replica::internals::{RequestPort, Rules};
+use outrigger_replica::{StateStore, StoreError, SyncLevel};
+use outrigger_wal::{ClusterId, Lsn, Micros, Shortage};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

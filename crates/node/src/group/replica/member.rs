@@ -7,10 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::LogReport;
-use outrigger_replica::voters;
+use outrigger_replica::internals::voters;
 use outrigger_replica::{
-    ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, ReadLevel, Replica, Role,
+    ConfigSink, ConfigStore, DurableReport, FailureCause, Initiator, LogReport, ReadLevel, Replica,
+    Role,
 };
 use outrigger_wal::{Epoch, InstanceId, Lsn};
 use parking_lot::Mutex;

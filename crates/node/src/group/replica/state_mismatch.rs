@@ -10,7 +10,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use outrigger_replica::{AnnouncedFingerprint, Fingerprint, FingerprintRound, Replica};
+use outrigger_replica::Replica;
+use outrigger_replica::internals::{AnnouncedFingerprint, Fingerprint, FingerprintRound};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::FingerprintRound;
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{Shortage, remove_all, write_private};
+use outrigger_replica::internals::FingerprintRound;
+use outrigger_wal::internals::disk::{remove_all, write_private};
+use outrigger_wal::{Lsn, Shortage};
 use parking_lot::Mutex;
 
 use crate::error::Error;

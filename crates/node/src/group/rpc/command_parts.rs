@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use outrigger_net::ConnectionId;
-use outrigger_net::rpc::ClientHandle;
+use outrigger_net::internals::ConnectionId;
+use outrigger_net::internals::rpc::ClientHandle;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;

@@ -8,7 +8,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_net::rpc::{Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget};
+use outrigger_net::internals::rpc::{
+    Call, Encoding, PendingResponse, RpcConnection, RpcError, RpcTarget,
+};
 use outrigger_net::{RefusalReason, Tls};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -292,9 +294,11 @@ async fn answers(node: &RpcConnection, limit: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use outrigger_net::rpc::Services;
-    use outrigger_net::{Port, TcpOptions, TransportConfig};
-    use outrigger_replica::{Identity, RequestPort};
+    use outrigger_net::TcpOptions;
+    use outrigger_net::internals::rpc::Services;
+    use outrigger_net::internals::{Port, TransportConfig};
+    use outrigger_replica::Identity;
+    use outrigger_replica::internals::RequestPort;
     use outrigger_wal::{ClusterId, InstanceId, LogId};
     use tokio::net::TcpListener;
 

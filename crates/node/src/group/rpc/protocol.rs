@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_net::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
+use outrigger_net::internals::rpc::{Call, RpcConnection, RpcError, RpcTarget, Service};
 use outrigger_net::{RefusalReason, Tls, derive_encoding};
 use outrigger_replica::ReadToken;
-use outrigger_replica::generation::Fence;
+use outrigger_replica::internals::generation::Fence;
 use outrigger_wal::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;

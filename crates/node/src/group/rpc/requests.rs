@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
-use outrigger_net::rpc::{ClientHandle, Reply, Services};
-use outrigger_net::{ConnectionId, PeerIdentity};
-use outrigger_replica::voters::VoterRequest;
+use outrigger_net::internals::rpc::{ClientHandle, Reply, Services};
+use outrigger_net::internals::{ConnectionId, PeerIdentity};
+use outrigger_replica::internals::voters::VoterRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;

@@ -5,12 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_archive::restore::{self, STAGING_DIR, is_staged};
-use outrigger_archive::{
-    Archive, ArchiveError, ArchiveOptions, ArchiveStatus, Inventory, Location, Target,
-};
-use outrigger_replica::{DataPart, Identity};
-use outrigger_wal::disk::{DiskError, move_to, remove_all};
+use outrigger_archive::internals::restore::{self, STAGING_DIR, is_staged};
+use outrigger_archive::internals::{Archive, ArchiveOptions, Inventory};
+use outrigger_archive::{ArchiveError, ArchiveStatus, Location, Target};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::DataPart;
+use outrigger_wal::DiskError;
+use outrigger_wal::internals::disk::{move_to, remove_all};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -150,7 +151,11 @@ pub(crate) fn open_host(
 
     let host = locked.open(parts)?;
     if let Some((archive, options)) = archive {
-        host.start_archiver(archive, options, outrigger_archive::ArchiveInitializer::Replica)?;
+        host.start_archiver(
+            archive,
+            options,
+            outrigger_archive::internals::ArchiveInitializer::Replica,
+        )?;
     }
     Ok(host)
 }
@@ -190,7 +195,10 @@ impl<S: ReplicatedState> Node<S> {
 
         let name = name.into();
         let max_wait = local.config.write_timeout;
-        outrigger_archive::detached(move || archiver.create_restore_point(&name, max_wait)).await?;
+        outrigger_archive::internals::detached(move || {
+            archiver.create_restore_point(&name, max_wait)
+        })
+        .await?;
         Ok(())
     }
 }

@@ -9,12 +9,13 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_net::rpc::Encoding;
-use outrigger_replica::generation::GenerationState;
-use outrigger_replica::voters::{Acceptor, VoterFile};
-use outrigger_replica::{DataPart, DualSlotFile, FileKind, FileSlots, Identity, Rules};
-use outrigger_wal::disk::{DirLock, LOCK_NAME, Shortage, replace, write_private};
-use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn};
+use outrigger_net::internals::rpc::Encoding;
+use outrigger_replica::Identity;
+use outrigger_replica::internals::generation::GenerationState;
+use outrigger_replica::internals::voters::{Acceptor, VoterFile};
+use outrigger_replica::internals::{DataPart, DualSlotFile, FileKind, FileSlots, Rules};
+use outrigger_wal::internals::disk::{DirLock, LOCK_NAME, replace, write_private};
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, Shortage};
 
 use crate::error::Error;
 use crate::group::config::NodeConfig;
@@ -114,7 +115,7 @@ pub(crate) fn open(config: &NodeConfig, open_store: &OpenStore) -> Result<NodeFi
 fn open_vote(dir: &Path) -> Result<Option<VoterHost>, Error> {
     match VoterFile::open(vote_slots(&dir.join(VOTE_DIR)), Rules::all()) {
         Ok(file) => Ok(Some(VoterHost::new(file))),
-        Err(outrigger_replica::ConfigError::VoterLost { .. }) => Ok(None),
+        Err(outrigger_replica::internals::ConfigError::VoterLost { .. }) => Ok(None),
         Err(error) => {
             Err(Error::slots(dir, error, "move the directory away; the node joins again"))
         }
@@ -358,9 +359,9 @@ mod tests {
     use std::fs;
     use std::sync::Arc;
 
-    use outrigger_replica::voters::{PaxosRequest, VoterRequest};
+    use outrigger_replica::internals::voters::{PaxosRequest, VoterRequest};
     use outrigger_wal::Epoch;
-    use outrigger_wal::disk::FileId;
+    use outrigger_wal::FileId;
 
     use super::*;
     use crate::node_core::{first, first_voter};

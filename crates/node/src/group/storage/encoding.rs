@@ -9,7 +9,7 @@
 
 use std::path::Path;
 
-use outrigger_wal::disk::{make_dir, remove_all};
+use outrigger_wal::internals::disk::{make_dir, remove_all};
 
 use super::directory::{NodeFiles, VOTE_DIR};
 use crate::error::Error;

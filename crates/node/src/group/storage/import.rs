@@ -6,9 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{DataPart, Identity, seeded_log_start};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DiskError, remove_all};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::{DataPart, seeded_log_start};
+use outrigger_wal::internals::disk::remove_all;
+use outrigger_wal::{DiskError, Lsn};
 
 use super::directory::bootstrap_dir;
 use crate::error::Error;

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use outrigger_replica::{DataPart, Identity};
+use outrigger_replica::Identity;
+use outrigger_replica::internals::DataPart;
 
 use super::directory::bootstrap_dir;
 use crate::error::Error;

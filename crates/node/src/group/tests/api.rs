@@ -261,7 +261,7 @@ async fn a_feed_crosses_segments_and_ends_with_an_error_where_the_log_is_recycle
     let node = open(config).await;
     let [mut prompt, mut slow] = [Lsn::ZERO; 2].map(|from| node.subscribe(from));
     node.primary().await.unwrap();
-    let (replica, reason) = (replica(&node), outrigger_replica::RetainReason::Archive);
+    let (replica, reason) = (replica(&node), outrigger_replica::internals::RetainReason::Archive);
     replica.retain_log(reason, Some(Lsn::ZERO));
     while replica.status().applied.0 < replica.identity().segment_bytes + (1 << 20) {
         let (lsn, ..) = node.write(vec![7; 900_000].into()).await.unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_replica::voters::{PaxosRequest, VoterRequest};
+use outrigger_replica::internals::voters::{PaxosRequest, VoterRequest};
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};

@@ -8,7 +8,7 @@ use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::eventually_async;
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{DirLock, remove_all};
+use outrigger_wal::internals::disk::{DirLock, remove_all};
 
 use super::state::{config, open_all, without_failover};
 use super::{Group, wait_for_ready, wait_for_status};

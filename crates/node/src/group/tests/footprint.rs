@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use outrigger_testkit::eventually_async;
-use outrigger_wal::disk::FileId;
+use outrigger_wal::FileId;
 use tokio::time::timeout;
 
 use super::{Counters, Group, add, bootstrap_config};

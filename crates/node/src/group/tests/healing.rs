@@ -120,7 +120,7 @@ async fn a_corrupt_log_is_fetched_again() {
     let corrupt_log = || {
         // Without the snapshot, the node needs its whole log.
         std::fs::remove_file(dir.join("store/snapshot")).unwrap();
-        let segment = dir.join("wal").join(outrigger_wal::disk::FileId::Segment(0).name());
+        let segment = dir.join("wal").join(outrigger_wal::FileId::Segment(0).name());
         let mut bytes = std::fs::read(&segment).unwrap();
         bytes[8_192 + 20] ^= 1;
         std::fs::write(&segment, bytes).unwrap();

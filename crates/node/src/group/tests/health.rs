@@ -130,7 +130,7 @@ async fn a_write_whose_primary_steps_down_returns_its_outcome() {
     let depose = async {
         eventually_async("a write is committed", async || primary.status().commit > stalled_at)
             .await;
-        primary.set_host_fault(Some(outrigger_replica::HostFault::DiskUnwritable));
+        primary.set_host_fault(Some(outrigger_replica::internals::HostFault::DiskUnwritable));
         wait_for_status(&nodes[1], |it| it.epoch > epoch.number).await;
         wait_for_status(&nodes[0], |it| it.role == NodeRole::Mirror).await;
 

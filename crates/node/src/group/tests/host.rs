@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outrigger_testkit::eventually;
-use outrigger_wal::disk::PROBE_NAME;
+use outrigger_wal::internals::disk::PROBE_NAME;
 use serde::{Deserialize, Serialize, Serializer};
 use tokio::time::timeout;
 

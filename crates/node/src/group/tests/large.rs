@@ -262,7 +262,7 @@ async fn a_feed_that_starts_inside_a_command_delivers_it_unless_its_start_is_rec
     config.settings.retain_bytes = 0;
     let node = open(config).await;
     node.primary().await.unwrap();
-    let reason = outrigger_replica::RetainReason::Archive;
+    let reason = outrigger_replica::internals::RetainReason::Archive;
     replica(&node).retain_log(reason, Some(Lsn::ZERO));
 
     let large = command(9 << 20);

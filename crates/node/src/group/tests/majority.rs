@@ -4,8 +4,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use outrigger_replica::voters::Acceptor;
-use outrigger_replica::{Fitness, ReadLevel, SyncLevel};
+use outrigger_replica::internals::Fitness;
+use outrigger_replica::internals::voters::Acceptor;
+use outrigger_replica::{ReadLevel, SyncLevel};
 use outrigger_testkit::eventually_async;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

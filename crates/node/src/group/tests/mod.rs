@@ -608,7 +608,7 @@ async fn a_node_that_was_killed_while_it_entered_its_group_starts_again() {
     new.shutdown().await.unwrap();
     let dir = group.dir.path().join("3");
     for name in ["control-0", "control-1", "wal", "store"] {
-        outrigger_wal::disk::remove_all(&dir.join(name)).unwrap();
+        outrigger_wal::internals::disk::remove_all(&dir.join(name)).unwrap();
     }
     let new = group.open(3).await;
     wait_for_in_sync(&new, 3).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use outrigger_archive::{Location, Target};
 use outrigger_replica::{ReadLevel, StoreError};
 use outrigger_testkit::{TIMEOUT, eventually, eventually_async};
-use outrigger_wal::disk::Shortage;
+use outrigger_wal::Shortage;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{Counters, Group, add, bootstrap_config, wait_for_ready, wait_for_status};

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use outrigger_net::PeerIdentity;
+use outrigger_net::internals::PeerIdentity;
 use outrigger_testkit::{TIMEOUT, eventually_async};
 use outrigger_wal::InstanceId;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};

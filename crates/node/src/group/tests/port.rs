@@ -3,7 +3,7 @@
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use outrigger_net::rpc::RpcConnection;
+use outrigger_net::internals::rpc::RpcConnection;
 use outrigger_testkit::eventually_async;
 
 use super::{Counters, Group, MemberKind, Node, NodeConfig, add, wait_for_ready};

@@ -137,7 +137,7 @@ impl ReplicatedState for Gated {
     type Store = OnDiskStore<Accounts>;
     type Reader = Arc<Self::Store>;
 
-    const CODEC: crate::CommandCodec<Command, u64> = OnDisk::<Accounts>::CODEC;
+    const CODEC: crate::state_machine::CommandCodec<Command, u64> = OnDisk::<Accounts>::CODEC;
 
     fn open_store(dir: &Path, options: &Arc<()>) -> Result<Self::Store, StoreError> {
         let gate = GATE.lock().take_if(|_| dir.ends_with("held/rebuilding/store"));
@@ -153,7 +153,7 @@ impl ReplicatedState for Gated {
         OnDisk::<Accounts>::import(from, dir, at, &())
     }
 
-    fn keep_locked(store: &mut Self::Store, lock: Arc<outrigger_wal::disk::DirLock>) {
+    fn keep_locked(store: &mut Self::Store, lock: Arc<outrigger_wal::internals::disk::DirLock>) {
         OnDisk::<Accounts>::keep_locked(store, lock);
     }
 

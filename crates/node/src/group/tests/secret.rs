@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outrigger_net::rpc::RpcConnection;
+use outrigger_net::internals::rpc::RpcConnection;
 use outrigger_replica::ReadLevel;
 
 use super::state::{config, open_all};

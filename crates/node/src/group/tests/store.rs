@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use outrigger_replica::{ReadLevel, Snapshot, StateStore, StoreCall, StoreError, SyncLevel};
 use outrigger_testkit::{TIMEOUT, eventually};
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Record;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::Mutex;
 
 use super::{Group, bootstrap_config, wait_for_status};

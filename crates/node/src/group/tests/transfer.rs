@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-use outrigger_replica::{Identity, Replica, StagingDir};
+use outrigger_replica::internals::StagingDir;
+use outrigger_replica::{Identity, Replica};
 use outrigger_wal::InstanceId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, Serializer};

@@ -14,7 +14,7 @@ const LOCAL: WriteOptions = WriteOptions::new().wait_for_local_apply();
 pub(super) const ASYNC_COUNTER: &str = "async";
 
 pub(super) fn call_async_code() {
-    crate::build_runtime().unwrap().block_on(tokio::task::yield_now());
+    crate::process::build_runtime().unwrap().block_on(tokio::task::yield_now());
 }
 
 /// Returns the LSN of a new command.

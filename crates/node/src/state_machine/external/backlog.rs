@@ -18,9 +18,8 @@ use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::StoreError;
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::create_private;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::internals::disk::create_private;
+use outrigger_wal::{Lsn, Record, RecordFlag};
 
 use crate::state_machine::snapshot_file::read_error;
 

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use outrigger_replica::StoreError;
-use outrigger_wal::disk::{private_options, remove_all};
+use outrigger_wal::internals::disk::{private_options, remove_all};
 
 /// Written while the value is empty, or once it is imported. It is the only proof that whatever
 /// the value holds can be had again from the log and the snapshots.

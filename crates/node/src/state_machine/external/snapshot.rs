@@ -16,9 +16,10 @@ use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile, is_safe_name};
+use outrigger_replica::internals::is_safe_name;
+use outrigger_replica::{FileSource, Snapshot, StoreError, StoreFile};
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::{evict, make_dir, move_to, remove_all};
+use outrigger_wal::internals::disk::{evict, make_dir, move_to, remove_all};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;

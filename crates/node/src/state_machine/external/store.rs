@@ -9,9 +9,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use outrigger_replica::{FingerprintJob, Replica, Snapshot, StoreError};
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::Record;
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::{Lsn, Record};
 use parking_lot::RwLockWriteGuard;
 
 use super::backlog::{self, BacklogWriter};

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use outrigger_replica::conformance::{self, Harness};
 use outrigger_replica::{FingerprintJob, StateStore, StoreError};
 use outrigger_testkit::eventually;
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Record, RecordFlag};
+use outrigger_wal::{Lsn, Record, RecordFlag};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
@@ -425,7 +424,7 @@ fn a_value_is_reset_once_its_replica_has_been_set_aside() {
     let (site, store) = Site::with_snapshot();
     drop(store);
 
-    crate::ReplicaDir::lock(site.dir.path())
+    crate::host::ReplicaDir::lock(site.dir.path())
         .unwrap()
         .set_generation_aside(outrigger_wal::ClusterId(1))
         .unwrap();

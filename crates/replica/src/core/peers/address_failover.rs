@@ -9,7 +9,8 @@
 
 use std::time::Duration;
 
-use outrigger_net::{PathAction, PathOptions, SenderStage, ShardConfig};
+use outrigger_net::internals::{PathAction, PathOptions};
+use outrigger_net::{SenderStage, ShardConfig};
 use outrigger_wal::{InstanceId, Micros};
 
 use super::connections::addresses;

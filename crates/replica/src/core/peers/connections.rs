@@ -2,9 +2,8 @@
 //!
 //! Excluded replicas are not dialled.
 
-use outrigger_net::{
-    History, PathMonitor, Sender, SenderStage, SessionId, ShardConfig, WelcomeOutcome, redial_delay,
-};
+use outrigger_net::internals::{PathMonitor, redial_delay};
+use outrigger_net::{History, Sender, SenderStage, SessionId, ShardConfig, WelcomeOutcome};
 use outrigger_wal::{InstanceId, Lsn, Micros};
 
 use super::{Admission, ConnectedPeer, Peer, PeerConnection, Peers, may_connect};

@@ -3,8 +3,7 @@
 //! Each mirror receives the blocks in log order, without gaps, and within its flow-control window.
 //! Mirrors that need the same blocks share one read, and a slow mirror does not delay the others.
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::Block;
+use outrigger_wal::{Block, Lsn};
 
 use super::{ConnectedPeer, Peer, Peers};
 use crate::core::event::LinkId;

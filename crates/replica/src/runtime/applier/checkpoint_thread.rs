@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
+use outrigger_wal::internals::disk::DirLock;
 use parking_lot::{Condvar, Mutex};
 
 use crate::runtime::store_calls::StoreCalls;

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DiskError;
+use outrigger_wal::{DiskError, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -23,9 +23,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outrigger_wal::Lsn;
-use outrigger_wal::disk::DirLock;
-use outrigger_wal::format::{Block, Kind};
+use outrigger_wal::internals::disk::DirLock;
+use outrigger_wal::internals::format::Kind;
+use outrigger_wal::{Block, Lsn};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 

@@ -4,8 +4,7 @@
 //! Runs are in LSN order, never split an atomic batch, and contain no void records. The caller must
 //! pass only committed blocks.
 
-use outrigger_wal::Lsn;
-use outrigger_wal::format::{Block, Record, RecordFlag};
+use outrigger_wal::{Block, Lsn, Record, RecordFlag};
 
 use super::mark::Mark;
 use crate::panic;
@@ -17,7 +16,8 @@ const RUN_RECORDS: usize = 4096;
 /// Applies blocks to stores, and reuses the memory for their records.
 ///
 /// ```
-/// use outrigger_replica::{PairStore, Replay, StateStore};
+/// use outrigger_replica::{PairStore, StateStore};
+/// use outrigger_replica::internals::Replay;
 ///
 /// let store = PairStore::default();
 /// Replay::new().apply(&store, &[])?;

@@ -8,6 +8,7 @@ use crate::runtime::Replica;
 impl Replica {
     /// Keeps records from the store until the result is dropped, as if `apply` hung. Closing the
     /// replica waits for that too. Needs the feature `testing`.
+    #[doc(hidden)]
     #[must_use]
     pub fn stall_store(&self) -> impl Send + use<> {
         let queue = Arc::clone(&self.shared.applier.queue);

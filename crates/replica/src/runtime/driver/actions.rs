@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use outrigger_wal::disk::{Disk, DiskError, DiskOp};
-use outrigger_wal::format::Block;
-use outrigger_wal::{Error, Lsn, RunningHash, ShardId, Watermark, recover};
+use outrigger_wal::internals::disk::{Disk, DiskOp};
+use outrigger_wal::internals::{Watermark, recover};
+use outrigger_wal::{Block, DiskError, Error, Lsn, RunningHash, ShardId};
 
 use super::{CallerWrite, DriverState, Shared};
 use crate::core::{Action, Event, Fitness, Input};

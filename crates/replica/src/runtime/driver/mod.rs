@@ -15,12 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use outrigger_net::ReceivePermit;
-use outrigger_wal::disk::{
-    DirLock, Disk, DiskError, DiskExt, DiskOp, DiskOutput, FileId, OpId, PlainDisk,
-};
-use outrigger_wal::format::{Block, CleanMark};
-use outrigger_wal::{CombiningLock, Epoch, Error, Lsn, Micros, SavedRange, Watermark};
+use outrigger_net::internals::ReceivePermit;
+use outrigger_wal::internals::disk::{DirLock, Disk, DiskExt, DiskOp, DiskOutput, OpId, PlainDisk};
+use outrigger_wal::internals::format::CleanMark;
+use outrigger_wal::internals::{CombiningLock, Watermark};
+use outrigger_wal::{Block, DiskError, Epoch, Error, FileId, Lsn, Micros, SavedRange};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
 

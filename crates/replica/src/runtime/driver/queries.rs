@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outrigger_wal::disk::{DiskError, DiskExt, FileId, InlineDisk, WriteMethod};
-use outrigger_wal::{Epoch, InstanceId, Lsn};
+use outrigger_wal::internals::disk::{DiskExt, InlineDisk};
+use outrigger_wal::{DiskError, Epoch, FileId, InstanceId, Lsn, WriteMethod};
 
 use super::{DriverState, Shared};
 use crate::commit_status::{CommitStatus, commit_status};

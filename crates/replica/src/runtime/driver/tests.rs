@@ -4,7 +4,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use outrigger_net::rpc::{ClientHandle, RequestHandler, Service, Services};
+use outrigger_net::internals::rpc::{ClientHandle, RequestHandler, Service, Services};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_testkit::eventually;
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use indicatif::{HumanBytes, ProgressBar};
-use outrigger_archive::{ArchiveError, Inventory, RestorePoint, ShardSummary, Target};
-use outrigger_cluster::admin::ArchiveChange;
-use outrigger_node::build_runtime;
+use outrigger_archive::internals::{Inventory, RestorePoint, ShardSummary};
+use outrigger_archive::{ArchiveError, Target};
+use outrigger_cluster::internals::admin::ArchiveChange;
+use outrigger_node::internals::build_runtime;
 use outrigger_wal::Lsn;
 
 use super::{Source, settings};
@@ -114,7 +115,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
     let bar = ProgressBar::new_spinner();
     let mut objects = 0_u64;
     let mut bytes = 0_u64;
-    let mut found = outrigger_archive::verify(&archive, &mut |more| {
+    let mut found = outrigger_archive::internals::verify(&archive, &mut |more| {
         objects += 1;
         bytes = bytes.saturating_add(more);
         bar.set_message(format!("{} are verified", HumanBytes(bytes)));
@@ -122,7 +123,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
     bar.set_message("restoring the snapshots");
     let restores = if is_deep {
-        found.replay_all(scratch_dir()?.path(), &outrigger_kv::open_store)?
+        found.replay_all(scratch_dir()?.path(), &outrigger_kv::internals::open_store)?
     } else {
         0
     };

@@ -1,7 +1,8 @@
 //! The plans of the commands that give up history of an archive: what will no longer be restorable.
 
-use outrigger_archive::{Archive, ArchiveOptions, Inventory, Time, detached};
-use outrigger_cluster::ArchiveSettings;
+use outrigger_archive::Time;
+use outrigger_archive::internals::{Archive, ArchiveOptions, Inventory, detached};
+use outrigger_cluster::internals::ArchiveSettings;
 
 use crate::cli::admin_client::AdminClient;
 use crate::cli::page::Page;

@@ -10,10 +10,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use outrigger_archive::{Archive, Inventory, Location, Target};
-use outrigger_cluster::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
-use outrigger_cluster::{Relay, ask_coordinator};
-use outrigger_node::build_runtime;
+use outrigger_archive::internals::{Archive, Inventory};
+use outrigger_archive::{Location, Target};
+use outrigger_cluster::internals::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
+use outrigger_cluster::internals::{Relay, ask_coordinator};
+use outrigger_node::internals::build_runtime;
 
 use super::admin_client::{AdminClient, Confirm, DryRun, answer_error};
 use super::state::archive::verification_warning;

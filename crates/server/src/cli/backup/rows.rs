@@ -6,9 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
-use outrigger_archive::{Archive, Inventory, Plan, Target, restore};
-use outrigger_cluster::PartitionMap;
-use outrigger_kv::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
+use outrigger_archive::Target;
+use outrigger_archive::internals::{Archive, Inventory, Plan, restore};
+use outrigger_cluster::internals::PartitionMap;
+use outrigger_kv::internals::{Buckets, LsmOptions, LsmStore, Rows, row_to_json, to_export_line};
 
 use super::Source;
 use crate::Error;

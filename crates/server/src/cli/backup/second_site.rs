@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_archive::{FollowMode, Location, SourceActivity, Time};
-use outrigger_cluster::admin::{Answer, Request};
-use outrigger_cluster::{ArchiveSettings, FollowSettings};
+use outrigger_archive::internals::{FollowMode, SourceActivity};
+use outrigger_archive::{Location, Time};
+use outrigger_cluster::internals::admin::{Answer, Request};
+use outrigger_cluster::internals::{ArchiveSettings, FollowSettings};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

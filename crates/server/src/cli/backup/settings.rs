@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use outrigger_archive::Location;
-use outrigger_cluster::{ArchiveReport, ArchiveSettings};
-use outrigger_node::settings::parse_retention;
+use outrigger_cluster::internals::{ArchiveReport, ArchiveSettings};
+use outrigger_node::internals::settings::parse_retention;
 
 use super::history_loss;
 use crate::Error;

@@ -8,8 +8,8 @@ use std::time::SystemTime;
 use metrics::gauge;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use outrigger_archive::Failure;
-use outrigger_cluster::ArchiveReport;
-use outrigger_cluster::admin::{ClusterState, Diagnostics};
+use outrigger_cluster::internals::ArchiveReport;
+use outrigger_cluster::internals::admin::{ClusterState, Diagnostics};
 
 use super::process_metrics::describe;
 use crate::cli::state::findings::Assessment;
@@ -100,7 +100,7 @@ fn set(name: &'static str, labels: &[(&'static str, String)], value: impl Into<u
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::admin::{Incident, Subject};
+    use outrigger_cluster::internals::admin::{Incident, Subject};
 
     use super::*;
     use crate::cli::state::tests::sample_clusters::healthy;

@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use outrigger_cluster::admin::{ClusterState, Diagnostics, HostState, OperationState};
-use outrigger_cluster::{ArchiveReport, HistoryEntry, ProcessState, STATUS_ROW_PREFIX};
+use outrigger_cluster::internals::admin::{ClusterState, Diagnostics, HostState, OperationState};
+use outrigger_cluster::internals::{ArchiveReport, HistoryEntry, ProcessState, STATUS_ROW_PREFIX};
 use serde::Serialize;
 use serde_json::{Map, Value};
 

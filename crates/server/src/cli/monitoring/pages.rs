@@ -9,8 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hyper::StatusCode;
 use metrics_exporter_prometheus::PrometheusHandle;
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::{ClusterReport, cluster_report, process_health};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::{ClusterReport, cluster_report};
+use outrigger_cluster::process_health;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -60,7 +61,7 @@ fn start(options: &PageOptions<'_>) -> Result<(), Box<dyn std::error::Error>> {
 
     let metrics = process_metrics::install()?;
     let site = Arc::new(Site { metrics, rates: Mutex::default(), port_offset, has_status_page });
-    let runtime = outrigger_node::build_runtime()?;
+    let runtime = outrigger_node::internals::build_runtime()?;
     let names = HostNames::new([listen, options.advertise, options.names].concat());
     let page = Arc::clone(&site);
     let pages = Arc::new(Pages { names, page: Box::new(move |path| page.page(path)) });

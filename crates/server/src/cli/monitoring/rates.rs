@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
-use outrigger_cluster::Usage;
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::internals::Usage;
+use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_wal::InstanceId;
 use serde::Serialize;
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use outrigger_cluster::admin::{ClusterState, Diagnostics};
-use outrigger_cluster::{Dbid, HistoryEntry, STATUS_ROW_PREFIX, Usage};
+use outrigger_cluster::internals::admin::{ClusterState, Diagnostics};
+use outrigger_cluster::internals::{Dbid, HistoryEntry, STATUS_ROW_PREFIX, Usage};
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::termion::event::Key;

@@ -8,8 +8,8 @@ use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use outrigger_cluster::{HISTORY_ENTRIES, Signals};
-use outrigger_node::build_runtime;
+use outrigger_cluster::internals::{HISTORY_ENTRIES, Signals};
+use outrigger_node::internals::build_runtime;
 use ratatui::Terminal;
 use ratatui::backend::TermionBackend;
 use ratatui::termion::event::Key;

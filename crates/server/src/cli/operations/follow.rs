@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     Answer, OperationId, OperationState, Outcome, RecoverMode, Request, Task,
 };
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,7 @@ mod follow;
 mod streamed_bytes;
 
 use clap::{Args, Subcommand};
-use outrigger_cluster::admin::{Answer, OperationId, OperationState, Outcome, Request};
+use outrigger_cluster::internals::admin::{Answer, OperationId, OperationState, Outcome, Request};
 
 pub(super) use self::follow::{Follow, Report, submit};
 use super::admin_client::{AdminClient, Confirm, answer_error};

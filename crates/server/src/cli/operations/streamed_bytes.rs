@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::{CATALOG, Instance};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::{CATALOG, Instance};
 use outrigger_net::Role;
-use outrigger_net::rpc::{RpcClient, RpcTarget};
-use outrigger_replica::{Join, TransferRequest, TransferResponse};
+use outrigger_net::internals::rpc::{RpcClient, RpcTarget};
+use outrigger_replica::internals::{Join, TransferRequest, TransferResponse};
 use tokio::time::{sleep, timeout};
 
 /// Time limit of the answer.

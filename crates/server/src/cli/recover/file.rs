@@ -7,8 +7,8 @@
 //!
 //! An error names its line. A duplicate instance or place is refused with both line numbers.
 
-use outrigger_cluster::admin::RecoverMode;
-use outrigger_cluster::placement::InstanceLocation;
+use outrigger_cluster::internals::admin::RecoverMode;
+use outrigger_cluster::internals::placement::InstanceLocation;
 
 /// A line of the file.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,7 +1,7 @@
 //! The warning in a plan that would delete the last copy of some commits.
 
-use outrigger_cluster::Dbid;
-use outrigger_cluster::admin::{ClusterState, ConsistencyWarningKind};
+use outrigger_cluster::internals::Dbid;
+use outrigger_cluster::internals::admin::{ClusterState, ConsistencyWarningKind};
 
 use crate::cli::page::Page;
 
@@ -33,7 +33,7 @@ pub(in crate::cli) fn warn_of_lost_commits(
 
 #[cfg(test)]
 mod tests {
-    use outrigger_cluster::admin::ConsistencyWarning;
+    use outrigger_cluster::internals::admin::ConsistencyWarning;
 
     use super::*;
     use crate::cli::state::tests::sample_clusters;

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use outrigger_cluster::admin::{ClusterState, RecoverMode, Task};
+use outrigger_cluster::internals::admin::{ClusterState, RecoverMode, Task};
 
 use self::plan::Plan;
 use super::admin_client::{AdminClient, Confirm};

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterState, InstanceCondition, RecoverMode, Replacement, ReplicaPlan, Task,
 };
-use outrigger_cluster::placement::{
+use outrigger_cluster::internals::placement::{
     HostSpec, InstanceLocation, MirrorMove, Role, move_mirrors, recovery_target,
 };
-use outrigger_cluster::{Dbid, Host, Instance, ProcessState};
+use outrigger_cluster::internals::{Dbid, Host, Instance, ProcessState};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::lost_commits::warn_of_lost_commits;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 use outrigger_archive::{Failure, Time};
-use outrigger_cluster::ArchiveReport;
+use outrigger_cluster::internals::ArchiveReport;
 
 use crate::cli::page::{Cell, Fact, Label, Page};
 
@@ -205,8 +205,9 @@ pub(in crate::cli) fn verification_warning(report: &ArchiveReport) -> Option<Str
 
 #[cfg(test)]
 mod tests {
-    use outrigger_archive::{FollowMode, FollowSource, Location};
-    use outrigger_cluster::{FollowSettings, ShardReport};
+    use outrigger_archive::Location;
+    use outrigger_archive::internals::{FollowMode, FollowSource};
+    use outrigger_cluster::internals::{FollowSettings, ShardReport};
 
     use super::*;
 

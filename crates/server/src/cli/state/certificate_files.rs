@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use outrigger_cluster::admin::{CertificateReport, ClusterState, Diagnostics};
-use outrigger_node::Revocations;
+use outrigger_cluster::internals::admin::{CertificateReport, ClusterState, Diagnostics};
+use outrigger_node::internals::Revocations;
 
 use super::findings::{Finding, finding, list, moment};
 

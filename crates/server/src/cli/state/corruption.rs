@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_net::Role;
-use outrigger_net::rpc::{RpcClient, RpcError, RpcTarget};
-use outrigger_replica::{TransferRequest, TransferResponse, UnrepairedRange};
+use outrigger_net::internals::rpc::{RpcClient, RpcError, RpcTarget};
+use outrigger_replica::internals::{TransferRequest, TransferResponse, UnrepairedRange};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -2,8 +2,8 @@
 //!
 //! LSNs are as last reported.
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::{ClusterRunState, ProcessState};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::{ClusterRunState, ProcessState};
 
 use super::problems::recovery_type;
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};

@@ -7,12 +7,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_rfc3339_seconds;
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, HostState,
     InstanceCondition, InstanceState, Subject, VoteState, VoteStatus,
 };
-use outrigger_cluster::{ArchiveReport, ClusterRunState, DesiredState, ProcessState, WaitReason};
-use outrigger_node::{EXPIRY_WARNING, Expiry};
+use outrigger_cluster::internals::{
+    ArchiveReport, ClusterRunState, DesiredState, ProcessState, WaitReason,
+};
+use outrigger_node::internals::{EXPIRY_WARNING, Expiry};
 use outrigger_replica::StoreCall;
 use serde::Serialize;
 

@@ -18,8 +18,8 @@ mod without_coordinator;
 use std::time::SystemTime;
 
 use clap::Args;
-use outrigger_cluster::ArchiveReport;
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::internals::ArchiveReport;
+use outrigger_cluster::internals::admin::ClusterState;
 use serde_json::{Map, Value, json};
 
 use self::findings::{Assessment, Level};

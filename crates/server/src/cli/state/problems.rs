@@ -1,7 +1,7 @@
 //! The tables of WarehousePG's `gpstate -e`, which follow the findings in `outrigger state -e`.
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::{ClusterRunState, DesiredState, ProcessState};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::{ClusterRunState, DesiredState, ProcessState};
 
 use super::findings::Assessment;
 use super::replicas::{Pair, ReplicaEntry, data_pairs};

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterState, InstanceCondition, InstanceState, ReplicaState, ShardCondition, ShardState,
 };
-pub(in crate::cli) use outrigger_cluster::placement::CATALOG;
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{Dbid, DesiredState, ProcessState, Readiness, short_id};
+pub(in crate::cli) use outrigger_cluster::internals::placement::CATALOG;
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{Dbid, DesiredState, ProcessState, Readiness, short_id};
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// One replica of a shard.
@@ -198,7 +198,8 @@ impl ReplicaEntry<'_> {
 
     /// Returns the first address without its port.
     pub(in crate::cli) fn address(&self) -> &str {
-        outrigger_net::split_address(self.first_address()).map_or("", |(address, _)| address)
+        outrigger_net::internals::split_address(self.first_address())
+            .map_or("", |(address, _)| address)
     }
 
     pub(super) fn client_addresses(&self) -> &[String] {

@@ -2,8 +2,8 @@
 //!
 //! LSNs are numbers, as last reported.
 
-use outrigger_cluster::ProcessState;
-use outrigger_cluster::admin::ClusterState;
+use outrigger_cluster::internals::ProcessState;
+use outrigger_cluster::internals::admin::ClusterState;
 use serde_json::{Value, json};
 
 use super::replicas::{Pair, ReplicaEntry, pairs};

@@ -2,9 +2,9 @@
 //!
 //! The type of mirroring is the configured one, never a guess.
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::Mirroring;
-use outrigger_cluster::{ClusterSettings, listed_settings, setting_number};
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::Mirroring;
+use outrigger_cluster::internals::{ClusterSettings, listed_settings, setting_number};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};

@@ -6,8 +6,10 @@ mod narrow_terminals;
 mod readiness;
 pub(in crate::cli) mod sample_clusters;
 
-use outrigger_cluster::admin::{ClusterState, Diagnostics, InstanceCondition, ShardCondition};
-use outrigger_cluster::{ClusterRunState, ProcessState};
+use outrigger_cluster::internals::admin::{
+    ClusterState, Diagnostics, InstanceCondition, ShardCondition,
+};
+use outrigger_cluster::internals::{ClusterRunState, ProcessState};
 use outrigger_wal::Lsn;
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! `outrigger state` while no coordinator answers: the processes, as their agents see them.
 
-use outrigger_cluster::{Host, InstanceInventory, ProcessState};
+use outrigger_cluster::internals::{Host, InstanceInventory, ProcessState};
 
 use crate::Error;
 use crate::cli::admin_client::AdminClient;

@@ -1,6 +1,7 @@
 //! I/O errors, a full disk, and corrupt data.
 
-use outrigger_wal::disk::{Dir, DiskExt};
+use outrigger_wal::Dir;
+use outrigger_wal::internals::disk::DiskExt;
 
 use super::super::{FaultRates, OpKind};
 use super::*;

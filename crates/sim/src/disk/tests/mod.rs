@@ -6,7 +6,8 @@ mod power;
 mod time;
 
 use bytes::Bytes;
-use outrigger_wal::disk::{DiskError, DiskExt, DiskOp, DiskOutput, FileId};
+use outrigger_wal::internals::disk::{DiskExt, DiskOp, DiskOutput};
+use outrigger_wal::{DiskError, FileId};
 
 use super::{SimDisk, SimDiskOptions};
 

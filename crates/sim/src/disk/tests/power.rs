@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outrigger_wal::Micros;
-use outrigger_wal::disk::{Dir, Disk, DiskExt, OpId};
+use outrigger_wal::internals::disk::{Disk, DiskExt, OpId};
+use outrigger_wal::{Dir, Micros};
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use outrigger_wal::Micros;
-use outrigger_wal::disk::{Disk, OpId};
+use outrigger_wal::internals::disk::{Disk, OpId};
 
 use super::super::{FaultRates, Latency};
 use super::*;
@@ -79,7 +79,7 @@ fn random_run(seed: u64) -> SimDisk {
             0 | 1 => DiskOp::Create(file),
             2 => DiskOp::Rename(file, FileId::Segment(rng.below(4))),
             3 => DiskOp::Remove(file),
-            4 => DiskOp::SyncDir(outrigger_wal::disk::Dir::Log),
+            4 => DiskOp::SyncDir(outrigger_wal::Dir::Log),
             5 => DiskOp::Sync(file),
             6 => DiskOp::Zero { file, at, len: rng.below(40_000) },
             7 => DiskOp::Read { file, at, len: 4096 },

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use outrigger_wal::disk::write_private;
+use outrigger_wal::internals::disk::write_private;
 
 use crate::group::conformance::Verdict;
 use crate::state_machine::Listing;

@@ -3,11 +3,11 @@
 use std::time::UNIX_EPOCH;
 
 use outrigger_archive::{Failure, Location, Time};
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterState, Diagnostics, InstanceCondition, ShardCondition, VoteState, VoteStatus,
 };
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{ArchiveReport, DesiredState, FollowSettings};
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{ArchiveReport, DesiredState, FollowSettings};
 
 use super::sample_clusters::{catching_up, healthy, instance, with_replica};
 use super::{Assessment, View, assess, details};
@@ -29,7 +29,7 @@ fn after_reboot() -> ClusterState {
 }
 
 fn with_archive(report: &ArchiveReport) -> Assessment {
-    let archive = outrigger_net::rpc::encode(report).unwrap();
+    let archive = outrigger_net::internals::rpc::encode(report).unwrap();
     let diagnostics = Diagnostics { archive, ..Diagnostics::default() };
     Assessment::new(&healthy(), &diagnostics, Vec::new(), UNIX_EPOCH)
 }

@@ -1,7 +1,7 @@
 //! Tests of events and findings, over successive states of a cluster.
 
-use outrigger_cluster::admin::{ClusterState, Diagnostics, Journal, Subject};
-use outrigger_cluster::{Dbid, DesiredState, ProcessState};
+use outrigger_cluster::internals::admin::{ClusterState, Diagnostics, Journal, Subject};
+use outrigger_cluster::internals::{Dbid, DesiredState, ProcessState};
 use outrigger_wal::Micros;
 
 use super::super::findings;

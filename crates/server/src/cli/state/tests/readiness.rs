@@ -1,9 +1,9 @@
 //! Tests that the verdict follows what instances report, and not their recorded roles.
 
-use outrigger_cluster::admin::ClusterState;
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{Readiness, WaitReason};
-use outrigger_replica::ServingBlocker;
+use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{Readiness, WaitReason};
+use outrigger_replica::internals::ServingBlocker;
 
 use super::assess;
 use super::sample_clusters::{failed_over, healthy, instance, with_replica};

@@ -1,12 +1,12 @@
 //! Sample clusters as a coordinator reports them: two shards with mirrors on two hosts, a
 //! coordinator and a standby.
 
-use outrigger_cluster::admin::{
+use outrigger_cluster::internals::admin::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,
 };
-use outrigger_cluster::placement::Role;
-use outrigger_cluster::{
+use outrigger_cluster::internals::placement::Role;
+use outrigger_cluster::internals::{
     ClusterRunState, Dbid, DesiredState, ExitCause, Host, Instance, ProcessState, Readiness,
     Rebuild, SegmentStatus,
 };

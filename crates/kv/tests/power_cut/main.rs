@@ -7,7 +7,7 @@
 //!
 //! Run `tests/power_cut.sh` as root, which creates the file system. It cannot test a device that
 //! loses data after a flush.
-#![expect(clippy::print_stdout, reason = "the example prints its results")]
+#![expect(clippy::print_stdout, reason = "the program prints its results")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,9 +19,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use outrigger_kv::{ClientId, LsmOptions, LsmStore, Op, Rows, Write};
+use outrigger_kv::internals::{ClientId, LsmOptions, LsmStore, Op, Rows, Write};
 use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::{ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions, first_config};
+use outrigger_replica::internals::first_config;
+use outrigger_replica::{ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions};
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId, Wal, WalOptions};
 
 type Failure = Box<dyn Error + Send + Sync>;
