@@ -7,10 +7,11 @@ use outrigger_net::internals::rpc::{self, Call, Encoding};
 use outrigger_replica::internals::format_check::{
     Format, Outcome, Version, numbered, sample, samples,
 };
-use outrigger_wal::Lsn;
+use outrigger_wal::{ClusterId, Lsn};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::admin::HeartbeatSecret;
 use crate::agent::{AgentRequest, AgentResponse, AgentState};
 use crate::archive::instance::{Order, Saved};
 use crate::archive::restore::{HostJob, RestoreCall, Task};
@@ -65,7 +66,7 @@ pub fn stored() -> Vec<Format> {
         file::<Saved>("instance_archive"),
         file::<machine::Record>("machine"),
         file::<BTreeSet<String>>("retired"),
-        file::<u128>("copied_from"),
+        file::<ClusterId>("copied_from"),
         file::<HostJob>("restore_job"),
         file::<Task>("restore_task"),
         json::<Names>("addresses"),
@@ -121,7 +122,7 @@ fn json<T: Serialize + DeserializeOwned + 'static>(name: &'static str) -> Format
 }
 
 fn read_archive_settings(encoded: &Bytes) -> Outcome<ArchiveSettings> {
-    let state = CatalogState { archive_settings: encoded.clone(), ..CatalogState::default() };
+    let state = CatalogState { archive_settings: Some(encoded.clone()), ..CatalogState::default() };
     Ok(ArchiveSettings::of(&state)?)
 }
 
@@ -131,11 +132,11 @@ fn large_catalog() -> Outcome<Bytes> {
 }
 
 fn sign() -> Outcome<Bytes> {
-    Ok(HeartbeatKey::new(7).sign_request(&[b'h'; DATAGRAM_BYTES]).into())
+    Ok(HeartbeatKey::new(HeartbeatSecret(7)).sign_request(&[b'h'; DATAGRAM_BYTES]).into())
 }
 
 fn verify(signed: &Bytes) -> Outcome<Bytes> {
-    let verified = HeartbeatKey::new(7).verify(Direction::Request, signed);
+    let verified = HeartbeatKey::new(HeartbeatSecret(7)).verify(Direction::Request, signed);
     let (datagram, number) = verified.ok_or("it is forged")?;
     Ok([datagram, &number.to_le_bytes()].concat().into())
 }

@@ -48,16 +48,16 @@ pub mod internals {
     pub use crate::agent::{
         Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ControlState,
         DataDirState, ExitCause, InstanceInventory, InstanceSpec, InstanceStatus, NetworkView,
-        ProcessState, ResolvedAddress, StoredCatalogBackup,
+        NewDataDir, ProcessState, ResolvedAddress, StoredCatalogBackup,
     };
     pub use crate::archive::restore::{
-        HostJob, RESTORE_COMMAND, RestoreRequest, ask_restore, run_restore,
+        HostJob, RESTORE_COMMAND, RestoreRequest, RestoreTarget, ask_restore, run_restore,
     };
     pub use crate::archive::{
         ArchiveReport, ArchiveSettings, FollowSettings, Relay, ShardReport, unarchived,
     };
     pub use crate::catalog::addresses::{addresses_in_use, readdressed};
-    pub use crate::catalog::state::SegmentStatus;
+    pub use crate::catalog::segment_status::{SegmentStatus, SyncMode, UpStatus};
     pub use crate::catalog::tables::{
         ClusterRunState, ClusterSpec, Dbid, DesiredState, HistoryEntry, Host, Instance,
         MAX_HISTORY, Rebuild, STATUS_ROW_PREFIX,
@@ -74,7 +74,7 @@ pub mod internals {
     };
     pub use crate::config::settings::{
         ClusterSettings, LAYOUT, MirroringPolicy, RESTORED_EPOCH, RESTORED_SHARDS, listed_settings,
-        setting_number, settings_table,
+        settings_table,
     };
     pub use crate::config::{
         AgentConfig, ClusterConfig, ConfigFile, InstanceConfig, describe_archive_error, key_help,
@@ -123,10 +123,10 @@ pub mod internals {
         pub use crate::admin::{
             Answer, ArchiveChange, ArchiveRequest, CertificateEnd, CertificateReport, ClusterSpec,
             ClusterState, ConsistencyWarning, ConsistencyWarningKind, Diagnostics, FailedReload,
-            HostState, Incident, InstanceCondition, InstanceState, Journal, LossPolicy,
-            OperationId, OperationState, Outcome, RecoverMode, Replacement, ReplicaPlan,
-            ReplicaState, Request, ShardCondition, ShardLocation, ShardState, Subject, Task,
-            VoteState, VoteStatus,
+            HeartbeatSecret, HostState, Incident, InstanceCondition, InstanceState, Journal,
+            LossPolicy, OperationId, OperationState, Outcome, PlannedRecovery, ReadId, RecoverMode,
+            Replacement, ReplicaPlan, ReplicaState, Request, ShardCondition, ShardLocation,
+            ShardState, Subject, Task, VoteState, VoteStatus,
         };
     }
 

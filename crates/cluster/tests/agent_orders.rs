@@ -24,8 +24,8 @@ fn want_all(coordinator_epoch: u64, orders: Vec<(Dbid, InstanceSpec)>) -> AgentR
         number: 7,
         cluster: CLUSTER,
         coordinator_epoch,
-        specs: orders,
-        catalog_backup: Bytes::new(),
+        specs: orders.into_iter().collect(),
+        catalog_backup: None,
     }
 }
 
@@ -42,8 +42,8 @@ fn order(wanted: DesiredState, run: u64) -> InstanceSpec {
         coordinators: vec!["127.0.0.1:7000".to_owned()],
         voters: Vec::new(),
         source: Vec::new(),
-        max_rate_bytes: 0,
-        settings: vec![("replica_grace".to_owned(), 500)],
+        max_rate_bytes: None,
+        settings: BTreeMap::from([("replica_grace".to_owned(), 500)]),
         program: Vec::new(),
     }
 }
@@ -195,8 +195,8 @@ fn a_late_order_does_not_undo_a_stop_with_the_same_run_number() {
             number,
             cluster: CLUSTER,
             coordinator_epoch: 3,
-            specs: vec![(ONE, order(wanted, 1))],
-            catalog_backup: Bytes::from_static(b"catalog"),
+            specs: [(ONE, order(wanted, 1))].into(),
+            catalog_backup: Some(Bytes::from_static(b"catalog")),
         });
     }
 
@@ -207,12 +207,18 @@ fn a_late_order_does_not_undo_a_stop_with_the_same_run_number() {
 #[test]
 fn a_repeated_order_is_executed_once() {
     let mut host = Host::claimed();
-    assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
+    assert_eq!(
+        host.want(3, DesiredState::New, 1),
+        Some(AgentResponse::Accepted { number: Some(7) })
+    );
     assert_eq!(host.asked(), ["start 2 New"]);
 
     host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     for _ in 0..3 {
-        assert_eq!(host.want(3, DesiredState::New, 1), Some(AgentResponse::Accepted { number: 7 }));
+        assert_eq!(
+            host.want(3, DesiredState::New, 1),
+            Some(AgentResponse::Accepted { number: Some(7) })
+        );
     }
     assert!(host.asked().is_empty());
     assert_eq!(host.process(), ProcessState::Running { pid: 77 });
@@ -257,7 +263,10 @@ fn a_late_order_with_a_lower_number_is_ignored() {
     host.want(3, DesiredState::Up, 4);
     host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     host.asked();
-    assert_eq!(host.want(3, DesiredState::Down, 3), Some(AgentResponse::Accepted { number: 7 }));
+    assert_eq!(
+        host.want(3, DesiredState::Down, 3),
+        Some(AgentResponse::Accepted { number: Some(7) })
+    );
     assert!(host.asked().is_empty());
 }
 
@@ -312,15 +321,15 @@ fn another_cluster_and_an_unclaimed_agent_are_refused() {
         number: 7,
         cluster: ClusterId(9),
         coordinator_epoch: 9,
-        specs: orders,
-        catalog_backup: Bytes::new(),
+        specs: orders.into_iter().collect(),
+        catalog_backup: None,
     };
     assert!(matches!(host.ask(foreign), Some(AgentResponse::Denied(_))));
 
     let claim = |cluster, host: &str| AgentRequest::Claim { cluster, host: host.to_owned() };
     assert!(matches!(host.ask(claim(ClusterId(9), "sdw1")), Some(AgentResponse::Denied(_))));
     assert!(matches!(host.ask(claim(CLUSTER, "sdw2")), Some(AgentResponse::Denied(_))));
-    assert_eq!(host.ask(claim(CLUSTER, "sdw1")), Some(AgentResponse::Accepted { number: 0 }));
+    assert_eq!(host.ask(claim(CLUSTER, "sdw1")), Some(AgentResponse::Accepted { number: None }));
     assert!(host.asked().is_empty());
 }
 
@@ -453,12 +462,12 @@ fn a_watcher_is_notified_only_of_changes() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
     let Some(AgentResponse::Status { revision, .. }) =
-        host.ask(AgentRequest::Watch { known_revision: 0 })
+        host.ask(AgentRequest::Watch { known_revision: None })
     else {
         panic!()
     };
 
-    assert_eq!(host.ask(AgentRequest::Watch { known_revision: revision }), None);
+    assert_eq!(host.ask(AgentRequest::Watch { known_revision: Some(revision) }), None);
     host.step(AgentInput::Started { dbid: ONE, pid: 77 });
     let (_, response) = host.responses.pop().unwrap();
     let AgentResponse::Status { revision: later, instances, .. } = response else { panic!() };
@@ -482,7 +491,7 @@ fn an_administrator_may_start_only_coordinators_directly() {
     host.asked();
     assert_eq!(
         host.ask(AgentRequest::SetRunning { dbid: Dbid(1), up: true }),
-        Some(AgentResponse::Accepted { number: 0 })
+        Some(AgentResponse::Accepted { number: None })
     );
     assert_eq!(host.asked(), ["start 1 Up"]);
 }
@@ -518,11 +527,11 @@ fn only_data_directories_of_stopped_instances_are_checked() {
     host.save();
     assert_eq!(
         host.ask(AgentRequest::CheckDataDirs),
-        Some(AgentResponse::DataDirsChecked { unusable: Vec::new() })
+        Some(AgentResponse::DataDirsChecked { unusable: BTreeMap::new() })
     );
 
     host.step(exited(ExitCause::Interrupted));
-    let unusable = vec![(ONE, "gone".to_owned())];
+    let unusable = BTreeMap::from([(ONE, "gone".to_owned())]);
     assert_eq!(
         host.ask(AgentRequest::CheckDataDirs),
         Some(AgentResponse::DataDirsChecked { unusable })
@@ -533,21 +542,19 @@ fn only_data_directories_of_stopped_instances_are_checked() {
 
 fn stored_backup(host: &Host) -> (u64, u64, &'static [u8]) {
     let StoredCatalogBackup { coordinator_epoch, number, body } =
-        host.agent.state().catalog_backup.clone();
-    let known: [&'static [u8]; 4] = [b"", b"one", b"two", b"three"];
+        host.agent.state().catalog_backup.clone().unwrap();
+    let known: [&'static [u8]; 3] = [b"one", b"two", b"three"];
     let body = known.into_iter().find(|text| body == *text).unwrap();
     (coordinator_epoch, number, body)
 }
 
-fn store_backup(host: &mut Host, coordinator_epoch: u64, number: u64, body: &'static [u8]) {
-    let orders = Vec::new();
-    let kept = Bytes::from_static(body);
+fn store_backup(host: &mut Host, coordinator_epoch: u64, number: u64, body: Option<&'static [u8]>) {
     host.ask_unsaved(AgentRequest::SetDesiredStates {
         number,
         cluster: CLUSTER,
         coordinator_epoch,
-        specs: orders,
-        catalog_backup: kept,
+        specs: BTreeMap::new(),
+        catalog_backup: body.map(Bytes::from_static),
     });
     host.save();
 }
@@ -555,16 +562,16 @@ fn store_backup(host: &mut Host, coordinator_epoch: u64, number: u64, body: &'st
 #[test]
 fn the_newest_catalog_backup_is_kept() {
     let mut host = Host::claimed();
-    store_backup(&mut host, 3, 5, b"one");
-    store_backup(&mut host, 3, 4, b"two");
+    store_backup(&mut host, 3, 5, Some(b"one"));
+    store_backup(&mut host, 3, 4, Some(b"two"));
     assert_eq!(stored_backup(&host), (3, 5, &b"one"[..]), "a late backup is ignored");
 
-    store_backup(&mut host, 3, 6, b"");
-    assert_eq!(stored_backup(&host), (3, 5, &b"one"[..]), "an empty backup is ignored");
-    store_backup(&mut host, 4, 1, b"two");
+    store_backup(&mut host, 3, 6, None);
+    assert_eq!(stored_backup(&host), (3, 5, &b"one"[..]), "an order without one keeps it");
+    store_backup(&mut host, 4, 1, Some(b"two"));
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a new epoch restarts the numbers");
 
-    store_backup(&mut host, 3, 9, b"three");
+    store_backup(&mut host, 3, 9, Some(b"three"));
     assert_eq!(stored_backup(&host), (4, 1, &b"two"[..]), "a deposed coordinator is refused");
     let body = host.agent.state().encode().unwrap();
     assert_eq!(&AgentState::decode(&body).unwrap(), host.agent.state(), "the backup is saved");
@@ -574,7 +581,7 @@ fn the_newest_catalog_backup_is_kept() {
 fn an_inspection_reports_everything_and_changes_nothing() {
     let mut host = Host::claimed();
     host.want(3, DesiredState::Up, 1);
-    store_backup(&mut host, 3, 8, b"one");
+    store_backup(&mut host, 3, 8, Some(b"one"));
 
     let before = host.agent.state().clone();
     let Some(AgentResponse::Inventory { instances, catalog_backup: kept, .. }) =
@@ -583,7 +590,7 @@ fn an_inspection_reports_everything_and_changes_nothing() {
         panic!()
     };
 
-    assert_eq!((instances.len(), kept.number), (1, 8));
+    assert_eq!((instances.len(), kept.unwrap().number), (1, 8));
     assert_eq!(host.agent.state(), &before);
 }
 
@@ -604,7 +611,7 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         coordinator_epoch: 9,
         is_lost: false,
         log: Some(FencedLog::default()),
-        catalog_checkpoint: Bytes::from_static(b"image"),
+        catalog_checkpoint: Some(Bytes::from_static(b"image")),
         config: Some(config),
     };
 
@@ -627,11 +634,11 @@ fn inspection_replies_round_trip_and_truncated_ones_are_refused() {
         generation_state: GenerationState::new(CLUSTER),
         host: "h1".to_owned(),
         coordinator_epoch: 9,
-        catalog_backup: StoredCatalogBackup {
+        catalog_backup: Some(StoredCatalogBackup {
             coordinator_epoch: 9,
             number: 2,
             body: Bytes::from_static(b"rows"),
-        },
+        }),
         instances: data.into_iter().map(inventory).collect(),
     };
 
@@ -696,7 +703,8 @@ fn start_only_voter(hosts: &[&str], found: &[(Dbid, u32)]) -> Host {
         hosts.iter().map(|&name| (name.to_owned(), support::fleet::host(name))).collect();
 
     let mut disk = Host::claimed().disk;
-    disk.catalog_backup.body = backup.encode().unwrap();
+    let body = backup.encode().unwrap();
+    disk.catalog_backup = Some(StoredCatalogBackup { coordinator_epoch: 0, number: 0, body });
     disk.specs.insert(ONE, InstanceSpec { shard: CATALOG, ..order(DesiredState::Up, 1) });
     disk.done.insert(ONE, 1);
 

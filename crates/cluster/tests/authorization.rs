@@ -1,7 +1,9 @@
 //! Tests of authorization: every command for every principal.
 
 use bytes::Bytes;
-use outrigger_cluster::internals::admin::{ArchiveRequest, ClusterSpec, LossPolicy, Request, Task};
+use outrigger_cluster::internals::admin::{
+    ArchiveRequest, ClusterSpec, HeartbeatSecret, LossPolicy, ReadId, Request, Task,
+};
 use outrigger_cluster::internals::{AgentRequest, Dbid};
 use outrigger_net::Role;
 use outrigger_net::internals::PeerIdentity;
@@ -39,14 +41,14 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (Request::Operations, "o"),
         (Request::RemoveHost { host: String::new() }, "o"),
         (Request::SetVote { host: String::new(), votes: true }, "o"),
-        (Request::Archive(ArchiveRequest::Continue { id: 1 }), "o"),
+        (Request::Archive(ArchiveRequest::Continue { id: ReadId(1) }), "o"),
         (Request::CheckVotes, "o"),
         (Request::Diagnostics, "o"),
         (Request::History { limit: 1 }, "o"),
         (Request::Set { key: "a".to_owned(), value: 1 }, "o"),
         (Request::Activate, "o"),
         (Request::Restore { body: body.clone() }, "o"),
-        (Request::HeartbeatKey { key: 1 }, "i"),
+        (Request::HeartbeatKey { key: HeartbeatSecret(1) }, "i"),
         (Request::Announce { addresses: Vec::new() }, "i"),
     ];
     for (request, letters) in &coordinator {
@@ -60,8 +62,8 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         number: 1,
         cluster,
         coordinator_epoch,
-        specs: Vec::new(),
-        catalog_backup: body.clone(),
+        specs: [].into(),
+        catalog_backup: Some(body.clone()),
     };
 
     let agent = [
@@ -77,7 +79,7 @@ fn each_principal_is_allowed_exactly_the_commands_of_the_table() {
         (AgentRequest::CheckNewDirs { dirs: Vec::new() }, "o"),
         (AgentRequest::Fence(Fence::default()), "o"),
         (AgentRequest::Readmit { cluster }, "oi"),
-        (AgentRequest::Watch { known_revision: 0 }, "oi"),
+        (AgentRequest::Watch { known_revision: None }, "oi"),
     ];
     for (request, letters) in &agent {
         assert_eq!(allowed(request.service()), *letters, "{request:?}");

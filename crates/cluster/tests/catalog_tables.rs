@@ -39,7 +39,7 @@ fn row(instance: InstanceId, host: &str, port: u16) -> Instance {
         data_dir: format!("/data/{port}"),
         desired_state: DesiredState::New,
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     }
 }
@@ -65,7 +65,7 @@ fn order_mirror(
     run: u64,
     desired_state: DesiredState,
 ) -> Result<(), CatalogError> {
-    let order = Change::OrderInstance { dbid: MIRROR, run, desired_state, max_rate_bytes: 0 };
+    let order = Change::OrderInstance { dbid: MIRROR, run, desired_state, max_rate_bytes: None };
     state.apply(1, &order, Rules::all())
 }
 
@@ -83,7 +83,7 @@ fn swap(
 
 fn history_texts(state: &CatalogState, from: usize) -> Vec<String> {
     let rows = state.history.iter().skip(from);
-    rows.map(|row| format!("{} {}", row.dbid, row.description)).collect()
+    rows.map(|row| format!("{} {}", row.dbid.unwrap_or_default(), row.description)).collect()
 }
 
 #[test]
@@ -221,12 +221,12 @@ fn a_checkpoint_and_a_snapshot_hold_every_table() {
     log.change(5, Change::PutInstance { dbid: Dbid(3), row: row(B, "sdw2", 7002) });
     log.change(6, Change::Set { key: "fts_probe_interval".to_owned(), value: 100 });
     log.change(7, Change::SetRunState(ClusterRunState::Running));
-    log.change(8, Change::Note { dbid: Dbid(2), text: "double fault".to_owned() });
+    log.change(8, Change::Note { dbid: Some(Dbid(2)), text: "double fault".to_owned() });
 
     let shards = [SHARD].into();
     let moves = Some(MoveProgress { moved: 1, planned: 2 });
     let map = PartitionMap { version: 1, shards, moves, value: Bytes::from_static(b"rows") };
-    log.change(9, Change::SetPartitionMap { expected: 0, map: Arc::new(map) });
+    log.change(9, Change::SetPartitionMap { expected: None, map: Arc::new(map) });
 
     let slots = MemorySlots::default();
     let first = catalog(&slots);
@@ -261,15 +261,15 @@ fn of_two_partition_maps_that_replace_one_version_the_first_wins() {
     };
     let moves = Some(MoveProgress { moved: 0, planned: 340 });
 
-    assert_eq!(replace(0, map(1, None)), Ok(()));
-    assert_eq!(replace(1, map(2, moves)), Ok(()));
-    let found = Err(CatalogError::PartitionMapChanged { found: 2 });
-    assert_eq!(replace(1, map(3, None)), found);
-    assert_eq!(replace(2, map(2, None)), found, "a version is never used twice");
+    assert_eq!(replace(None, map(1, None)), Ok(()));
+    assert_eq!(replace(Some(1), map(2, moves)), Ok(()));
+    let found = Err(CatalogError::PartitionMapChanged { found: Some(2) });
+    assert_eq!(replace(Some(1), map(3, None)), found);
+    assert_eq!(replace(Some(2), map(2, None)), found, "a version is never used twice");
 
     let unknown = PartitionMap { shards: [ShardId(9)].into(), ..map(3, None) };
-    assert_eq!(replace(2, unknown), Err(CatalogError::NoShard { shard: ShardId(9) }));
-    assert_eq!(replace(2, map(3, None)), Ok(()));
+    assert_eq!(replace(Some(2), unknown), Err(CatalogError::NoShard { shard: ShardId(9) }));
+    assert_eq!(replace(Some(2), map(3, None)), Ok(()));
 
     let history = history_texts(&state, state.history.len() - 2);
     let begun = "expansion begun: 340 buckets of rows are to move";
@@ -280,7 +280,7 @@ fn of_two_partition_maps_that_replace_one_version_the_first_wins() {
 #[test]
 fn the_history_is_bounded() {
     let mut state = CatalogState::default();
-    let note = |text: String| Change::Note { dbid: Dbid(1), text };
+    let note = |text: String| Change::Note { dbid: Some(Dbid(1)), text };
     for number in 0..MAX_HISTORY + 3 {
         state.apply(number as u64, &note(number.to_string()), Rules::all()).unwrap();
     }

@@ -2,17 +2,19 @@
 //!
 //! Every value round-trips, and no input makes a decoder panic.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use outrigger_cluster::internals::admin::{
     Answer, CertificateEnd, CertificateReport, ClusterSpec, ClusterState, ConsistencyWarning,
-    ConsistencyWarningKind, Diagnostics, FailedReload, HostState, Incident, InstanceCondition,
-    InstanceState, LossPolicy, RecoverMode, ReplicaState, Request, ShardCondition, ShardLocation,
-    ShardState, Subject, Task, VoteState, VoteStatus,
+    ConsistencyWarningKind, Diagnostics, FailedReload, HeartbeatSecret, HostState, Incident,
+    InstanceCondition, InstanceState, LossPolicy, RecoverMode, ReplicaState, Request,
+    ShardCondition, ShardLocation, ShardState, Subject, Task, VoteState, VoteStatus,
 };
 use outrigger_cluster::internals::placement::Role;
 use outrigger_cluster::internals::{
     Catalog, Change, ClusterRunState, Dbid, DesiredState, ExitCause, HistoryEntry, Host, Instance,
-    ProcessState, Rebuild, Record, SegmentStatus, Ticket,
+    MoveProgress, ProcessState, Rebuild, Record, SegmentStatus, SyncMode, Ticket, UpStatus,
 };
 use outrigger_net::internals::rpc::{Encoding, VERSION};
 use outrigger_net::{
@@ -22,7 +24,7 @@ use outrigger_net::{
 use outrigger_replica::internals::{DualSlotFile, FileKind, MemorySlots, Rules};
 use outrigger_replica::{DurableReport, Initiator};
 use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
-use proptest::collection::vec;
+use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 const CATALOG_VERSION: u8 = 1;
@@ -127,8 +129,16 @@ fn a_row() -> impl Strategy<Value = Instance> {
 
     let preferred = prop_oneof![Just(Role::Primary), Just(Role::Mirror)];
     let names = ("\\PC{0,20}", addresses(), "\\PC{0,20}");
-    (any::<i32>(), an_instance(), preferred, names, wanted, any::<u64>(), any::<u64>()).prop_map(
-        |(shard, instance, preferred, names, wanted, run, max_rate_bytes)| {
+    (
+        any::<i32>(),
+        an_instance(),
+        preferred,
+        names,
+        wanted,
+        any::<u64>(),
+        any::<Option<NonZeroU64>>(),
+    )
+        .prop_map(|(shard, instance, preferred, names, wanted, run, max_rate_bytes)| {
             let (host, addresses, data_dir) = names;
             let shard = ShardId(shard);
             Instance {
@@ -143,8 +153,7 @@ fn a_row() -> impl Strategy<Value = Instance> {
                 max_rate_bytes,
                 may_be_rebuilding: run % 2 == 1,
             }
-        },
-    )
+        })
 }
 
 fn a_run_state() -> impl Strategy<Value = ClusterRunState> {
@@ -172,9 +181,9 @@ fn a_host() -> impl Strategy<Value = Host> {
 }
 
 fn a_cluster_spec() -> impl Strategy<Value = ClusterSpec> {
-    let row = (any::<u16>(), a_row()).prop_map(|(dbid, row)| (Dbid(dbid), row));
-    let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
-    (vec(a_host(), 0..4), vec(row, 0..4), any::<u64>(), settings).prop_map(
+    let rows = btree_map(any::<u16>().prop_map(Dbid), a_row(), 0..4);
+    let settings = btree_map("\\PC{0,20}", any::<u64>(), 0..4);
+    (vec(a_host(), 0..4), rows, any::<Option<u64>>(), settings).prop_map(
         |(hosts, rows, segment_bytes, settings)| ClusterSpec {
             name: "sales".to_owned(),
             hosts,
@@ -200,7 +209,8 @@ fn a_table_change() -> impl Strategy<Value = Change> {
         any::<u16>().prop_map(|dbid| Change::RemoveInstance { dbid: Dbid(dbid) }),
         (name, any::<u64>()).prop_map(|(key, value)| Change::Set { key, value }),
         a_run_state().prop_map(Change::SetRunState),
-        (any::<u16>(), name).prop_map(|(dbid, text)| Change::Note { dbid: Dbid(dbid), text }),
+        (any::<Option<u16>>(), name)
+            .prop_map(|(dbid, text)| Change::Note { dbid: dbid.map(Dbid), text }),
     ]
 }
 
@@ -224,11 +234,13 @@ fn a_request() -> impl Strategy<Value = Request> {
         a_cluster_spec().prop_map(Request::CreateCluster),
         a_cluster_spec().prop_map(|spec| Request::Submit(Task::Expand(spec))),
         Just(Request::Activate),
-        any::<u128>().prop_map(|key| Request::HeartbeatKey { key }),
+        any::<u128>().prop_map(|key| Request::HeartbeatKey { key: HeartbeatSecret(key) }),
         a_recover_mode().prop_map(|mode| Request::Submit(Task::Recover(mode))),
         "\\PC{0,20}".prop_map(|host| Request::Submit(Task::StopHost(host))),
-        a_cluster_spec()
-            .prop_map(|spec| crate::support::operations::addition(spec.hosts, spec.rows)),
+        a_cluster_spec().prop_map(|spec| crate::support::operations::addition(
+            spec.hosts,
+            Vec::from_iter(spec.rows)
+        )),
         Just(Request::CheckVotes),
         Just(Request::Diagnostics),
         any::<u32>().prop_map(|limit| Request::History { limit }),
@@ -239,7 +251,8 @@ fn a_request() -> impl Strategy<Value = Request> {
 
 fn a_shard() -> impl Strategy<Value = ShardState> {
     let flags = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
-    let lsns = (an_lsn(), an_lsn(), an_lsn(), any::<(u64, Option<u64>)>());
+    let reported = || proptest::option::of(an_lsn());
+    let lsns = (an_lsn(), reported(), reported(), any::<(u64, Option<u64>)>());
     let replica = (an_instance(), addresses(), flags, lsns).prop_map(
         |(
             instance,
@@ -286,7 +299,7 @@ fn a_shard() -> impl Strategy<Value = ShardState> {
 fn diagnostics() -> impl Strategy<Value = Diagnostics> {
     (any::<u32>(), any::<bool>(), "[a-z]{0,3}", 0..8_usize).prop_map(|(at, flag, text, count)| {
         let incident =
-            Incident { since_seconds: at.into(), is_inherited: flag, cause: text.clone() };
+            Incident { since_seconds: at.into(), is_inherited: flag, cause: Some(text.clone()) };
         let subjects = [
             Subject::Cluster,
             Subject::Host(text.clone()),
@@ -303,7 +316,7 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                 .take(count)
                 .map(|subject| (subject, incident.clone()))
                 .collect(),
-            certificates: vec![(
+            certificates: [(
                 text.clone(),
                 CertificateReport {
                     end: Some(CertificateEnd { at_seconds: at.into(), name: text.clone() }),
@@ -313,18 +326,16 @@ fn diagnostics() -> impl Strategy<Value = Diagnostics> {
                     },
                     failed_reload: Some(FailedReload { since_seconds: at.into(), reason: text }),
                 },
-            )],
+            )]
+            .into(),
             archive: Default::default(),
         }
     })
 }
 
 fn a_history() -> impl Strategy<Value = HistoryEntry> {
-    (any::<u64>(), any::<u16>(), "\\PC{0,20}").prop_map(|(at, dbid, description)| HistoryEntry {
-        at,
-        dbid: Dbid(dbid),
-        description,
-    })
+    (any::<u64>(), any::<Option<u16>>(), "\\PC{0,20}")
+        .prop_map(|(at, dbid, description)| HistoryEntry { at, dbid: dbid.map(Dbid), description })
 }
 
 fn a_process() -> impl Strategy<Value = ProcessState> {
@@ -344,9 +355,9 @@ fn a_process() -> impl Strategy<Value = ProcessState> {
 
 fn a_state() -> impl Strategy<Value = ClusterState> {
     let health = any::<(bool, bool, bool)>().prop_map(|(primary, synced, up)| SegmentStatus {
-        role: if primary { 'p' } else { 'm' },
-        mode: if synced { 's' } else { 'n' },
-        status: if up { 'u' } else { 'd' },
+        role: if primary { Role::Primary } else { Role::Mirror },
+        mode: if synced { SyncMode::InSync } else { SyncMode::NotInSync },
+        status: if up { UpStatus::Up } else { UpStatus::Down },
     });
 
     let row = (
@@ -379,7 +390,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
         is_fenced: agent_connected,
     });
 
-    let settings = vec(("\\PC{0,20}", any::<u64>()), 0..4);
+    let settings = btree_map("\\PC{0,20}", any::<u64>(), 0..4);
     let expanding = proptest::option::of(any::<(u32, u32)>());
     let ids = (any::<u128>(), any::<u64>(), a_run_state(), expanding);
     (ids, vec(a_shard(), 0..4), vec(host, 0..4), vec(row, 0..4), settings).prop_map(
@@ -392,7 +403,7 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
 
             let warning = |instance: &InstanceState| ConsistencyWarning {
                 kind: ConsistencyWarningKind::EpochConflict,
-                dbid: instance.dbid,
+                dbid: Some(instance.dbid),
                 since_micros: coordinator_epoch,
                 text: instance.health_text.clone(),
             };
@@ -410,7 +421,8 @@ fn a_state() -> impl Strategy<Value = ClusterState> {
                 instances,
                 settings,
                 operations: Vec::new(),
-                expansion_progress: expanding,
+                expansion_progress: expanding
+                    .map(|(moved, planned)| MoveProgress { moved, planned }),
             }
         },
     )

@@ -162,7 +162,7 @@ fn the_state_shows_the_progress_of_every_replica() {
 
     let [a, b] = &shard.replicas[..] else { panic!("two copies") };
     assert_eq!((a.role, a.in_sync, a.is_reachable), (placement::Role::Primary, true, true));
-    assert_eq!((a.durable, a.commit, a.lag_bytes), (Lsn(10_000), Lsn(10_000), 0));
+    assert_eq!((a.durable, a.commit, a.lag_bytes), (Lsn(10_000), Some(Lsn(10_000)), 0));
     assert_eq!((b.role, b.in_sync, b.is_reachable), (placement::Role::Mirror, true, false));
     assert_eq!((b.durable, b.lag_bytes), (Lsn(4_000), 6_000));
 }

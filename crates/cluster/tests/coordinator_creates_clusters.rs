@@ -9,8 +9,7 @@ use outrigger_cluster::internals::{
 };
 use outrigger_wal::InstanceId;
 
-use crate::support;
-use crate::support::fleet::{Fleet, cluster_spec, dbid_of, host_of};
+use crate::support::fleet::{Fleet, cluster_spec, dbid_of, host_of, instance_of};
 
 #[test]
 fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
@@ -22,7 +21,7 @@ fn a_created_cluster_has_its_hosts_instances_and_shards_and_runs() {
 
     for shard in 0..4 {
         assert_eq!(fleet.note(shard), "ok");
-        assert_eq!(fleet.primary(shard), support::fleet::instance_of(shard, Primary));
+        assert_eq!(fleet.primary(shard), instance_of(shard, Primary));
         for role in [Primary, Mirror] {
             assert!(fleet.running(dbid_of(shard, role)));
             assert_eq!(fleet.fake(shard, role).starts, 1);
@@ -93,7 +92,7 @@ fn an_interrupted_cluster_creation_is_finished_by_repeating_the_request() {
     assert_eq!(fleet.run_state(), ClusterRunState::Creating);
 
     let mut other = cluster_spec(2, 2, Mirrors::Configured);
-    other.rows[1].1.instance = InstanceId(0xDEAD);
+    other.rows.get_mut(&dbid_of(0, Primary)).unwrap().instance = InstanceId(0xDEAD);
     assert!(fleet.denied(&Request::CreateCluster(other)).contains("partly created"));
 
     fleet.done(&Request::CreateCluster(cluster_spec(2, 2, Mirrors::Configured)));
@@ -106,17 +105,17 @@ fn an_invalid_cluster_spec_is_refused_before_anything_is_recorded() {
     let mut fleet = Fleet::without_cluster();
     let before = fleet.world.catalog.read(Clone::clone);
     let mut same_host = cluster_spec(2, 2, Mirrors::Configured);
-    same_host.rows[2].1.host = host_of(1);
+    same_host.rows.get_mut(&dbid_of(0, Mirror)).unwrap().host = host_of(1);
 
     let mut no_host = cluster_spec(2, 2, Mirrors::Configured);
-    no_host.rows[1].1.host = "nowhere".to_owned();
+    no_host.rows.get_mut(&dbid_of(0, Primary)).unwrap().host = "nowhere".to_owned();
     let mut twice = cluster_spec(2, 2, Mirrors::Configured);
-    twice.rows[2].0 = twice.rows[1].0;
+    twice.rows.get_mut(&dbid_of(0, Mirror)).unwrap().instance = instance_of(0, Primary);
 
     let mut setting = cluster_spec(2, 2, Mirrors::Configured);
-    setting.settings.push(("no_such_setting".to_owned(), 1));
+    setting.settings.insert("no_such_setting".to_owned(), 1);
     let mut size = cluster_spec(2, 2, Mirrors::Configured);
-    size.segment_bytes = 12_345;
+    size.segment_bytes = Some(12_345);
 
     for cluster_spec in [same_host, no_host, twice, setting, size] {
         fleet.denied(&Request::CreateCluster(cluster_spec));
@@ -141,7 +140,7 @@ fn orders_are_resent_until_confirmed_and_after_a_reconnect() {
     fleet.unconfirming.clear();
     fleet.world.step(Input::AgentResponse {
         host: "sdw1".to_owned(),
-        response: AgentResponse::Accepted { number },
+        response: AgentResponse::Accepted { number: Some(number) },
     });
     fleet.run(Duration::from_secs(3));
     assert_eq!(orders_sent(&fleet), before + 4);
@@ -167,7 +166,7 @@ fn a_late_confirmation_of_older_orders_confirms_nothing_newer() {
     let count_before = fleet.wants.len();
     fleet.world.step(Input::AgentResponse {
         host: "sdw1".to_owned(),
-        response: AgentResponse::Accepted { number: older },
+        response: AgentResponse::Accepted { number: Some(older) },
     });
     fleet.run(Duration::from_millis(1_200));
     let again = fleet.wants[count_before..].iter().filter(|(host, _)| host == "sdw1");
@@ -191,7 +190,7 @@ fn history_uses_warehousepg_wording_and_wall_clock_time() {
     let find_row = |text: &str| rows.iter().find(|row| row.description == text).cloned();
     let text = "FTS: update role, status, and mode for dbid 11 with contentid 0 to m, u, and s";
     let row = find_row(text).unwrap_or_else(|| panic!("{rows:?}"));
-    assert_eq!(row.dbid, dbid_of(0, Mirror));
+    assert_eq!(row.dbid, Some(dbid_of(0, Mirror)));
 
     let now = fleet.world.now.0;
     assert!(row.at <= now);

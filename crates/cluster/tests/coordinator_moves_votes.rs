@@ -79,7 +79,7 @@ impl Cluster {
                 self.files.entry(host).or_insert(body);
             }
             AgentRequest::ReadVoter if self.fleet.hosts.get(&host) == Some(&true) => {
-                let body = self.files.get(&host).cloned().unwrap_or_default();
+                let body = self.files.get(&host).cloned();
                 let response =
                     AgentResponse::Voted { body, generation_state: GenerationState::new(CLUSTER) };
                 self.fleet.world.step(Input::AgentResponse { host, response });

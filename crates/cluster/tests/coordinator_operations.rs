@@ -1,10 +1,11 @@
 //! Operations outlive their command and their coordinator, and can be cancelled.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use outrigger_cluster::internals::admin::{
-    ClusterSpec, LossPolicy, OperationId, Outcome, RecoverMode, Replacement, ReplicaPlan, Request,
-    Task,
+    ClusterSpec, LossPolicy, OperationId, Outcome, PlannedRecovery, RecoverMode, Replacement,
+    ReplicaPlan, Request, Task,
 };
 use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
 use outrigger_cluster::internals::{
@@ -22,7 +23,7 @@ const NEW: InstanceId = InstanceId(0x3333);
 const RECOVER: Task = Task::Recover(RecoverMode::Auto);
 
 fn mirror_move() -> Task {
-    let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })];
+    let rows = [(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })].into();
     let added = ClusterSpec { hosts: vec![host("sdw3")], rows, ..ClusterSpec::default() };
     let replaced = vec![Replacement { old: instance_of(0, Mirror), new: NEW }];
     ReplicaPlan { added, replaced, ..ReplicaPlan::default() }.into()
@@ -106,7 +107,7 @@ fn a_rolling_restart_restarts_each_process_once_whenever_the_coordinator_is_lost
 
 fn expansion() -> Task {
     let places = [(Primary, "sdw3"), (Mirror, "sdw4")];
-    let rows = places.map(|(role, name)| (dbid_of(2, role), row(2, role, name))).to_vec();
+    let rows = places.map(|(role, name)| (dbid_of(2, role), row(2, role, name))).into();
     let hosts = places.map(|(_, name)| host(name)).to_vec();
     Task::Expand(ClusterSpec { hosts, rows, ..ClusterSpec::default() })
 }
@@ -129,21 +130,22 @@ fn a_shard_is_added_only_after_the_hosts_of_the_others_have_stored_its_place() {
 }
 
 /// Proposes a map as the service does. With `moved`, rows are on their way to shard 2.
-fn propose_map(fleet: &mut Fleet, expected: u64, moved: Option<u32>) {
+fn propose_map(fleet: &mut Fleet, expected: Option<u64>, moved: Option<u32>) {
     let moves = moved.map(|moved| MoveProgress { moved, planned: 9 });
     let shards = (0..if moves.is_some() { 3 } else { 2 }).map(ShardId).collect();
-    let map = PartitionMap { version: expected + 1, shards, moves, value: "rows".into() };
-    fleet.world.step(Input::SetPartitionMap { id: expected, expected, map: map.into() });
+    let version = expected.map_or(1, |version| version + 1);
+    let map = PartitionMap { version, shards, moves, value: "rows".into() };
+    fleet.world.step(Input::SetPartitionMap { id: version, expected, map: map.into() });
     fleet.run(Duration::from_millis(100));
 }
 
 /// Returns a cluster whose first operation has begun to copy rows, under map 2.
 fn expanding() -> Fleet {
     let mut fleet = Fleet::mirrored(2, 2);
-    propose_map(&mut fleet, 0, None);
+    propose_map(&mut fleet, None, None);
     fleet.submit(expansion());
     fleet.run(Duration::from_secs(3));
-    propose_map(&mut fleet, 1, Some(0));
+    propose_map(&mut fleet, Some(1), Some(0));
     fleet
 }
 
@@ -156,9 +158,9 @@ fn no_bucket_moves_after_an_expansion_is_cancelled_and_its_shards_are_removed() 
         }
         fleet.ask(&Request::Cancel(OperationId(1)));
 
-        propose_map(&mut fleet, 2, Some(1));
+        propose_map(&mut fleet, Some(2), Some(1));
         fleet.restart(4);
-        propose_map(&mut fleet, 2, None);
+        propose_map(&mut fleet, Some(2), None);
 
         assert_eq!(fleet.finish(OperationId(1)).outcome, Some(Outcome::Cancelled));
         assert!(fleet.state().instances.iter().all(|instance| instance.row.shard != ShardId(2)));
@@ -168,7 +170,7 @@ fn no_bucket_moves_after_an_expansion_is_cancelled_and_its_shards_are_removed() 
 #[test]
 fn an_expansion_cannot_be_cancelled_once_a_bucket_has_moved() {
     let mut fleet = expanding();
-    propose_map(&mut fleet, 2, Some(1));
+    propose_map(&mut fleet, Some(2), Some(1));
     assert!(fleet.denied(&Request::Cancel(OperationId(1))).contains("rows have moved"));
 }
 
@@ -442,7 +444,7 @@ fn a_running_rebuild_is_restarted_only_for_another_rate() {
     fleet.grows = false;
 
     let mut recover = |mode, max_rate_bytes| {
-        let recovered = vec![(instance_of(0, Mirror), mode)];
+        let recovered = vec![PlannedRecovery { instance: instance_of(0, Mirror), mode }];
         fleet.submit(ReplicaPlan { recovered, max_rate_bytes, ..ReplicaPlan::default() }.into());
         fleet.run(Duration::from_millis(200));
         fleet.fake(0, Mirror).process = ProcessState::Rebuilding { done_bytes: 1, total_bytes: 9 };
@@ -450,12 +452,12 @@ fn a_running_rebuild_is_restarted_only_for_another_rate() {
         fleet.row(dbid)
     };
 
-    let slow = recover(RecoverMode::Full, 1000);
-    assert_eq!(recover(RecoverMode::Full, 1000), slow);
-    assert_eq!(recover(RecoverMode::Auto, 0), slow);
+    let slow = recover(RecoverMode::Full, NonZeroU64::new(1000));
+    assert_eq!(recover(RecoverMode::Full, NonZeroU64::new(1000)), slow);
+    assert_eq!(recover(RecoverMode::Auto, None), slow);
 
-    let fast = Instance { max_rate_bytes: 9000, run: slow.run + 1, ..slow };
-    assert_eq!(recover(RecoverMode::Auto, 9000), fast);
+    let fast = Instance { max_rate_bytes: NonZeroU64::new(9000), run: slow.run + 1, ..slow };
+    assert_eq!(recover(RecoverMode::Auto, NonZeroU64::new(9000)), fast);
 }
 
 #[test]
@@ -514,7 +516,8 @@ fn a_recovery_finishes_when_both_replicas_of_a_shard_are_ready_at_the_same_momen
     mirror.connects = false;
     fleet.status(&fleet.host_of(dbid));
 
-    let recovered = [Primary, Mirror].map(|role| (instance_of(0, role), RecoverMode::Auto));
+    let recovered = [Primary, Mirror]
+        .map(|role| PlannedRecovery { instance: instance_of(0, role), mode: RecoverMode::Auto });
     let recovered = recovered.to_vec();
     let hung = vec![instance_of(0, Mirror)];
 
@@ -557,7 +560,7 @@ fn a_replica_that_is_added_while_its_host_is_renamed_gets_the_new_address() {
     for records_before in 0..6 {
         let mut fleet = Fleet::mirrored(2, 2);
         fleet.append(Change::PutHost(host("sdw3")));
-        let rows = vec![(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })];
+        let rows = [(Dbid(100), Instance { instance: NEW, ..row(0, Mirror, "sdw3") })].into();
         let hosts = vec![Host { addresses: vec!["renamed".to_owned()], ..host("sdw3") }];
 
         fleet.applies = false;

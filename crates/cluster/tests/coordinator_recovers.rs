@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use outrigger_cluster::internals::admin::{Answer, RecoverMode, ReplicaPlan, Request, Task};
+use outrigger_cluster::internals::admin::{
+    Answer, PlannedRecovery, RecoverMode, ReplicaPlan, Request, Task,
+};
 use outrigger_cluster::internals::placement::Role::{Mirror, Primary};
 use outrigger_cluster::internals::{
     Action, AgentRequest, AgentResponse, CATALOG, Change, Dbid, DesiredState, ExitCause, Input,
@@ -347,7 +349,8 @@ fn the_recovery_of_any_replica_readmits_a_returned_host_without_instances() {
     let response = AgentResponse::Denied(denial);
     fleet.world.step(Input::AgentResponse { host: "empty".to_owned(), response });
 
-    let recovered = vec![(instance_of(0, Mirror), RecoverMode::Auto)];
+    let recovered =
+        vec![PlannedRecovery { instance: instance_of(0, Mirror), mode: RecoverMode::Auto }];
     fleet.submit(ReplicaPlan { recovered, ..ReplicaPlan::default() }.into());
     assert!(fleet.world.out.iter().any(|action| matches!(
         action,
@@ -667,11 +670,11 @@ fn a_switchover_to_the_standby_is_answered_before_the_standby_can_act_on_it() {
         fleet.world.answer(op)
     });
     let Some(Answer::Submitted(id)) = answer else { panic!("{answer:?}") };
-    assert!(!fleet.operation(id).step.starts_with("switching over"));
+    assert!(!fleet.operation(id).step.is_some_and(|step| step.starts_with("switching over")));
 
     fleet.applies = true;
     fleet.run(Duration::from_secs(1));
-    assert!(fleet.operation(id).step.starts_with("switching over"));
+    assert!(fleet.operation(id).step.is_some_and(|step| step.starts_with("switching over")));
 }
 
 /// The standby was in sync, and its host is lost.
@@ -780,7 +783,8 @@ fn recover_corrupt_mirror(fleet: &mut Fleet) -> outrigger_cluster::internals::ad
     fleet.settle();
     fleet.orders.clear();
 
-    let recovered = vec![(instance_of(0, Mirror), RecoverMode::Full)];
+    let recovered =
+        vec![PlannedRecovery { instance: instance_of(0, Mirror), mode: RecoverMode::Full }];
     fleet.submit(ReplicaPlan { recovered, ..Default::default() }.into())
 }
 

@@ -94,7 +94,7 @@ fn a_start_is_refused_with_the_reason_until_all_data_is_there() {
     let mut fleet = Fleet::unmirrored(2, 2);
     fleet.kill(dbid_of(0, Primary));
     fleet.run(Duration::from_secs(1));
-    fleet.bad = vec![(dbid_of(0, Primary), "the data directory is missing".to_owned())];
+    fleet.bad.insert(dbid_of(0, Primary), "the data directory is missing".to_owned());
 
     let text = fleet.failures_of(Task::Start);
     assert!(text.contains("content 0"), "{text}");

@@ -94,7 +94,7 @@ fn rows() -> CatalogState {
             data_dir: format!("/data/{name}/{dbid}"),
             desired_state: DesiredState::Up,
             run: 3,
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             may_be_rebuilding: false,
         };
         state.instances.insert(Dbid(dbid), row);
@@ -234,13 +234,13 @@ impl Agents {
         let generation_state = self.generation_states.get_mut(host).ok_or("it is off")?;
         match request {
             AgentRequest::Inspect => {}
-            AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|(_, dir)| dir == "/used") => {
+            AgentRequest::CheckNewDirs { dirs } if dirs.iter().any(|dir| dir.path == "/used") => {
                 return Ok(AgentResponse::Denied("/used is not empty".to_owned().into()));
             }
             AgentRequest::Fence(fence) => {
                 generation_state.fence(fence.clone(), Rules::all()).unwrap()
             }
-            _ => return Ok(AgentResponse::Accepted { number: 1 }),
+            _ => return Ok(AgentResponse::Accepted { number: Some(1) }),
         }
 
         let generation_state = generation_state.clone();
@@ -254,7 +254,7 @@ impl Agents {
             generation_state,
             host: host.to_owned(),
             coordinator_epoch: 5,
-            catalog_backup: StoredCatalogBackup { coordinator_epoch: 5, number: 1, body },
+            catalog_backup: Some(StoredCatalogBackup { coordinator_epoch: 5, number: 1, body }),
             instances,
         })
     }
@@ -277,8 +277,8 @@ impl Agents {
             coordinators: Vec::new(),
             voters: Vec::new(),
             source: Vec::new(),
-            max_rate_bytes: 0,
-            settings: Vec::new(),
+            max_rate_bytes: None,
+            settings: BTreeMap::new(),
             program: Vec::new(),
         };
 
@@ -306,7 +306,7 @@ impl Agents {
                 coordinator_epoch: 5,
                 is_lost: replica.history.is_lost,
                 log: is_fenced.then_some(log),
-                catalog_checkpoint: image.unwrap_or_default(),
+                catalog_checkpoint: image,
                 config: self.configs.get(&dbid.0).cloned(),
                 end: Some(replica.history.rank()),
                 last_upload: None,
@@ -550,7 +550,8 @@ fn an_archive_that_is_ahead_needs_consent_and_one_that_is_unreachable_does_not()
         let location = Some(Location { url: "file:///archive".to_owned(), key_file: None });
         let mut agents = Agents::answering(&["h2", "h3"]);
         agents.rows = rows_with_members(&[2, 4]);
-        agents.rows.archive_settings = ArchiveSettings { location, ..Default::default() }.encode();
+        agents.rows.archive_settings =
+            Some(ArchiveSettings { location, ..Default::default() }.encode());
 
         if let Some(end) = end {
             let end = DurableMark { epoch: 1, lsn: Lsn(end) };
@@ -593,7 +594,8 @@ fn a_plan_says_whether_an_emptied_content_was_archived_under_another_map() {
     let may_have_moved_rows = |version, archived_map: Option<&str>| {
         let location = Some(Location { url: "file:///archive".to_owned(), key_file: None });
         let mut agents = Agents::answering(&["h3"]);
-        agents.rows.archive_settings = ArchiveSettings { location, ..Default::default() }.encode();
+        agents.rows.archive_settings =
+            Some(ArchiveSettings { location, ..Default::default() }.encode());
         Arc::make_mut(agents.rows.partition_map.as_mut().unwrap()).version = version;
 
         if let Some(value) = archived_map {

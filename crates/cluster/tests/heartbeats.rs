@@ -3,6 +3,8 @@
 #[path = "../../../fuzz/bodies/heartbeat.rs"]
 mod body;
 
+use std::num::NonZeroU64;
+
 use outrigger_cluster::internals::{
     DATAGRAM_BYTES, FlappingReplica, HEARTBEAT_VERSION, Heartbeat, HeartbeatError,
     HeartbeatRequest, InstancePhase, Readiness, ReplicaProgress, StoreFaultSummary, Usage,
@@ -228,7 +230,7 @@ replication_age_millis: stream_age_micros.map(|age| (age % 100_000) as u32),
             free_mib,
             store_fault,
             readiness,
-            usage: Usage { commits: 1, commit_micros: 2, disk_bytes: 3 },
+            usage: Usage { commits: 1, commit_micros: 2, disk_bytes: NonZeroU64::new(3) },
         }
     }
 }

@@ -19,7 +19,12 @@ use crate::support::{CLUSTER, hello};
 const WRITTEN: u64 = 40_960;
 
 fn consistency_warnings(fleet: &mut Fleet) -> Vec<(Dbid, ConsistencyWarningKind)> {
-    fleet.state().consistency_warnings.iter().map(|warning| (warning.dbid, warning.kind)).collect()
+    fleet
+        .state()
+        .consistency_warnings
+        .iter()
+        .map(|warning| (warning.dbid.unwrap(), warning.kind))
+        .collect()
 }
 
 /// A replica connects with the recorded configuration, and reports a log of this epoch.

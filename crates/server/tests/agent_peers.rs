@@ -37,8 +37,8 @@ fn instruct(cluster: &Hosts, epoch_step: u64, specs: Vec<(Dbid, InstanceSpec)>) 
         number: 1,
         cluster: generation_state.generation(),
         coordinator_epoch: coordinator_epoch.saturating_add(epoch_step),
-        specs,
-        catalog_backup: bytes::Bytes::new(),
+        specs: specs.into_iter().collect(),
+        catalog_backup: None,
     };
     ask(cluster, &request)
 }
@@ -81,7 +81,9 @@ fn a_forged_removal_deletes_neither_other_files_nor_a_running_replica() {
 #[ignore = "slow"]
 fn a_peer_chooses_neither_keys_of_a_file_nor_arguments_of_a_program() {
     let cluster = Hosts::cluster(2, 2, PATIENT);
-    forge(&cluster, 100, |spec| spec.settings.push(("plaintext = true\ncache_bytes".into(), 1)));
+    forge(&cluster, 100, |spec| {
+        spec.settings.insert("plaintext = true\ncache_bytes".into(), 1);
+    });
     let file = cluster.shell("cat /data/sdw2/agent/instances/100.toml").ok();
     assert!(!file.contains("plaintext = true"), "{file}");
     let process = forge(&cluster, 101, |spec| spec.program = vec![BINARY.into(), "cert".into()]);
@@ -96,7 +98,7 @@ fn no_peer_can_use_up_the_epochs_of_an_agent_or_of_its_voter() {
     assert!(matches!(answer, AgentResponse::Denied(_)), "{answer:?}");
 
     let voter = || match ask(&cluster, &AgentRequest::ReadVoter) {
-        AgentResponse::Voted { body, .. } => Acceptor::decode(&body).unwrap(),
+        AgentResponse::Voted { body: Some(body), .. } => Acceptor::decode(&body).unwrap(),
         other => panic!("{other:?}"),
     };
     eventually("the voter has promised an epoch", || voter().promised().number > 0);

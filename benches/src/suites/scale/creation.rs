@@ -1,9 +1,9 @@
 //! The creation of a cluster whose real hosts have only votes and the coordinator. `outrigger init`
 //! would put segments on all of them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use outrigger_cluster::internals::admin::{Answer, Request};
 use outrigger_cluster::internals::placement::{CATALOG, Role};
 use outrigger_cluster::internals::{
@@ -47,7 +47,7 @@ pub(super) async fn create(cluster: &Cluster, stand_ins: &StandIns) -> Result<()
         data_dir: cluster.host_dir(0).join("coordinator").display().to_string(),
         desired_state: DesiredState::New,
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     };
     start_coordinator(&client, &hosts, &coordinator).await?;
@@ -57,9 +57,9 @@ pub(super) async fn create(cluster: &Cluster, stand_ins: &StandIns) -> Result<()
     let spec = ClusterSpec {
         name: "stand-ins".to_owned(),
         hosts,
-        rows: [&[(COORDINATOR, coordinator)], &stand_ins.rows[..]].concat(),
-        segment_bytes: MIN_SEGMENT_BYTES,
-        settings: Vec::new(),
+        rows: [&[(COORDINATOR, coordinator)], &stand_ins.rows[..]].concat().into_iter().collect(),
+        segment_bytes: Some(MIN_SEGMENT_BYTES),
+        settings: BTreeMap::new(),
     };
     let request = Request::CreateCluster(spec);
     match ask_coordinator(&client, &cluster.coordinators[0], &request, MAX_WAIT).await? {
@@ -105,16 +105,16 @@ async fn start_coordinator(
         coordinators: row.addresses.clone(),
         voters,
         source: Vec::new(),
-        max_rate_bytes: 0,
-        settings: Vec::new(),
+        max_rate_bytes: None,
+        settings: BTreeMap::new(),
         program: Vec::new(),
     };
     let request = AgentRequest::SetDesiredStates {
         number: 0,
         cluster: CLUSTER,
         coordinator_epoch: 0,
-        specs: vec![(COORDINATOR, spec)],
-        catalog_backup: Bytes::new(),
+        specs: [(COORDINATOR, spec)].into(),
+        catalog_backup: None,
     };
     order(&hosts[0], request).await
 }

@@ -7,7 +7,6 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use outrigger_cluster::internals::placement::{CATALOG, Role};
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, DATAGRAM_BYTES, Dbid, DesiredState, Heartbeat, HeartbeatRequest,
@@ -130,7 +129,7 @@ fn instance_row(content: u16, role: Role, host: &Host) -> Instance {
         data_dir: format!("/data/{port}/seg{content}"),
         desired_state: DesiredState::New,
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     }
 }
@@ -147,7 +146,7 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
     });
     let status = AgentResponse::Status {
         revision: 1,
-        cluster: CLUSTER,
+        cluster: Some(CLUSTER),
         is_active: true,
         host: host.name.clone(),
         coordinator_epoch: 0,
@@ -155,11 +154,11 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
     };
 
     let loss = Arc::clone(loss);
-    let voter = Mutex::new(Bytes::new());
+    let voter = Mutex::new(None);
     let serve = move |request: AgentRequest, reply: Reply<AgentRequest>| {
         let response = match request {
             _ if loss.get().is_some() => return,
-            AgentRequest::Watch { known_revision: 1 } => {
+            AgentRequest::Watch { known_revision: Some(1) } => {
                 let status = status.clone();
                 tokio::spawn(async move {
                     sleep(REPORT_INTERVAL).await;
@@ -168,17 +167,19 @@ fn open_agent(host: &Host, rows: &[(Dbid, Instance)], loss: &Loss) -> Result<Req
                 return;
             }
             AgentRequest::Watch { .. } => status.clone(),
-            AgentRequest::SetDesiredStates { number, .. } => AgentResponse::Accepted { number },
+            AgentRequest::SetDesiredStates { number, .. } => {
+                AgentResponse::Accepted { number: Some(number) }
+            }
             AgentRequest::Certificate => AgentResponse::Certificate(None),
             AgentRequest::ReadVoter => AgentResponse::Voted {
                 body: voter.lock().clone(),
                 generation_state: GenerationState::new(CLUSTER),
             },
             AgentRequest::CreateVoter { body } => {
-                *voter.lock() = body;
-                AgentResponse::Accepted { number: 0 }
+                *voter.lock() = Some(body);
+                AgentResponse::Accepted { number: None }
             }
-            _ => AgentResponse::Accepted { number: 0 },
+            _ => AgentResponse::Accepted { number: None },
         };
         reply.send(&response);
     };

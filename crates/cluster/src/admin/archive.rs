@@ -9,16 +9,28 @@ use crate::catalog::record::CODEC;
 /// A request for the archive that the cluster writes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ArchiveRequest {
-    /// Read objects, each up to a size in bytes, and return the first part. The id is random.
+    /// Read objects, and return the first part.
     Read {
-        id: u128,
-        names: Vec<(String, u64)>,
+        id: ReadId,
+        objects: Vec<ObjectRead>,
     },
     /// Return the next part.
     Continue {
-        id: u128,
+        id: ReadId,
     },
     Change(ArchiveChange),
+}
+
+/// The random id under which the coordinator keeps the remaining parts of a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReadId(pub u128);
+
+/// An object to read from the archive.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ObjectRead {
+    pub name: String,
+    /// The most bytes to read of it.
+    pub max_bytes: u64,
 }
 
 /// A change that a command makes in an archive.

@@ -8,7 +8,8 @@ use crate::catalog::tables::Dbid;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConsistencyWarning {
     pub kind: ConsistencyWarningKind,
-    pub dbid: Dbid,
+    /// The replica that it is about; `None` if the catalog has no row for it.
+    pub dbid: Option<Dbid>,
     /// When it was found, in microseconds UTC.
     pub since_micros: u64,
     /// The message for administrators.

@@ -1,5 +1,7 @@
 //! What the state of a cluster does not tell: since when something is wrong, and why.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
@@ -11,11 +13,11 @@ use crate::catalog::tables::Dbid;
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Diagnostics {
     /// Everything that is not as it should be.
-    pub incidents: Vec<(Subject, Incident)>,
+    pub incidents: BTreeMap<Subject, Incident>,
     /// The certificates of the hosts, by the host's name.
-    pub certificates: Vec<(String, CertificateReport)>,
-    /// The status of the archive, in the encoding of the processes; empty if there is none.
-    pub archive: Bytes,
+    pub certificates: BTreeMap<String, CertificateReport>,
+    /// The status of the archive, in the encoding of the processes; `None` if there is none.
+    pub archive: Option<Bytes>,
 }
 
 /// What an incident is about.
@@ -48,14 +50,14 @@ pub struct Incident {
     pub since_seconds: u64,
     /// Whether it may be older, because the coordinator found it when it started.
     pub is_inherited: bool,
-    /// The cause; empty if it is unknown.
-    pub cause: String,
+    /// The cause; `None` if it is unknown.
+    pub cause: Option<String>,
 }
 
 impl Diagnostics {
     /// Returns the incident about a subject.
     #[must_use]
     pub fn incident(&self, subject: &Subject) -> Option<&Incident> {
-        self.incidents.iter().find(|(about, _)| about == subject).map(|(_, incident)| incident)
+        self.incidents.get(subject)
     }
 }

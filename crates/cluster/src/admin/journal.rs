@@ -91,7 +91,7 @@ impl Journal {
             let incident = known.remove(&subject).unwrap_or_else(|| Incident {
                 since_seconds: utc.since(Micros(0)).as_secs(),
                 is_inherited: previous.is_none(),
-                cause: String::new(),
+                cause: None,
             });
             self.incidents.insert(subject, incident);
         }
@@ -143,14 +143,14 @@ impl Journal {
 
     /// Returns the open incidents.
     #[must_use]
-    pub fn incidents(&self) -> Vec<(Subject, Incident)> {
+    pub fn incidents(&self) -> BTreeMap<Subject, Incident> {
         let mut incidents = self.incidents.clone();
         for (dbid, (_, cause)) in &self.causes {
             if let Some(incident) = incidents.get_mut(&Subject::Instance(*dbid)) {
-                incident.cause.clone_from(cause);
+                incident.cause = Some(cause.clone());
             }
         }
-        incidents.into_iter().collect()
+        incidents
     }
 
     fn find_causes(&mut self, state: &ClusterState, now: &Index<'_>, before: Option<&Index<'_>>) {
@@ -263,7 +263,7 @@ impl Journal {
         if let (EventKind::Replaced(_), Some(roles)) =
             (&kind, self.incidents.get_mut(&Subject::Roles(shard)))
         {
-            roles.cause.clone_from(&text);
+            roles.cause = Some(text.clone());
         }
 
         let about =

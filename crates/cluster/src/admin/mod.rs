@@ -28,13 +28,14 @@ pub use crate::agent::certificate::{CertificateEnd, CertificateReport, FailedRel
 pub(crate) use crate::catalog::operation::ReplicaResult;
 pub use crate::catalog::operation::{OperationId, Outcome, RecoverMode};
 pub use crate::catalog::tables::ClusterSpec;
-pub use archive::{ArchiveChange, ArchiveRequest};
+pub(crate) use archive::ObjectRead;
+pub use archive::{ArchiveChange, ArchiveRequest, ReadId};
 pub use consistency_warning::{ConsistencyWarning, ConsistencyWarningKind};
 pub use diagnostics::{Diagnostics, Incident, Subject};
 pub use journal::Journal;
 pub(crate) use journal::Notice;
-pub(crate) use operation::Wait;
-pub use operation::{OperationState, Replacement, ReplicaPlan, Task};
+pub use operation::{OperationState, PlannedRecovery, Replacement, ReplicaPlan, Task};
+pub(crate) use operation::{Wait, WaitProgress};
 pub use state::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,
@@ -98,8 +99,8 @@ pub enum Request {
         /// The body of [`Change::Restore`](crate::catalog::Change::Restore).
         body: Bytes,
     },
-    /// Replace the encoded settings of the archive, if they are as expected.
-    SetArchiveSettings { expected: Bytes, value: Bytes },
+    /// Replace the encoded settings of the archive, if they are as expected (`None`: absent).
+    SetArchiveSettings { expected: Option<Bytes>, value: Bytes },
     /// Name the present state in the archive. The answer comes when it can be restored.
     CreateRestorePoint(String),
     /// Read or change the archive for a command that cannot reach it.
@@ -112,7 +113,7 @@ pub enum Request {
     /// it from now on.
     HeartbeatKey {
         /// A random key, for this process of the coordinator only.
-        key: u128,
+        key: HeartbeatSecret,
     },
     /// Name the administrator who makes the next requests of a connection that has no certificate.
     Introduce { administrator: String },
@@ -120,6 +121,16 @@ pub enum Request {
     Check(Task),
     /// Register the client addresses of the instance on this connection, until it closes.
     Announce { addresses: Vec<String> },
+}
+
+/// The random bits of a key that signs heartbeats. `Debug` does not show them.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeartbeatSecret(pub u128);
+
+impl std::fmt::Debug for HeartbeatSecret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("HeartbeatSecret").finish_non_exhaustive()
+    }
 }
 
 /// Whether a promotion may lose data.

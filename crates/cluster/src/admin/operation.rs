@@ -1,5 +1,7 @@
 //! Operations as administrators see them: what can be submitted, and how far it is.
 
+use std::num::NonZeroU64;
+
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -40,10 +42,17 @@ pub struct ReplicaPlan {
     /// Those of the recovered replicas whose processes are restarted first.
     pub hung: Vec<InstanceId>,
     /// Replicas that are recovered in place.
-    pub recovered: Vec<(InstanceId, RecoverMode)>,
-    /// The limit of each rebuild in place, in bytes per second; 0 is no limit.
-    pub max_rate_bytes: u64,
+    pub recovered: Vec<PlannedRecovery>,
+    /// The limit of each rebuild in place, in bytes per second; `None` is no limit.
+    pub max_rate_bytes: Option<NonZeroU64>,
     pub replaced: Vec<Replacement>,
+}
+
+/// A replica that is to be recovered in place.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlannedRecovery {
+    pub instance: InstanceId,
+    pub mode: RecoverMode,
 }
 
 /// A replica that is removed once an added or recovered one is in sync.
@@ -63,13 +72,19 @@ impl From<ReplicaPlan> for Task {
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct Wait {
     pub text: String,
-    /// How much of `total` is done; both are 0 if nothing can be counted.
-    pub done: u64,
-    pub total: u64,
+    /// `None` if nothing can be counted.
+    pub progress: Option<WaitProgress>,
     /// A number that takes a new value whenever there is progress.
     pub position: u64,
     /// Whether it will probably last until an administrator removes its cause.
     pub is_blocked: bool,
+}
+
+/// How far a [`Wait`] has come, in a unit of its own, such as bytes or buckets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WaitProgress {
+    pub done: u64,
+    pub total: u64,
 }
 
 /// The state of an operation.
@@ -82,8 +97,8 @@ pub struct OperationState {
     pub submitted_at: u64,
     pub completed_steps: u32,
     pub total_steps: u32,
-    /// What the present step does; empty once there is an outcome.
-    pub step: String,
+    /// What the present step does; `None` once no step is left.
+    pub step: Option<String>,
     pub waits: Vec<Wait>,
     pub replicas: Vec<ReplicaResult>,
     pub failures: Vec<String>,
@@ -96,10 +111,11 @@ impl OperationState {
     /// Returns the progress of the present step if that can be counted, and else of the steps.
     #[must_use]
     pub fn percent(&self) -> u64 {
-        let sum = |part: fn(&Wait) -> u64| self.waits.iter().map(part).fold(0, u64::saturating_add);
-        let (done, total) = match sum(|wait| wait.total) {
+        let counted = self.waits.iter().filter_map(|wait| wait.progress);
+        let total = counted.clone().map(|progress| progress.total).fold(0, u64::saturating_add);
+        let (done, total) = match total {
             0 => (self.completed_steps.into(), self.total_steps.into()),
-            total => (sum(|wait| wait.done), total),
+            total => (counted.map(|progress| progress.done).fold(0, u64::saturating_add), total),
         };
 
         done.saturating_mul(100).checked_div(total).unwrap_or(0).min(100)

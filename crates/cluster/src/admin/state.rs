@@ -10,7 +10,8 @@ use super::consistency_warning::ConsistencyWarning;
 use super::operation::OperationState;
 use super::votes::VoteState;
 use crate::agent::ProcessState;
-use crate::catalog::state::SegmentStatus;
+use crate::catalog::MoveProgress;
+use crate::catalog::segment_status::SegmentStatus;
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Host, Instance};
 use crate::failover::heartbeat::StoreFaultSummary;
 use crate::failover::readiness::Readiness;
@@ -38,11 +39,11 @@ pub struct ClusterState {
     pub consistency_warnings: Vec<ConsistencyWarning>,
     pub instances: Vec<InstanceState>,
     /// The settings that were changed, by name.
-    pub settings: Vec<(String, u64)>,
+    pub settings: BTreeMap<String, u64>,
     /// The operations that are running.
     pub operations: Vec<OperationState>,
-    /// The progress of an expansion: (moved buckets, planned buckets).
-    pub expansion_progress: Option<(u32, u32)>,
+    /// The progress of an expansion, while rows are moving.
+    pub expansion_progress: Option<MoveProgress>,
 }
 
 impl ClusterState {
@@ -199,10 +200,10 @@ pub struct ReplicaState {
     /// Whether it is connected and was heard recently.
     pub is_reachable: bool,
     pub durable: Lsn,
-    /// The commit LSN; zero before the first report.
-    pub commit: Lsn,
-    /// The applied LSN; zero before the first report.
-    pub applied: Lsn,
+    /// The commit LSN; `None` before the first report.
+    pub commit: Option<Lsn>,
+    /// The applied LSN; `None` before the first report.
+    pub applied: Option<Lsn>,
     /// The distance of its durable LSN from the primary's, in bytes of log space.
     pub lag_bytes: u64,
     /// How many milliseconds the primary will still retain the log that the replica needs, if the

@@ -4,14 +4,12 @@
 //! generation. Any other agent stands down as soon as it hears of that generation, until it is
 //! readmitted.
 
-use outrigger_net::internals::rpc::Encoding;
 use outrigger_replica::internals::generation::{Fence, GenerationOutcome, GenerationState};
 use outrigger_replica::internals::voters::Acceptor;
 use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
 
 use super::{Agent, AgentAction, AgentResponse, AgentState, StopReason, deny};
-use crate::catalog::CatalogBackup;
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::placement::CATALOG;
 
@@ -41,7 +39,11 @@ impl AgentState {
         let mut peers_to_ask: Vec<_> = vote.other_voters().map(Vec::from).collect();
         let limit = if peers_to_ask.is_empty() { usize::MAX } else { MAX_PEERS_TO_ASK };
 
-        let backup = CatalogBackup::decode(&self.catalog_backup.body).unwrap_or_default();
+        let backup = self
+            .catalog_backup
+            .as_ref()
+            .and_then(|stored| stored.decode().ok())
+            .unwrap_or_default();
         for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
             if peers_to_ask.len() < limit && !peers_to_ask.contains(&host.agent_addresses) {
                 peers_to_ask.push(host.agent_addresses);
@@ -161,7 +163,7 @@ impl Agent {
         }
 
         match self.check_generation(cluster) {
-            Ok(()) => self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out),
+            Ok(()) => self.respond_when_saved(op, AgentResponse::Accepted { number: None }, out),
             Err(denial) => deny(op, denial, out),
         }
     }
@@ -230,8 +232,10 @@ impl Agent {
 
         state.done = state.specs.keys().map(|dbid| (*dbid, NO_ORDER)).collect();
         state.coordinator_epoch = 0;
-        state.catalog_backup.coordinator_epoch = 0;
-        state.catalog_backup.number = 0;
+        if let Some(stored) = &mut state.catalog_backup {
+            stored.coordinator_epoch = 0;
+            stored.number = 0;
+        }
 
         self.processes.clear();
         self.revision = self.revision.saturating_add(1);

@@ -1,6 +1,9 @@
 //! Requests to an agent, and its responses. [`super::Agent`] handles them.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use outrigger_archive::ArchiveStatus;
@@ -35,10 +38,10 @@ pub enum AgentRequest {
         /// highest it has seen (S0).
         coordinator_epoch: u64,
         /// The instances and their desired states.
-        specs: Vec<(Dbid, InstanceSpec)>,
+        specs: BTreeMap<Dbid, InstanceSpec>,
         /// A [`CatalogBackup`](crate::catalog::CatalogBackup) to store here in case the catalog is
-        /// lost. Empty: the stored one stays.
-        catalog_backup: Bytes,
+        /// lost. With `None`, the stored one stays.
+        catalog_backup: Option<Bytes>,
     },
     /// Start or stop a coordinator or standby on this host, for an administrator. A start also ends
     /// the agent's wait for the generation check.
@@ -64,17 +67,13 @@ pub enum AgentRequest {
     /// Check the data directories of stopped instances, as far as a quick look allows.
     CheckDataDirs,
     /// Check that instances can be created in these directories. Nothing changes.
-    CheckNewDirs {
-        /// Each instance with its data directory.
-        dirs: Vec<(InstanceId, String)>,
-    },
+    CheckNewDirs { dirs: Vec<NewDataDir> },
     /// Create this host's voter (S8), unless it has one.
     CreateVoter {
         /// The initial state of the voter.
         body: Bytes,
     },
-    /// Return the state of this host's voter in [`AgentResponse::Voted`]; empty if it has none that
-    /// works. Nothing changes.
+    /// Return the state of this host's voter in [`AgentResponse::Voted`]. Nothing changes.
     ReadVoter,
     /// Return the agent's persistent state, the contents of the instances' control files, and the
     /// checkpoint of a catalog. Nothing changes.
@@ -92,11 +91,18 @@ pub enum AgentRequest {
         /// Names or IP addresses, without ports.
         names: Vec<String>,
     },
-    /// Return the status as soon as its revision differs from this one; 0 returns it at once.
+    /// Return the status as soon as its revision differs from the one that the sender knows.
     Watch {
-        /// The revision that the sender knows.
-        known_revision: u64,
+        /// With `None`, the status is returned at once.
+        known_revision: Option<u64>,
     },
+}
+
+/// The data directory of an instance that is yet to be created.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct NewDataDir {
+    pub instance: InstanceId,
+    pub path: String,
 }
 
 /// The specification of an instance: what it is, and what state it should be in.
@@ -122,10 +128,10 @@ pub struct InstanceSpec {
     pub voters: Vec<Vec<String>>,
     /// The addresses of the acting primary, from which a rebuild copies.
     pub source: Vec<String>,
-    /// The limit of a rebuild in bytes per second; 0 is no limit.
-    pub max_rate_bytes: u64,
+    /// The limit of a rebuild in bytes per second; `None` is no limit.
+    pub max_rate_bytes: Option<NonZeroU64>,
     /// Settings of its process, by name.
-    pub settings: Vec<(String, u64)>,
+    pub settings: BTreeMap<String, u64>,
     /// The path of its program; empty for that of the agent, which refuses any further words.
     pub program: Vec<String>,
 }
@@ -201,22 +207,22 @@ pub struct InstanceStatus {
 }
 
 /// A catalog backup that a coordinator has stored at the agent.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct StoredCatalogBackup {
     pub coordinator_epoch: u64,
     /// The number of the request that contained it. Within an epoch, a higher number is newer.
     pub number: u64,
-    /// The backup; empty if none was stored yet.
+    /// The encoded [`CatalogBackup`].
     pub body: Bytes,
 }
 
 impl StoredCatalogBackup {
-    /// Returns the backup, unless none was stored yet.
+    /// Returns the backup.
     ///
     /// # Errors
     /// A coordinator of a newer release has stored it.
-    pub fn decode(&self) -> Result<Option<CatalogBackup>, CodecError> {
-        if self.body.is_empty() { Ok(None) } else { CatalogBackup::decode(&self.body).map(Some) }
+    pub fn decode(&self) -> Result<CatalogBackup, CodecError> {
+        CatalogBackup::decode(&self.body)
     }
 }
 
@@ -234,8 +240,8 @@ pub struct ControlState {
     pub end: Option<DurableMark>,
     /// The log of a replica of data that is fenced into a new generation.
     pub log: Option<FencedLog>,
-    /// The last checkpoint of a replica of the catalog. It is empty if it cannot be read.
-    pub catalog_checkpoint: Bytes,
+    /// The last checkpoint of a replica of the catalog, if it can be read.
+    pub catalog_checkpoint: Option<Bytes>,
     /// The newest configuration that it has received.
     pub config: Option<ShardConfig>,
     /// What the archive had when the instance last stopped as a primary.
@@ -278,23 +284,23 @@ pub enum AgentResponse {
     Denied(Denial),
     /// The request is durable, and is being carried out.
     Accepted {
-        /// The number of the accepted [`AgentRequest::SetDesiredStates`]; 0 for every other
+        /// The number of the accepted [`AgentRequest::SetDesiredStates`]; `None` for every other
         /// request.
-        number: u64,
+        number: Option<u64>,
     },
     /// The state of the host's certificate files; `None` without TLS.
     Certificate(Option<CertificateReport>),
     /// The state of the voter.
     Voted {
-        /// The encoded `Acceptor`.
-        body: Bytes,
+        /// The encoded `Acceptor`; `None` if the host has no voter that works.
+        body: Option<Bytes>,
         /// The agent's generation, and what it knows of later ones.
         generation_state: GenerationState,
     },
     /// The result of a check of the data directories.
     DataDirsChecked {
         /// The instances that cannot be started, with reasons.
-        unusable: Vec<(Dbid, String)>,
+        unusable: BTreeMap<Dbid, String>,
     },
     /// The agent's persistent state, and the control files of its instances.
     Inventory {
@@ -304,7 +310,7 @@ pub enum AgentResponse {
         host: String,
         /// The highest epoch of a coordinator that it has seen.
         coordinator_epoch: u64,
-        catalog_backup: StoredCatalogBackup,
+        catalog_backup: Option<StoredCatalogBackup>,
         instances: Vec<InstanceInventory>,
         /// Whether it has the only vote, and starts nothing until it has heard all other hosts.
         awaits_generation_check: bool,
@@ -319,8 +325,8 @@ pub enum AgentResponse {
     Status {
         /// Increases with every change of the status.
         revision: u64,
-        /// The cluster that claimed the agent; nil if none did yet.
-        cluster: ClusterId,
+        /// The cluster that claimed the agent; `None` if none did yet.
+        cluster: Option<ClusterId>,
         /// Whether it works in that generation. It does not if it is fenced or was left out.
         is_active: bool,
         /// The name of its host in the cluster.
@@ -371,8 +377,8 @@ impl Call for AgentRequest {
 pub struct NetworkView {
     /// One entry for each address of each name. A name that cannot be resolved has none.
     pub addresses: Vec<ResolvedAddress>,
-    /// The first and the last port that the kernel draws for outgoing connections.
-    pub ephemeral_ports: (u16, u16),
+    /// The ports that the kernel draws for outgoing connections, if they are known.
+    pub ephemeral_ports: Option<RangeInclusive<u16>>,
 }
 
 /// One address of a name.

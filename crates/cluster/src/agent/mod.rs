@@ -23,6 +23,7 @@ mod message;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use outrigger_net::derive_encoding;
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_replica::internals::{Denial, DenialReason, Rules};
@@ -34,7 +35,8 @@ use crate::catalog::tables::{Dbid, DesiredState};
 pub(crate) use message::LastUpload;
 pub use message::{
     AgentRequest, AgentResponse, ControlState, DataDirState, ExitCause, InstanceInventory,
-    InstanceSpec, InstanceStatus, NetworkView, ProcessState, ResolvedAddress, StoredCatalogBackup,
+    InstanceSpec, InstanceStatus, NetworkView, NewDataDir, ProcessState, ResolvedAddress,
+    StoredCatalogBackup,
 };
 
 /// The most by which an epoch may exceed the newest one that a host knows.
@@ -63,7 +65,7 @@ pub struct AgentState {
     /// The number of the last specification that was carried out, for each instance.
     pub done: BTreeMap<Dbid, u64>,
     /// The newest catalog backup that a coordinator has stored here.
-    pub catalog_backup: StoredCatalogBackup,
+    pub catalog_backup: Option<StoredCatalogBackup>,
 }
 
 impl AgentState {
@@ -71,6 +73,11 @@ impl AgentState {
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.generation_state.generation()
+    }
+
+    /// Returns the encoded catalog backup, unless none was stored yet.
+    pub(crate) fn backup_body(&self) -> Option<&Bytes> {
+        self.catalog_backup.as_ref().map(|stored| &stored.body)
     }
 }
 
@@ -115,7 +122,7 @@ pub enum AgentInput {
         /// The `op` of the [`AgentInput::Request`] that this belongs to.
         op: u64,
         /// The instances that cannot be started, with reasons.
-        unusable: Vec<(Dbid, String)>,
+        unusable: BTreeMap<Dbid, String>,
     },
     /// The control files were read.
     DataDirsInspected {
@@ -219,7 +226,7 @@ struct PendingResponse {
 #[derive(Debug)]
 struct Watcher {
     op: u64,
-    known_revision: u64,
+    known_revision: Option<u64>,
 }
 
 /// The agent of a host. See the module documentation.
@@ -355,14 +362,14 @@ impl Agent {
                     return deny(op, text, out);
                 }
 
-                self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
+                self.respond_when_saved(op, AgentResponse::Accepted { number: None }, out);
             }
             AgentRequest::SetDesiredStates {
                 number,
                 cluster,
                 coordinator_epoch,
                 specs,
-                catalog_backup: body,
+                catalog_backup,
             } => {
                 let before = self.state.clone();
                 self.observe_generation(cluster, out);
@@ -375,10 +382,14 @@ impl Agent {
 
                 // Only the orders of a coordinator have a catalog backup, and a number that counts.
                 let stored = &mut self.state.catalog_backup;
-                let newest = (stored.coordinator_epoch, stored.number);
-                let is_late = !body.is_empty() && (coordinator_epoch, number) < newest;
-                if !body.is_empty() && (coordinator_epoch, number) > newest {
-                    *stored = StoredCatalogBackup { coordinator_epoch, number, body };
+                let newest =
+                    stored.as_ref().map(|stored| (stored.coordinator_epoch, stored.number));
+                let order = Some((coordinator_epoch, number));
+                let is_late = catalog_backup.is_some() && order < newest;
+                if let Some(body) = catalog_backup
+                    && order > newest
+                {
+                    *stored = Some(StoredCatalogBackup { coordinator_epoch, number, body });
                 }
 
                 for (dbid, spec) in specs {
@@ -388,10 +399,14 @@ impl Agent {
                 if before == self.state {
                     out.push(AgentAction::Respond {
                         op,
-                        response: AgentResponse::Accepted { number },
+                        response: AgentResponse::Accepted { number: Some(number) },
                     });
                 } else {
-                    self.respond_when_saved(op, AgentResponse::Accepted { number }, out);
+                    self.respond_when_saved(
+                        op,
+                        AgentResponse::Accepted { number: Some(number) },
+                        out,
+                    );
                 }
             }
             AgentRequest::SetRunning { dbid, up } => self.set_running(op, dbid, up, out),
@@ -410,7 +425,7 @@ impl Agent {
 
                 out.push(AgentAction::Respond {
                     op,
-                    response: AgentResponse::Accepted { number: 0 },
+                    response: AgentResponse::Accepted { number: None },
                 });
             }
             AgentRequest::Inspect => {
@@ -470,7 +485,7 @@ impl Agent {
             spec.run = spec.run.saturating_add(1);
         }
 
-        self.respond_when_saved(op, AgentResponse::Accepted { number: 0 }, out);
+        self.respond_when_saved(op, AgentResponse::Accepted { number: None }, out);
     }
 
     /// Stores a specification unless it is outdated. A stop of the cluster keeps the run number, so
@@ -703,7 +718,7 @@ impl Agent {
     /// Responds to the watchers that do not know the current revision.
     fn notify_watchers(&mut self, out: &mut Vec<AgentAction>) {
         for watcher in std::mem::take(&mut self.watchers) {
-            if watcher.known_revision == self.revision {
+            if watcher.known_revision == Some(self.revision) {
                 self.watchers.push(watcher);
             } else {
                 out.push(AgentAction::Respond { op: watcher.op, response: self.status() });
@@ -736,7 +751,7 @@ impl Agent {
 
         AgentResponse::Status {
             revision: self.revision,
-            cluster: self.state.cluster(),
+            cluster: Some(self.state.cluster()).filter(|own| *own != ClusterId::default()),
             is_active: self.state.generation_state.is_active(),
             host: self.state.host.clone(),
             coordinator_epoch: self.state.coordinator_epoch,

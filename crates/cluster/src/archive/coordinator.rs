@@ -14,7 +14,7 @@ use outrigger_archive::internals::{
 };
 use outrigger_archive::{ArchiveError, Failure, Location, Target, Time};
 use outrigger_net::internals::rpc::{self, RpcClient};
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -97,18 +97,19 @@ impl ClusterArchive {
             (state.archive_settings.clone(), epoch)
         });
 
-        if let Some((term, task)) =
-            self.running.take_if(|(term, _)| Some(term.epoch) != epoch || term.encoded != encoded)
-        {
+        if let Some((term, task)) = self.running.take_if(|(term, _)| {
+            Some(term.epoch) != epoch || Some(&term.encoded) != encoded.as_ref()
+        }) {
             task.abort();
             if let Some(reader) = term.reader.get() {
                 reader.interrupt();
             }
         }
 
-        if self.running.is_some() || encoded.is_empty() {
+        if self.running.is_some() {
             return;
         }
+        let Some(encoded) = encoded else { return };
         let Some(epoch) = epoch else { return };
         let settings = match ArchiveSettings::decode(&encoded) {
             Ok(settings) => settings,
@@ -155,13 +156,10 @@ impl ClusterArchive {
         if state.partition_map.is_none() {
             return settings::mark(state, RESTORED_SHARDS) == 0;
         }
-        if state.archive_settings.is_empty() {
-            return true;
-        }
+        let Some(encoded) = &state.archive_settings else { return true };
 
         let Some(term) = self.term() else { return false };
-        term.encoded == state.archive_settings
-            && *term.recorded_shards.lock() == Some(state.shards.len())
+        term.encoded == *encoded && *term.recorded_shards.lock() == Some(state.shards.len())
     }
 
     /// Returns whether further moves of rows should wait for a restore point. Its cut needs a
@@ -192,17 +190,17 @@ impl ClusterArchive {
         }))
     }
 
-    /// Returns the encoded [`ArchiveReport`], or nothing without settings.
-    pub(crate) fn report(&self) -> Bytes {
-        let Some(term) = self.term() else { return Bytes::new() };
+    /// Returns the encoded [`ArchiveReport`], or `None` without settings.
+    pub(crate) fn report(&self) -> Option<Bytes> {
+        let term = self.term()?;
         match rpc::encode(&term.report()) {
-            Ok(encoded) => encoded,
+            Ok(encoded) => Some(encoded),
             Err(error) => {
                 outrigger_net::limited!(tracing::warn!(
                     %error,
                     "the report on the archive cannot be encoded, so the cluster's state omits it"
                 ));
-                Bytes::new()
+                None
             }
         }
     }
@@ -281,7 +279,7 @@ impl Term {
     async fn keep_verifying(self: &Arc<Self>) {
         let Self { verifier, cluster, settings, .. } = &**self;
         let interval = settings.options.interval;
-        let expected = || self.report.lock().layout_shards.clone();
+        let expected = || self.report.lock().layout_shards.iter().map(|shard| shard.0).collect();
         while settings.location.is_some() {
             // If the archive cannot be opened, this only tries again, because `keep_recording`
             // meets the same error and reports it.
@@ -400,7 +398,7 @@ impl Term {
                 handle = Some(archive);
                 if until.is_some() {
                     report.layout_until = until;
-                    report.layout_shards = shards;
+                    report.layout_shards = shards.into_iter().map(ShardId).collect();
                 }
             }
 
@@ -447,8 +445,8 @@ impl Term {
 
         let is_cut = |shard| cut.as_ref().is_some_and(|cut| cut.positions.contains_key(shard));
         let ready = shards.iter().filter(|report| {
-            layout.shards.contains(&report.shard)
-                || (report.archive.restorable_until.is_some() && is_cut(&report.shard))
+            layout.shards.contains(&report.shard.0)
+                || (report.archive.restorable_until.is_some() && is_cut(&report.shard.0))
         });
         ready.count()
     }

@@ -15,7 +15,7 @@ use outrigger_net::internals::rpc::{self, RpcClient};
 use outrigger_node::internals::{build_runtime, random};
 use parking_lot::Mutex;
 
-use crate::admin::{Answer, ArchiveChange, ArchiveRequest, Request};
+use crate::admin::{Answer, ArchiveChange, ArchiveRequest, ObjectRead, ReadId, Request};
 use crate::client::admin_rpc;
 
 type Result<T> = std::result::Result<T, ArchiveError>;
@@ -45,7 +45,7 @@ impl ArchiveChange {
 
 /// The coordinator's end: what is left of each unfinished read, the least recently used first.
 #[derive(Default)]
-pub(super) struct RelayServer(Mutex<VecDeque<(u128, Bytes)>>);
+pub(super) struct RelayServer(Mutex<VecDeque<(ReadId, Bytes)>>);
 
 impl RelayServer {
     pub(super) fn serve(&self, archive: &Archive, request: ArchiveRequest) -> Result<Bytes> {
@@ -54,8 +54,9 @@ impl RelayServer {
                 change.apply(archive)?;
                 return Ok(Bytes::new());
             }
-            ArchiveRequest::Read { id, names } => {
-                let names: Vec<_> = names.iter().map(|(name, limit)| (&**name, *limit)).collect();
+            ArchiveRequest::Read { id, objects } => {
+                let names: Vec<_> =
+                    objects.iter().map(|object| (object.name.as_str(), object.max_bytes)).collect();
                 (id, rpc::encode(&archive.read_decrypted(&names)?).map_err(failed)?)
             }
             ArchiveRequest::Continue { id } => {
@@ -115,9 +116,12 @@ impl Relay {
     }
 
     fn fetch(&self, names: &[(&str, u64)]) -> Result<Vec<Option<Bytes>>> {
-        let id = random().map_err(failed)?;
-        let names = names.iter().map(|&(name, limit)| (name.to_owned(), limit)).collect();
-        let mut parts = vec![self.ask(ArchiveRequest::Read { id, names })?];
+        let id = ReadId(random().map_err(failed)?);
+        let objects = names
+            .iter()
+            .map(|&(name, max_bytes)| ObjectRead { name: name.to_owned(), max_bytes })
+            .collect();
+        let mut parts = vec![self.ask(ArchiveRequest::Read { id, objects })?];
         while parts.last().is_some_and(|part| part.len() == PART_BYTES) {
             parts.push(self.ask(ArchiveRequest::Continue { id })?);
         }

@@ -13,7 +13,7 @@ use outrigger_archive::{Location, Target, Time};
 use outrigger_net::derive_encoding;
 use outrigger_net::internals::rpc::{Call, Service};
 use outrigger_node::Error;
-use outrigger_wal::ClusterId;
+use outrigger_wal::{ClusterId, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// The command of an instance's program, which `--config FILE` follows.
@@ -39,11 +39,17 @@ pub struct HostJob {
     pub request: RestoreRequest,
     pub plan: Plan,
     /// The id of the new cluster.
-    pub cluster: u128,
+    pub cluster: ClusterId,
     /// The `program` of the cluster file.
     pub program: Vec<String>,
-    /// The shard and the data directory of each instance.
-    pub instances: Vec<(i32, PathBuf)>,
+    pub instances: Vec<RestoreTarget>,
+}
+
+/// An instance whose data directory is to be restored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    pub shard: ShardId,
+    pub data_dir: PathBuf,
 }
 
 /// Asks an agent for its progress, after it has started the job if there is one.
@@ -85,8 +91,16 @@ pub(crate) struct Task {
     from: Location,
     plan: ShardPlan,
     data_dir: PathBuf,
-    /// The cluster of a second site, and the time of its plan.
-    follower: Option<(u128, Time)>,
+    /// `None` unless the new cluster is a second site.
+    follower: Option<Follower>,
+}
+
+/// A second site that is being restored.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Follower {
+    cluster: ClusterId,
+    /// The time of its plan, from which it follows its source.
+    time: Time,
 }
 
 impl Task {
@@ -103,12 +117,13 @@ impl Task {
 
 impl HostJob {
     pub(crate) fn tasks(&self) -> impl Iterator<Item = Task> {
-        self.instances.iter().filter_map(|(shard, data_dir)| {
+        let follower = Follower { cluster: self.cluster, time: self.plan.time };
+        self.instances.iter().filter_map(move |RestoreTarget { shard, data_dir }| {
             Some(Task {
                 from: self.request.from.clone(),
-                plan: self.plan.shards.iter().find(|plan| plan.shard == *shard)?.clone(),
+                plan: self.plan.shards.iter().find(|plan| plan.shard == shard.0)?.clone(),
                 data_dir: data_dir.clone(),
-                follower: self.request.follows.then_some((self.cluster, self.plan.time)),
+                follower: self.request.follows.then_some(follower),
             })
         })
     }
@@ -141,9 +156,9 @@ pub fn run_restore(
     let Task { from, plan, data_dir, follower } = Task::load(task)?;
 
     let mut first_records = Vec::new();
-    if let Some((cluster, time)) = follower {
+    if let Some(Follower { cluster, time }) = follower {
         let marks = super::instance::required(marks)?;
-        first_records = marks.first_records(ClusterId(cluster), plan.end.lsn, time);
+        first_records = marks.first_records(cluster, plan.end.lsn, time);
     }
 
     let mut printed = Instant::now();

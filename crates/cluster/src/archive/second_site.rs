@@ -74,8 +74,10 @@ impl FollowSettings {
         let Some(expected) = own.map.as_ref().map(|map| map.version) else { return Ok(None) };
         if self.is_in_transit(own) {
             let layout = self.source.layout_in(source)?;
-            let arrived =
-                shards.iter().filter(|report| report.follow.has_layout).map(|report| &report.shard);
+            let arrived = shards
+                .iter()
+                .filter(|report| report.follow.has_layout)
+                .map(|report| &report.shard.0);
             if arrived.ne(&layout.shards) {
                 return Ok(None);
             }
@@ -83,7 +85,7 @@ impl FollowSettings {
 
             // A rebuilt catalog has given its map a version of its own.
             map.version = map.version.max(expected.saturating_add(1));
-            return Ok(Some(Change::SetPartitionMap { expected, map: map.into() }));
+            return Ok(Some(Change::SetPartitionMap { expected: Some(expected), map: map.into() }));
         }
 
         let mut next = self.clone();
@@ -104,7 +106,7 @@ impl FollowSettings {
         }
 
         let value = ArchiveSettings { follow: Some(next), ..settings.clone() }.encode();
-        Ok(Some(Change::SetArchiveSettings { expected: settings.encode(), value }))
+        Ok(Some(Change::SetArchiveSettings { expected: Some(settings.encode()), value }))
     }
 }
 
@@ -119,16 +121,18 @@ mod tests {
     #[test]
     fn of_two_writers_that_replace_the_same_settings_the_first_wins() {
         let mut state = crate::catalog::CatalogState::default();
-        let mut set = |expected: &'static str, value: &'static str| {
-            let change =
-                Change::SetArchiveSettings { expected: expected.into(), value: value.into() };
+        let mut set = |expected: Option<&'static str>, value: &'static str| {
+            let change = Change::SetArchiveSettings {
+                expected: expected.map(Into::into),
+                value: value.into(),
+            };
             state.apply(1, &change, outrigger_replica::internals::Rules::all()).is_ok()
         };
-        assert!(set("", "old"));
-        assert!(set("old", "first"));
-        assert!(set("old", "first"));
-        assert!(!set("old", "second"));
-        assert_eq!(state.archive_settings, "first");
+        assert!(set(None, "old"));
+        assert!(set(Some("old"), "first"));
+        assert!(set(Some("old"), "first"));
+        assert!(!set(Some("old"), "second"));
+        assert_eq!(state.archive_settings, Some("first".into()));
     }
 
     #[test]
@@ -154,11 +158,12 @@ mod tests {
         let next = |shards: &[ShardReport]| {
             follow.next_change(&ArchiveSettings::default(), &old, shards, true, &inventory).unwrap()
         };
-        let mut shards = [0, 1].map(|shard| ShardReport { shard, ..ShardReport::default() });
+        let mut shards =
+            [0, 1].map(ShardId).map(|shard| ShardReport { shard, ..ShardReport::default() });
         shards[0].follow.has_layout = true;
         assert!(next(&shards).is_none());
 
         shards[1].follow.has_layout = true;
-        assert!(matches!(next(&shards), Some(Change::SetPartitionMap { expected: 1, .. })));
+        assert!(matches!(next(&shards), Some(Change::SetPartitionMap { expected: Some(1), .. })));
     }
 }

@@ -8,6 +8,7 @@ use outrigger_archive::internals::{ArchiveOptions, FollowMode, FollowSource, Fol
 use outrigger_archive::{ArchiveStatus, Failure, Location, Time};
 use outrigger_net::internals::rpc;
 use outrigger_node::{Error, ErrorKind};
+use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{Diagnostics, Request};
@@ -48,10 +49,10 @@ impl ArchiveSettings {
     /// # Errors
     /// A newer release has written them.
     pub fn of(state: &CatalogState) -> Result<Self, Error> {
-        if state.archive_settings.is_empty() {
-            return Ok(Self::default());
+        match &state.archive_settings {
+            Some(encoded) => Self::decode(encoded),
+            None => Ok(Self::default()),
         }
-        Self::decode(&state.archive_settings)
     }
 
     pub(crate) fn decode(encoded: &Bytes) -> Result<Self, Error> {
@@ -64,7 +65,7 @@ impl ArchiveSettings {
     /// Returns the request to store these settings, if the catalog still has the `old` ones.
     #[must_use]
     pub fn replacing(&self, old: Option<&Self>) -> Request {
-        let expected = old.map(Self::encode).unwrap_or_default();
+        let expected = old.map(Self::encode);
         Request::SetArchiveSettings { expected, value: self.encode() }
     }
 
@@ -78,7 +79,7 @@ impl ArchiveSettings {
 /// The status of one shard, from all its replicas that answer.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ShardReport {
-    pub shard: i32,
+    pub shard: ShardId,
     /// Its own archive.
     pub archive: ArchiveStatus,
     /// The archive that it follows.
@@ -120,7 +121,7 @@ pub struct ArchiveReport {
     pub layout_until: Option<Time>,
     /// The shards that the archive must have: those of that distribution, and all that the clients
     /// of an embedder's program are shown.
-    pub layout_shards: BTreeSet<i32>,
+    pub layout_shards: BTreeSet<ShardId>,
     /// The coordinator's own last error.
     pub failure: Option<Failure>,
     /// Why a second site cannot go on to the latest layout of its source.
@@ -136,7 +137,7 @@ impl ArchiveReport {
     /// Returns the report of a cluster that has, or once had, an archive.
     #[must_use]
     pub fn of(diagnostics: &Diagnostics) -> Option<Self> {
-        rpc::decode(&diagnostics.archive).ok()
+        rpc::decode(diagnostics.archive.as_ref()?).ok()
     }
 
     /// Returns the newest moment to which all shards can be restored.

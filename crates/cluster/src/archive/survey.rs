@@ -7,7 +7,7 @@ use outrigger_archive::internals::{ConsistentCut, Layout, RowMap};
 use outrigger_archive::{Failure, Time};
 use outrigger_net::Role;
 use outrigger_net::internals::rpc::{RpcClient, RpcConnection, RpcTarget};
-use outrigger_wal::InstanceId;
+use outrigger_wal::{InstanceId, ShardId};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -43,7 +43,7 @@ impl Survey {
             return;
         }
 
-        let all: BTreeSet<_> = self.shards.iter().map(|report| report.shard).collect();
+        let all: BTreeSet<_> = self.shards.iter().map(|report| report.shard.0).collect();
         if ready == all.len() {
             admitted.extend(&all);
         }
@@ -59,7 +59,7 @@ impl ArchiveReport {
         // No other shard has what an embedder's clients write to one that they are shown, so the
         // archive must have it even if no cut could be recorded.
         if !survey.layout.is_key_value {
-            self.layout_shards.extend(&survey.layout.shards);
+            self.layout_shards.extend(survey.layout.shards.iter().copied().map(ShardId));
         }
     }
 }
@@ -156,7 +156,10 @@ impl Surveyor {
             cut: is_cut.then(|| ConsistentCut { began, ended: Time::now(), positions }),
             is_settled: layout.map.as_ref().is_some_and(|map| map.moves.is_none())
                 && shards.keys().eq(&layout.shards),
-            shards: shards.into_iter().map(|(shard, reports)| merge(shard, &reports)).collect(),
+            shards: shards
+                .into_iter()
+                .map(|(shard, reports)| merge(ShardId(shard), &reports))
+                .collect(),
             layout,
         }
     }
@@ -176,7 +179,7 @@ pub(crate) fn layout(state: &CatalogState) -> Layout {
 }
 
 /// Combines the reports of a shard's replicas. Each has read the manifest at another time.
-fn merge(shard: i32, reports: &[ShardReport]) -> ShardReport {
+fn merge(shard: ShardId, reports: &[ShardReport]) -> ShardReport {
     let archives = || reports.iter().map(|report| &report.archive);
     let newest = archives()
         .max_by_key(|status| (status.restorable_until, std::cmp::Reverse(status.lag_bytes)));
@@ -206,7 +209,10 @@ mod tests {
         let map = Some(RowMap { version: 1, moves: None, value: Vec::new() });
         let expanding = Survey {
             layout: Layout { shards: [0].into(), map, is_key_value },
-            shards: (0..3).map(|shard| ShardReport { shard, ..ShardReport::default() }).collect(),
+            shards: (0..3)
+                .map(ShardId)
+                .map(|shard| ShardReport { shard, ..ShardReport::default() })
+                .collect(),
             ..Survey::default()
         };
 
@@ -232,7 +238,7 @@ mod tests {
         let layout = Layout { shards: [0, 1].into(), ..Layout::default() };
         let mut report = ArchiveReport::default();
         report.note_survey(&Survey { layout, ..Survey::default() });
-        assert_eq!(report.layout_shards, [0, 1].into());
+        assert_eq!(report.layout_shards, [0, 1].map(ShardId).into());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use outrigger_wal::ShardId;
 
 use super::operation::{Operation, OperationId, Step};
 use super::state::{CatalogError, CatalogState};
-use super::tables::{Dbid, DesiredState};
+use super::tables::DesiredState;
 use crate::placement::CATALOG;
 
 impl CatalogState {
@@ -45,7 +45,7 @@ impl CatalogState {
         match operation.and_then(|operation| operation.steps.front()) {
             Some(Step::RemoveShards) => return Ok(()),
             Some(Step::AddShards(spec))
-                if spec.rows.iter().all(|(_, row)| !self.shards.contains_key(&row.shard))
+                if spec.rows.values().all(|row| !self.shards.contains_key(&row.shard))
                     && self.move_progress().is_none()
                     && self.unused_shards().iter().all(|it| !self.shards.contains_key(it)) =>
             {
@@ -99,7 +99,7 @@ impl CatalogState {
 
         self.in_sync_sets.remove(&shard);
         self.emptied_shards.remove(&shard);
-        self.add_history(at, Dbid::WHOLE_CLUSTER, format!("contentid {shard} was removed"));
+        self.add_history(at, None, format!("contentid {shard} was removed"));
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod operation;
 mod orders;
 mod partition_map;
 pub(crate) mod record;
+pub(crate) mod segment_status;
 pub(crate) mod state;
 pub(crate) mod tables;
 
@@ -34,6 +35,7 @@ pub use backup::CatalogBackup;
 pub(crate) use image::{decode as decode_image, encode_within};
 pub use in_sync_set::InSyncSet;
 pub use partition_map::{MoveProgress, PartitionMap};
+pub(crate) use record::ShardDurableReport;
 pub use record::{Change, Record, Ticket};
 pub use state::{CatalogError, CatalogState, ShardEntry};
 

@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use outrigger_wal::InstanceId;
 use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
-use super::tables::{ClusterSpec, Dbid, truncate_text};
+use super::tables::{ClusterSpec, truncate_text};
 
 /// How many finished operations the catalog keeps. The history reaches further back.
 const MAX_FINISHED: usize = 32;
@@ -135,7 +136,7 @@ pub enum RecoverMode {
 pub(crate) struct Recovery {
     pub(crate) instance: InstanceId,
     pub(crate) mode: RecoverMode,
-    pub(crate) max_rate_bytes: u64,
+    pub(crate) max_rate_bytes: Option<NonZeroU64>,
     pub(crate) stage: RecoveryStage,
     /// Whether the operation waits until it is in sync, or only starts it.
     pub(crate) is_awaited: bool,
@@ -230,7 +231,7 @@ impl CatalogState {
         if *id > self.last_operation {
             self.last_operation = *id;
             let text = format!("{administrator} asked to {title} (operation {id})");
-            self.add_history(at, Dbid::WHOLE_CLUSTER, truncate_text(text));
+            self.add_history(at, None, truncate_text(text));
         }
 
         if let Some(outcome) = outcome {
@@ -239,7 +240,7 @@ impl CatalogState {
                 text.push_str("; ");
                 text.push_str(failure);
             }
-            self.add_history(at, Dbid::WHOLE_CLUSTER, truncate_text(text));
+            self.add_history(at, None, truncate_text(text));
         }
 
         self.operations.retain(|other| other.id != *id);

@@ -9,6 +9,8 @@
 //! - No replica is promoted while an order to rebuild it may still be carried out. Its source would
 //!   not stop that, because a primary that is cut off does not know that it was replaced.
 
+use std::num::NonZeroU64;
+
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
 
@@ -21,7 +23,7 @@ impl CatalogState {
         dbid: Dbid,
         run: u64,
         desired_state: DesiredState,
-        max_rate_bytes: u64,
+        max_rate_bytes: Option<NonZeroU64>,
     ) -> Result<(), CatalogError> {
         let old = self.instances.get(&dbid).ok_or(CatalogError::NoInstance { dbid })?;
         let new = Instance { run, max_rate_bytes, ..self.with_order(dbid, old, desired_state)? };

@@ -11,7 +11,6 @@ use outrigger_wal::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::state::{CatalogError, CatalogState};
-use super::tables::Dbid;
 
 /// Distribution of rows over shards, in the encoding of the service that owns them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,15 +42,15 @@ impl PartitionMap {
 }
 
 impl CatalogState {
-    /// Replaces the map of version `expected`; 0 stands for no map.
+    /// Replaces the map of version `expected`; `None` stands for no map.
     pub(super) fn set_partition_map(
         &mut self,
         at: u64,
-        expected: u64,
+        expected: Option<u64>,
         new: &Arc<PartitionMap>,
     ) -> Result<(), CatalogError> {
-        let found = self.partition_map.as_ref().map_or(0, |map| map.version);
-        if found != expected || new.version <= found {
+        let found = self.partition_map.as_ref().map(|map| map.version);
+        if found != expected || new.version <= found.unwrap_or(0) {
             return Err(CatalogError::PartitionMapChanged { found });
         }
         if let Some(shard) = new.shards.iter().find(|shard| !self.shards.contains_key(shard)) {
@@ -83,7 +82,7 @@ impl CatalogState {
             }
             _ => return Ok(()),
         };
-        self.add_history(at, Dbid::WHOLE_CLUSTER, text);
+        self.add_history(at, None, text);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Records of the catalog's log.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -41,6 +42,13 @@ pub struct Record {
     pub change: Change,
 }
 
+/// A replica's report of its durable LSN, with its shard.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardDurableReport {
+    pub shard: ShardId,
+    pub report: DurableReport,
+}
+
 /// A change of the catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -74,8 +82,8 @@ pub enum Change {
     /// Records durable LSNs that replicas have reported (S6). Without any, it only shows that the
     /// catalog accepts changes.
     RecordReports {
-        /// At most 1,000 reports, with their shards.
-        reports: Vec<(ShardId, DurableReport)>,
+        /// At most 1,000 reports.
+        reports: Vec<ShardDurableReport>,
     },
     /// Adds or replaces a host.
     PutHost(Host),
@@ -93,7 +101,7 @@ pub enum Change {
         dbid: Dbid,
         run: u64,
         desired_state: DesiredState,
-        max_rate_bytes: u64,
+        max_rate_bytes: Option<NonZeroU64>,
     },
     /// Records that a replica runs under this order, so no earlier one will be carried out.
     ConfirmOrder {
@@ -121,19 +129,20 @@ pub enum Change {
     },
     /// Compare-and-swap of the partition map, decided when the record is applied.
     SetPartitionMap {
-        /// The version to replace; 0 if there is no map.
-        expected: u64,
+        /// The version to replace; `None` if there is no map.
+        expected: Option<u64>,
         map: Arc<PartitionMap>,
     },
     /// Compare-and-swap of the settings of the archive.
     SetArchiveSettings {
-        expected: Bytes,
+        /// The settings to replace; `None` if there are none.
+        expected: Option<Bytes>,
         value: Bytes,
     },
     /// Adds a row to the history.
     Note {
-        /// The instance; 0 for the cluster.
-        dbid: Dbid,
+        /// The instance; `None` for the whole cluster.
+        dbid: Option<Dbid>,
         text: String,
     },
     /// Adds or replaces operations, all at once.

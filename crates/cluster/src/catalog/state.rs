@@ -19,7 +19,8 @@ use super::in_sync_set::InSyncSet;
 use super::invariants::check_succession;
 use super::operation::{Operation, OperationId};
 use super::partition_map::{MoveProgress, PartitionMap};
-use super::record::Change;
+use super::record::{Change, ShardDurableReport};
+use super::segment_status::SegmentStatus;
 use super::tables::{
     ClusterRunState, Dbid, HistoryEntry, Host, Instance, MAX_HISTORY, MAX_HOSTS, MAX_INSTANCES,
     STATUS_ROW_PREFIX,
@@ -104,10 +105,13 @@ pub enum CatalogError {
     #[error("instance {dbid} has another identity, or belongs to another content")]
     IdentityMismatch { dbid: Dbid },
     /// The partition map to replace is not the current one.
-    #[error("the distribution of rows has changed meanwhile: its version is {found}")]
+    #[error(
+        "the distribution of rows has changed meanwhile: its version is {}",
+        found.unwrap_or(0)
+    )]
     PartitionMapChanged {
-        /// The current version; 0 if there is no map.
-        found: u64,
+        /// The current version; `None` if there is no map.
+        found: Option<u64>,
     },
     /// The change would rebuild an in-sync replica or remove a primary.
     #[error("instance {dbid} is the primary or in the in-sync set: its data is needed")]
@@ -175,8 +179,8 @@ pub struct CatalogState {
     /// Whether the unfinished expansion began in an earlier generation, so that rows may have moved
     /// which the partition map does not know of.
     pub has_inherited_expansion: bool,
-    /// The settings of the archive, which only the processes read; empty if it never had any.
-    pub archive_settings: Bytes,
+    /// The settings of the archive, which only the processes read; `None` if it never had any.
+    pub archive_settings: Option<Bytes>,
     /// The running and the latest finished operations, in the order of their last change.
     pub operations: Vec<Operation>,
     /// The highest id that an operation has had.
@@ -184,33 +188,6 @@ pub struct CatalogState {
     /// Counts the changes of what a [`CatalogBackup`](super::CatalogBackup) holds, so that a forced
     /// recovery can tell which copy of that is the newest.
     pub revision: u64,
-}
-
-/// Role, mode and status of an instance, as the WarehousePG tables show them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SegmentStatus {
-    /// `p` for primary, `m` for mirror.
-    pub role: char,
-    /// `s` if the instance and another replica are in sync, else `n`.
-    pub mode: char,
-    /// `u` for up, `d` for down until it is recovered.
-    pub status: char,
-}
-
-impl SegmentStatus {
-    /// Derives the status of a replica from its shard's configuration. The acting primary is always
-    /// `u`; a lost one is reported as a double fault instead.
-    #[must_use]
-    pub fn of(config: &ShardConfig, instance: InstanceId) -> Self {
-        let is_primary = config.primary == instance;
-        let is_synced = config.members().count() > 1 && config.is_member(instance);
-        let is_up = is_primary || config.is_member(instance);
-        Self {
-            role: if is_primary { 'p' } else { 'm' },
-            mode: if is_synced { 's' } else { 'n' },
-            status: if is_up { 'u' } else { 'd' },
-        }
-    }
 }
 
 impl CatalogState {
@@ -283,14 +260,14 @@ impl CatalogState {
             Change::SetRunState(run_state) => {
                 if self.run_state != *run_state {
                     let text = format!("the cluster is {}", describe_run_state(run_state));
-                    self.add_history(at, Dbid::WHOLE_CLUSTER, text);
+                    self.add_history(at, None, text);
                 }
 
                 self.run_state = run_state.clone();
                 Ok(())
             }
             Change::RecordReports { reports } => {
-                for (shard, report) in reports {
+                for ShardDurableReport { shard, report } in reports {
                     if let Some(row) = self.shards.get_mut(shard) {
                         row.record_report(*shard, report);
                     }
@@ -299,15 +276,12 @@ impl CatalogState {
             }
             Change::SetArchiveSettings { expected, value } => {
                 // A repeated request finds its own value.
-                if self.archive_settings != *expected && self.archive_settings != *value {
+                let is_repeated = self.archive_settings.as_ref() == Some(value);
+                if self.archive_settings != *expected && !is_repeated {
                     return Err(CatalogError::ArchiveSettingsChanged);
                 }
-                self.archive_settings = value.clone();
-                self.add_history(
-                    at,
-                    Dbid::WHOLE_CLUSTER,
-                    "the settings of the archive were changed".into(),
-                );
+                self.archive_settings = Some(value.clone());
+                self.add_history(at, None, "the settings of the archive were changed".into());
                 Ok(())
             }
             Change::PutOperations(operations) => {
@@ -335,9 +309,9 @@ impl CatalogState {
             }
             Change::AdoptCopy { cluster } => {
                 let original = self.cluster.replace(*cluster).unwrap_or_default();
-                self.archive_settings.clear();
+                self.archive_settings = None;
                 let text = format!("this copy of cluster {original} has become cluster {cluster}");
-                self.add_history(at, Dbid::WHOLE_CLUSTER, text);
+                self.add_history(at, None, text);
                 Ok(())
             }
             Change::CreateShard { shard, log, segment_bytes, config } => {
@@ -459,7 +433,11 @@ impl CatalogState {
                 let first = self.with_order(dbid, row, row.desired_state)?;
                 let shard = row.shard;
                 let host = &row.host;
-                self.add_history(at, dbid, format!("added for contentid {shard} on host {host}"));
+                self.add_history(
+                    at,
+                    Some(dbid),
+                    format!("added for contentid {shard} on host {host}"),
+                );
                 first
             }
         };
@@ -476,7 +454,7 @@ impl CatalogState {
 
         let text = format!("removed, was for contentid {} on host {}", row.shard, row.host);
         self.instances.remove(&dbid);
-        self.add_history(at, dbid, text);
+        self.add_history(at, Some(dbid), text);
         Ok(())
     }
 
@@ -498,7 +476,9 @@ impl CatalogState {
 
             let new_status = SegmentStatus::of(after, row.instance);
             if old_status != Some(new_status) {
-                let SegmentStatus { role, mode, status } = new_status;
+                let role = new_status.role.letter();
+                let status = new_status.status.letter();
+                let mode = new_status.mode.letter();
                 let text = format!(
                     "{STATUS_ROW_PREFIX} for dbid {dbid} with contentid {shard} to \
                      {role}, {status}, and {mode}"
@@ -508,11 +488,11 @@ impl CatalogState {
         }
 
         for (dbid, text) in changed {
-            self.add_history(at, dbid, text);
+            self.add_history(at, Some(dbid), text);
         }
     }
 
-    pub(crate) fn add_history(&mut self, at: u64, dbid: Dbid, description: String) {
+    pub(crate) fn add_history(&mut self, at: u64, dbid: Option<Dbid>, description: String) {
         self.history.push_back(HistoryEntry { at, dbid, description });
         if self.history.len() > MAX_HISTORY {
             self.history.pop_front();

@@ -5,6 +5,9 @@
 //! stored. They follow from the configuration of its shard
 //! ([`outrigger_replica::config::register`]), so the two cannot contradict each other.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+
 use outrigger_net::internals::{split_address, truncated};
 use outrigger_wal::{InstanceId, ShardId};
 use serde::{Deserialize, Serialize};
@@ -91,8 +94,8 @@ pub struct Instance {
     pub desired_state: DesiredState,
     /// Number of the desired state. An agent carries out each higher number once.
     pub run: u64,
-    /// Maximum rate of a rebuild, in bytes per second; 0 means unlimited.
-    pub max_rate_bytes: u64,
+    /// Maximum rate of a rebuild, in bytes per second; `None` means unlimited.
+    pub max_rate_bytes: Option<NonZeroU64>,
     /// Whether its agent may still carry out an order to rebuild it. A later order does not rule
     /// that out before the agent has it, and the catalog promotes no such replica.
     pub may_be_rebuilding: bool,
@@ -126,19 +129,20 @@ pub struct ClusterSpec {
     pub name: String,
     pub hosts: Vec<Host>,
     /// The instances, with the coordinator's own.
-    pub rows: Vec<(Dbid, Instance)>,
-    /// The size of log segments in bytes; 0 is the default.
-    pub segment_bytes: u64,
+    pub rows: BTreeMap<Dbid, Instance>,
+    /// The size of log segments in bytes; `None` for the default.
+    pub segment_bytes: Option<u64>,
     /// The settings, by name.
-    pub settings: Vec<(String, u64)>,
+    pub settings: BTreeMap<String, u64>,
 }
 
-/// History row: an event of an instance, or of the cluster (dbid 0).
+/// History row: an event of an instance, or of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// Time of the event, in microseconds UTC by the coordinator's clock. For information only.
     pub at: u64,
-    pub dbid: Dbid,
+    /// The instance; `None` for an event of the whole cluster.
+    pub dbid: Option<Dbid>,
     pub description: String,
 }
 

@@ -78,7 +78,8 @@ pub async fn read_voters(
         async move {
             match ask_agent(&agent, &AgentRequest::ReadVoter, max_wait).await {
                 Ok(AgentResponse::Voted { body, generation_state }) => {
-                    Some(VoterAnswer { vote: Acceptor::decode(&body).ok(), generation_state })
+                    let vote = body.and_then(|body| Acceptor::decode(&body).ok());
+                    Some(VoterAnswer { vote, generation_state })
                 }
                 _ => None,
             }

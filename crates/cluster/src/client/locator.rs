@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use super::routes::{CONFIRM_INTERVAL, Primary, Routes, RoutesUpdate, RoutesVersion, WatchRoutes};
+use super::routes::{CONFIRM_INTERVAL, Primary, Routes, RoutesUpdate, WatchRoutes};
 use crate::placement::CATALOG;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,13 +94,13 @@ impl Known {
         let version = match update {
             RoutesUpdate::Unchanged => request.known,
             RoutesUpdate::Changed(routes) => {
-                let version = routes.version;
+                let version = routes.known_version();
                 self.routes.update(routes);
                 version
             }
         };
 
-        if version == self.routes.version {
+        if version == self.routes.known_version() {
             self.confirmed = Some(Confirmation { at: now, address: address.to_owned() });
             self.rejection = None;
         }
@@ -124,7 +124,7 @@ impl Known {
         if let Some(rejection) = &self.rejection {
             return Err((ErrorKind::Refused, rejection.clone()));
         }
-        if self.routes.version == RoutesVersion::default() {
+        if self.routes.known_version().is_none() {
             return Err((ErrorKind::Unreachable, "no acting coordinator answers".to_owned()));
         }
         Ok(&self.routes)
@@ -381,7 +381,7 @@ async fn watch_routes(
     known.send_modify(|known| drop(known.failures.remove(address)));
 
     loop {
-        let request = WatchRoutes { known: known.borrow().routes.version };
+        let request = WatchRoutes { known: known.borrow().routes.known_version() };
         let update = connection.call(&request).await?;
         known.send_modify(|known| known.on_update(Instant::now(), address, request, update));
     }
@@ -390,6 +390,7 @@ async fn watch_routes(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::routes::RoutesVersion;
 
     const OTHER_CLUSTER: RpcError =
         RpcError::Refused { reason: RefusalReason::WrongCluster, text: String::new() };
@@ -399,7 +400,7 @@ mod tests {
         let update = RoutesUpdate::Changed(Routes { version, ..Routes::default() });
 
         let mut known = Known::default();
-        known.on_update(now, "cdw", WatchRoutes { known: RoutesVersion::default() }, update);
+        known.on_update(now, "cdw", WatchRoutes { known: None }, update);
         known
     }
 
@@ -420,10 +421,10 @@ mod tests {
 
         let current = known.routes.version;
         let deposed = RoutesVersion { coordinator_epoch: 1, ..current };
-        known.on_update(now, "scdw", WatchRoutes { known: deposed }, RoutesUpdate::Unchanged);
+        known.on_update(now, "scdw", WatchRoutes { known: Some(deposed) }, RoutesUpdate::Unchanged);
         assert_eq!(error_kind(&known), Some(ErrorKind::Refused));
 
-        known.on_update(now, "scdw", WatchRoutes { known: current }, RoutesUpdate::Unchanged);
+        known.on_update(now, "scdw", WatchRoutes { known: Some(current) }, RoutesUpdate::Unchanged);
         assert_eq!(error_kind(&known), None);
     }
 

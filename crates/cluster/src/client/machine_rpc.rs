@@ -8,6 +8,7 @@ use std::time::Duration;
 use outrigger_net::derive_encoding;
 use outrigger_net::internals::rpc::{Call, RpcClient, Service};
 use outrigger_node::Error;
+use outrigger_wal::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
@@ -36,7 +37,7 @@ pub enum MachineRequest {
     /// Assigns a copy, whose instances are stopped, to a cluster of its own.
     NewId {
         /// The random id of that cluster.
-        cluster: u128,
+        cluster: ClusterId,
     },
 }
 
@@ -55,11 +56,16 @@ impl Call for MachineRequest {
     }
 }
 
+/// A random number, drawn at each start of an agent. It tells one agent with two addresses from two
+/// copies of a machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct AgentIncarnation(pub(crate) u128);
+
 /// What an agent says about its machine.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct MachineReport {
-    /// Drawn at each start of the agent. It tells one agent with two addresses from two copies.
-    pub incarnation: u128,
+    /// `None` if the agent belongs to no cluster.
+    pub incarnation: Option<AgentIncarnation>,
     /// Why the machine is quarantined as a possible copy, if it is.
     pub quarantine_reason: Option<String>,
     /// Whether another machine has answered as its host.
@@ -75,8 +81,7 @@ pub struct MachineReport {
 pub struct Neighbour {
     /// Where it answered.
     pub address: String,
-    /// Its [`MachineReport::incarnation`].
-    pub incarnation: u128,
+    pub incarnation: AgentIncarnation,
 }
 
 /// Sends one request to an agent, and waits at most `max_wait` for the answer.
@@ -101,11 +106,7 @@ pub async fn find_neighbours(
         async move {
             let request = MachineRequest::Describe { resolve: None };
             let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
-            // An agent that belongs to no cluster has no incarnation.
-            if report.incarnation == 0 {
-                return None;
-            }
-            Some(Neighbour { address, incarnation: report.incarnation })
+            Some(Neighbour { address, incarnation: report.incarnation? })
         }
     };
 

@@ -23,6 +23,11 @@ pub struct Routes {
 }
 
 impl Routes {
+    /// Returns `None` for the empty routes with which clients and standbys start.
+    pub(crate) fn known_version(&self) -> Option<RoutesVersion> {
+        Some(self.version).filter(|version| *version != RoutesVersion::default())
+    }
+
     /// Returns the shards in ascending order, without the catalog. An expansion adds to them, so
     /// their number is no basis for the place of existing rows.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> {
@@ -103,7 +108,8 @@ pub(crate) struct RoutesVersion {
 /// until the acting coordinator confirms `known`. So that of a standby comes with its activation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WatchRoutes {
-    pub(crate) known: RoutesVersion,
+    /// `None` if the client has no routes yet.
+    pub(crate) known: Option<RoutesVersion>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -213,16 +219,16 @@ impl Places {
 /// Returns `None` when the coordinator exits.
 async fn wait_for_update(
     mut published: watch::Receiver<Routes>,
-    known: RoutesVersion,
+    known: Option<RoutesVersion>,
 ) -> Option<RoutesUpdate> {
     loop {
-        let newer = published.wait_for(|routes| routes.version > known);
+        let newer = published.wait_for(|routes| routes.known_version() > known);
         if let Ok(routes) = tokio::time::timeout(CONFIRM_INTERVAL, newer).await {
             return Some(RoutesUpdate::Changed(routes.ok()?.clone()));
         }
 
         // A standby has no routes, and those of a deposed coordinator are older than the client's.
-        if known != RoutesVersion::default() && published.borrow().version == known {
+        if known.is_some() && published.borrow().known_version() == known {
             return Some(RoutesUpdate::Unchanged);
         }
     }
@@ -257,7 +263,7 @@ mod tests {
     async fn only_a_coordinator_that_publishes_the_same_routes_confirms_them() {
         let ask = async |published: Routes, known: &Routes| {
             let (_sender, published) = watch::channel(published);
-            let update = wait_for_update(published, known.version);
+            let update = wait_for_update(published, known.known_version());
             tokio::time::timeout(10 * CONFIRM_INTERVAL, update).await.ok().flatten()
         };
 

@@ -121,8 +121,8 @@ const fn segments() -> bool {
 
 impl ClusterConfig {
     /// Returns the settings for the catalog: those of the file, and those that describe the layout.
-    pub fn settings(&self) -> Vec<(String, u64)> {
-        let mut numbers = Vec::new();
+    pub fn settings(&self) -> BTreeMap<String, u64> {
+        let mut numbers = BTreeMap::new();
         for setting in settings::settings_table() {
             let number = match self.written_settings.get(setting.name) {
                 Some(value) => setting.parse(&text_of(value)).ok(),
@@ -130,16 +130,16 @@ impl ClusterConfig {
                 None => None,
             };
             if let Some(number) = number {
-                numbers.push((setting.name.to_owned(), number));
+                numbers.insert(setting.name.to_owned(), number);
             }
         }
         numbers
     }
 
     /// Returns the settings that the first coordinator needs before there is a catalog.
-    pub fn coordinator_settings(&self) -> Vec<(String, u64)> {
+    pub fn coordinator_settings(&self) -> BTreeMap<String, u64> {
         let mut values = self.settings();
-        values.retain(|(name, _)| settings::is_process_setting(crate::placement::CATALOG, name));
+        values.retain(|name, _| settings::is_process_setting(crate::placement::CATALOG, name));
         values
     }
 

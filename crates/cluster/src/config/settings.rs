@@ -1,5 +1,6 @@
 //! The settings that a cluster keeps in its catalog: its own, and those of every replica.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -209,14 +210,8 @@ pub(crate) fn of<S: Settings>(state: &CatalogState) -> S {
 
 /// Returns the settings in a message.
 #[must_use]
-pub fn listed_settings<S: Settings>(values: &[(String, u64)]) -> S {
-    S::from_numbers(|name| setting_number(values, name))
-}
-
-/// Returns the value that a message has for a setting.
-#[must_use]
-pub fn setting_number(values: &[(String, u64)], name: &str) -> Option<u64> {
-    values.iter().find(|(key, _)| key == name).map(|(_, number)| *number)
+pub fn listed_settings<S: Settings>(values: &BTreeMap<String, u64>) -> S {
+    S::from_numbers(|name| values.get(name).copied())
 }
 
 /// Returns a number that the coordinator has noted among the settings, or 0.

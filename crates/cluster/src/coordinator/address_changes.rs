@@ -5,7 +5,7 @@
 
 use super::replica_changes::set_replicas;
 use crate::catalog::addresses::{ReaddressError, readdressed};
-use crate::catalog::tables::{ClusterRunState, Dbid, Host};
+use crate::catalog::tables::{ClusterRunState, Host};
 use crate::catalog::{CatalogState, Change};
 
 /// Returns the changes that record new addresses. They must be made one after the other.
@@ -37,7 +37,7 @@ pub(super) fn changes(state: &CatalogState, hosts: &[Host]) -> Result<Vec<Change
     // ORDER: the hosts come last, so that their rows show that the change is complete.
     for host in new.hosts.into_values().filter(|host| state.hosts.get(&host.name) != Some(host)) {
         let text = format!("host {} is now at {}", host.name, host.addresses.join(", "));
-        changes.extend([Change::PutHost(host), Change::Note { dbid: Dbid::WHOLE_CLUSTER, text }]);
+        changes.extend([Change::PutHost(host), Change::Note { dbid: None, text }]);
     }
     Ok(changes)
 }

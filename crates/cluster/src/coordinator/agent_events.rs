@@ -1,6 +1,5 @@
 //! Connections and responses of agents.
 
-use bytes::Bytes;
 use outrigger_net::internals::rpc::Encoding;
 use outrigger_replica::internals::DenialReason;
 
@@ -46,7 +45,10 @@ impl Coordinator {
         }
 
         match response {
-            AgentResponse::Accepted { number } => self.agents.specs_accepted(host, number),
+            AgentResponse::Accepted { number: Some(number) } => {
+                self.agents.specs_accepted(host, number)
+            }
+            AgentResponse::Accepted { number: None } => {}
             AgentResponse::Denied(denial) => {
                 let cluster = self.catalog.identity().cluster;
                 self.is_outdated |= denial.reason == DenialReason::StaleEpoch;
@@ -54,7 +56,8 @@ impl Coordinator {
             }
             // The numbers of another generation mean nothing here.
             AgentResponse::Status { cluster, is_active, .. }
-                if !is_active || !cluster.accepts(self.catalog.identity().cluster) =>
+                if !is_active
+                    || cluster.is_some_and(|its| !its.accepts(self.catalog.identity().cluster)) =>
             {
                 self.agents.forget_statuses(host);
             }
@@ -70,7 +73,7 @@ impl Coordinator {
                     check.answered(host, unusable);
                 }
             }
-            AgentResponse::Voted { body, .. } => self.voter_read(host, &body, out),
+            AgentResponse::Voted { body, .. } => self.voter_read(host, body.as_ref(), out),
             // Only commands ask for these.
             AgentResponse::Inventory { .. } | AgentResponse::Network(_) => {}
             // The driver asks for this itself.
@@ -108,13 +111,12 @@ impl Coordinator {
 
             // LIMIT: a catalog that is too large for a backup is stored at no agent. An event
             // reports this.
-            let encoded = backup.encode().unwrap_or_else(|error| {
+            let encoded = backup.encode().inspect_err(|error| {
                 let text = format!("the agents store no catalog backup: {error}");
                 out.push(Action::Event(Event::Refused { text }));
-                Bytes::new()
             });
             self.agents.connect(addresses, out);
-            self.agents.set_specs(specs, &encoded, backup.rows.revision);
+            self.agents.set_specs(specs, encoded.ok().as_ref(), backup.rows.revision);
         }
 
         self.agents.send_specs(&self.catalog, self.now, out);

@@ -30,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The specifications for each host.
-pub(super) type HostSpecs = Vec<(String, Vec<(Dbid, InstanceSpec)>)>;
+pub(super) type HostSpecs = Vec<(String, BTreeMap<Dbid, InstanceSpec>)>;
 
 /// The agent of a host.
 #[derive(Debug, Default)]
@@ -59,9 +59,9 @@ struct Agent {
 struct SentSpecs {
     /// Their number, which the agent repeats when it accepts them.
     number: u64,
-    specs: Vec<(Dbid, InstanceSpec)>,
+    specs: BTreeMap<Dbid, InstanceSpec>,
     /// The catalog backup that the agent stores.
-    catalog_backup: Bytes,
+    catalog_backup: Option<Bytes>,
     delivery: Delivery,
 }
 
@@ -365,15 +365,16 @@ impl Agents {
     pub(super) fn set_specs(
         &mut self,
         specs: HostSpecs,
-        catalog_backup: &Bytes,
+        catalog_backup: Option<&Bytes>,
         backup_revision: u64,
     ) {
         self.backup_revision = backup_revision;
         for (host, specs) in specs {
             let agent = self.hosts.get_mut(&host).filter(|agent| agent.connected);
             let Some(agent) = agent else { continue };
-            let is_unchanged =
-                |sent: &SentSpecs| sent.specs == specs && sent.catalog_backup == *catalog_backup;
+            let is_unchanged = |sent: &SentSpecs| {
+                sent.specs == specs && sent.catalog_backup.as_ref() == catalog_backup
+            };
             if agent.sent.as_ref().is_some_and(is_unchanged) {
                 continue;
             }
@@ -382,7 +383,7 @@ impl Agents {
             agent.sent = Some(SentSpecs {
                 number: self.last_specs_number,
                 specs,
-                catalog_backup: catalog_backup.clone(),
+                catalog_backup: catalog_backup.cloned(),
                 delivery: Delivery::Unsent,
             });
         }
@@ -408,7 +409,7 @@ impl Agents {
             }
 
             let cluster = catalog.identity().cluster;
-            let is_wanted = sent.specs.iter().any(|(_, spec)| spec.desired_state.should_run());
+            let is_wanted = sent.specs.values().any(|spec| spec.desired_state.should_run());
             if agent.has_returned && is_wanted {
                 let request = AgentRequest::Readmit { cluster };
                 out.push(Action::AskAgent { host: host.clone(), request });

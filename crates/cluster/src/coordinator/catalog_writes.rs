@@ -45,8 +45,8 @@ impl Coordinator {
         self.advance_batch(id, out);
     }
 
-    /// Adds an entry to the history.
-    pub(super) fn add_history(&mut self, dbid: Dbid, text: String, out: &mut Vec<Action>) {
+    /// Adds an entry about an instance to the history, or with `None` about the whole cluster.
+    pub(super) fn add_history(&mut self, dbid: Option<Dbid>, text: String, out: &mut Vec<Action>) {
         let text = truncate_text(text);
         self.submit_changes(vec![Change::Note { dbid, text }], None, String::new(), out);
     }

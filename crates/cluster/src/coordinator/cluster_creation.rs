@@ -27,8 +27,7 @@ impl Coordinator {
     ) {
         let (run_state, known) =
             self.catalog.read(|state| (state.run_state.clone(), state.instances.clone()));
-        let wanted: BTreeMap<_, _> =
-            spec.rows.iter().map(|(dbid, row)| (*dbid, row.clone())).collect();
+        let wanted = &spec.rows;
         let is_wanted = |dbid: &Dbid, row: &Instance| {
             wanted.get(dbid).is_some_and(|new| {
                 new.shard == row.shard && new.instance == row.instance && new.host == row.host
@@ -86,7 +85,7 @@ impl Coordinator {
     /// Returns the changes that create the missing hosts, instances and shards.
     pub(super) fn creation_changes(&mut self, spec: ClusterSpec) -> Result<Vec<Change>, String> {
         let ClusterSpec { hosts, rows, segment_bytes, settings, .. } = spec;
-        let segment_bytes = if segment_bytes == 0 { DEFAULT_SEGMENT_BYTES } else { segment_bytes };
+        let segment_bytes = segment_bytes.unwrap_or(DEFAULT_SEGMENT_BYTES);
         if !is_segment_size(segment_bytes) {
             return Err(format!(
                 "invalid segment size of {segment_bytes} bytes; it must be a power of two from 1 \
@@ -103,13 +102,15 @@ impl Coordinator {
         }
         self.catalog.read(|state| validate_rows(state, &hosts, &rows))?;
 
-        let min_copies = settings::setting_number(&settings, min_in_sync::SETTING)
+        let min_copies = settings
+            .get(min_in_sync::SETTING)
+            .copied()
             .unwrap_or_else(|| self.catalog.settings().min_in_sync.into());
         let mut changes: Vec<_> = hosts.into_iter().map(Change::PutHost).collect();
         changes.extend(settings.into_iter().map(|(key, value)| Change::Set { key, value }));
 
         let shards: BTreeSet<_> =
-            rows.iter().map(|(_, row)| row.shard).filter(|shard| shard.0 >= 0).collect();
+            rows.values().map(|row| row.shard).filter(|shard| shard.0 >= 0).collect();
         let existing: BTreeSet<ShardId> =
             self.catalog.read(|state| state.shards.keys().copied().collect());
         for (dbid, row) in &rows {
@@ -117,9 +118,9 @@ impl Coordinator {
         }
 
         for shard in shards.difference(&existing) {
-            let replicas: Vec<_> = rows.iter().filter(|(_, row)| row.shard == *shard).collect();
-            let primary = replicas.iter().find(|(_, row)| row.preferred_role == Role::Primary);
-            let Some((_, primary)) = primary else {
+            let replicas: Vec<_> = rows.values().filter(|row| row.shard == *shard).collect();
+            let primary = replicas.iter().find(|row| row.preferred_role == Role::Primary);
+            let Some(primary) = primary else {
                 return Err(format!("content {shard} has no primary"));
             };
 
@@ -137,7 +138,7 @@ impl Coordinator {
                 version: ConfigVersion(1),
                 epoch: Epoch::NONE,
                 primary: primary.instance,
-                replicas: replicas.iter().map(|(_, row)| replica(row)).collect(),
+                replicas: replicas.iter().map(|row| replica(row)).collect(),
                 min_in_sync: min_in_sync::from_setting(min_copies),
                 recheck_epoch: 0,
                 accepted_loss: None,
@@ -155,19 +156,18 @@ impl Coordinator {
 fn validate_rows(
     state: &CatalogState,
     hosts: &[Host],
-    rows: &[(Dbid, Instance)],
+    rows: &BTreeMap<Dbid, Instance>,
 ) -> Result<(), String> {
-    for (index, (dbid, row)) in rows.iter().enumerate() {
-        let later_rows = rows.get(index.saturating_add(1)..).unwrap_or_default();
+    for (dbid, row) in rows {
         if !state.hosts.contains_key(&row.host) && !hosts.iter().any(|host| host.name == row.host) {
             return Err(format!("instance {dbid} is on host {:?}, which is not listed", row.host));
         }
 
-        for (other_dbid, other) in later_rows {
+        for (other_dbid, other) in rows.range(dbid..).skip(1) {
             let both = format!("instances {dbid} and {other_dbid}");
             let same_host = other.host == row.host;
-            if other_dbid == dbid || other.instance == row.instance {
-                return Err(format!("{both} have the same number or identity"));
+            if other.instance == row.instance {
+                return Err(format!("{both} have the same identity"));
             }
             if same_host && other.shard == row.shard {
                 let shard = row.shard;

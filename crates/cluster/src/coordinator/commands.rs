@@ -18,7 +18,7 @@ use super::operations::Command;
 use super::served_catalog::ServedCatalog;
 use super::{CATALOG, Coordinator, PendingRecord, min_in_sync};
 use crate::admin::{Answer, LossPolicy, Request, Task};
-use crate::catalog::tables::{Dbid, DesiredState};
+use crate::catalog::tables::DesiredState;
 use crate::catalog::{CatalogError, Change};
 use crate::service::announcer::check_client_addresses;
 
@@ -57,7 +57,7 @@ impl Coordinator {
 
         // The entry does not wait for the outcome, which may come under another coordinator.
         if !was_denied && let Some((name, change)) = entry {
-            self.add_history(Dbid::WHOLE_CLUSTER, format!("{name} asked to {change}"), out);
+            self.add_history(None, format!("{name} asked to {change}"), out);
         }
     }
 
@@ -152,7 +152,7 @@ impl Coordinator {
                 if self.catalog.read(|state| state.partition_map.is_some()) {
                     return self.respond_done(requester, text, out);
                 }
-                let change = Change::SetPartitionMap { expected: 0, map: map.into() };
+                let change = Change::SetPartitionMap { expected: None, map: map.into() };
                 self.submit_changes(vec![change], Some(requester), text, out);
             }
             // The driver answers this itself, because a certificate takes precedence.

@@ -182,7 +182,7 @@ impl Coordinator {
                 .remove(&instance)
                 .is_some_and(|epoch| epoch != config.epoch)
             {
-                let primary = self.catalog.dbid_of(config.primary);
+                let primary = self.catalog.printed_dbid(config.primary);
                 let text = format!(
                     "was absent when dbid {primary} began to serve, so their logs were not \
                      compared; if dbid {primary} was restored from a disk snapshot, it may lack \
@@ -253,7 +253,8 @@ impl Coordinator {
         }
 
         let dbid = self.catalog.dbid_of(instance);
-        let text = format!("dbid {dbid} of content {shard} {text}");
+        let text =
+            format!("dbid {} of content {shard} {text}", self.catalog.printed_dbid(instance));
         self.add_history(dbid, text.clone(), out);
         let since_micros = self.utc_micros();
         self.consistency_warnings

@@ -64,8 +64,8 @@ pub enum Input {
     SetPartitionMap {
         /// Chosen by the caller; [`Action::PartitionMapDecided`] repeats it.
         id: u64,
-        /// The version to replace; 0 if there is no map.
-        expected: u64,
+        /// The version to replace; `None` if there is no map.
+        expected: Option<u64>,
         map: Arc<PartitionMap>,
     },
     /// A heartbeat arrived.
@@ -94,8 +94,8 @@ pub enum Input {
     Submit(Box<Change>),
     /// An entry for the history.
     Note {
-        /// The instance that it is about.
-        dbid: Dbid,
+        /// The instance that it is about; `None` for the whole cluster.
+        dbid: Option<Dbid>,
         text: String,
     },
     /// Time has passed.

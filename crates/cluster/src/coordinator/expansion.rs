@@ -1,13 +1,14 @@
 //! Expansion of the cluster: new shards on new hosts, and the rows that move to them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::event::Action;
 use super::{CATALOG, Coordinator, PendingRecord};
-use crate::admin::{ClusterSpec, Wait};
+use crate::admin::{ClusterSpec, Wait, WaitProgress};
 use crate::archive::ArchiveSettings;
 use crate::catalog::addresses::at_present_addresses;
-use crate::catalog::tables::{Dbid, Instance};
+use crate::catalog::tables::Instance;
 use crate::catalog::{CatalogState, Change, MoveProgress, PartitionMap};
 
 impl Coordinator {
@@ -34,7 +35,7 @@ impl Coordinator {
     pub(super) fn set_partition_map(
         &mut self,
         id: u64,
-        expected: u64,
+        expected: Option<u64>,
         map: Arc<PartitionMap>,
         out: &mut Vec<Action>,
     ) {
@@ -54,7 +55,7 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
         Ok(_) => {}
         Err(error) => {
             let text = error.to_string();
-            return Some(Wait { text, done: 0, total: 0, position: 0, is_blocked: true });
+            return Some(Wait { text, is_blocked: true, ..Wait::default() });
         }
     }
 
@@ -62,8 +63,8 @@ pub(super) fn remaining(state: &CatalogState) -> Option<Wait> {
     if let Some(MoveProgress { moved, planned }) = map.moves {
         let text = format!("{moved} of {planned} buckets of rows have moved");
         let done = moved.into();
-        let total = planned.into();
-        return Some(Wait { text, done, total, position: done, is_blocked: false });
+        let progress = Some(WaitProgress { done, total: planned.into() });
+        return Some(Wait { text, progress, position: done, is_blocked: false });
     }
 
     let empty = state.shards.keys().find(|shard| !map.shards.contains(shard))?;
@@ -95,13 +96,13 @@ pub(super) fn check_ready(state: &CatalogState) -> Result<(), String> {
 
 /// Returns the parts of the specification that do not exist yet. Fails if they cannot be added.
 fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec, String> {
-    let mut rows: Vec<(Dbid, Instance)> = Vec::new();
+    let mut rows = BTreeMap::new();
     for (dbid, row) in &spec.rows {
         match state.instances.get(dbid) {
             Some(known) if (known.instance, known.shard) == (row.instance, row.shard) => {
                 // The instances of a shard are recorded before the shard itself.
                 if row.shard.0 >= 0 && !state.shards.contains_key(&row.shard) {
-                    rows.push((*dbid, at_present_addresses(state, row)));
+                    rows.insert(*dbid, at_present_addresses(state, row));
                 }
             }
             Some(_) => {
@@ -117,7 +118,9 @@ fn missing_parts(state: &CatalogState, spec: &ClusterSpec) -> Result<ClusterSpec
                     row.shard
                 ));
             }
-            None => rows.push((*dbid, at_present_addresses(state, row))),
+            None => {
+                rows.insert(*dbid, at_present_addresses(state, row));
+            }
         }
     }
 

@@ -193,7 +193,7 @@ impl Coordinator {
             replica.excluded = true;
         }
 
-        let dbid = self.catalog.dbid_of(mirror);
+        let dbid = self.catalog.printed_dbid(mirror);
         let until = if self.outages.is_rejoining(mirror) {
             "its next attempt"
         } else {
@@ -205,7 +205,8 @@ impl Coordinator {
         );
         let reports = self.reports.take_unrecorded(shard);
         let swap = Change::SwapConfig { shard, seen, new, proposer: Initiator::Operator, reports };
-        self.submit_changes(vec![swap, Change::Note { dbid, text }], None, String::new(), out);
+        let note = Change::Note { dbid: self.catalog.dbid_of(mirror), text };
+        self.submit_changes(vec![swap, note], None, String::new(), out);
     }
 
     /// S3: proposes a configuration with the next epoch and this primary. The primary is notified
@@ -318,7 +319,7 @@ impl Coordinator {
 }
 
 fn describe_fault(catalog: &ServedCatalog, shard: ShardId, replica: &ReplicaFault) -> String {
-    let dbid = catalog.dbid_of(replica.instance);
+    let dbid = catalog.printed_dbid(replica.instance);
     let floor = catalog
         .read(|state| Some(state.shards.get(&shard)?.register.durable_floor(replica.instance).lsn));
     let durable = replica.durable.max(floor).unwrap_or_default();

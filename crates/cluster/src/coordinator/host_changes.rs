@@ -8,7 +8,7 @@ use super::connections::Requester;
 use super::event::Action;
 use super::votes::{set_should_vote, should_vote};
 use super::{CATALOG, Coordinator};
-use crate::catalog::tables::{Dbid, DesiredState};
+use crate::catalog::tables::DesiredState;
 use crate::catalog::{CatalogState, Change};
 
 /// What happens to the vote of a host.
@@ -43,7 +43,7 @@ impl Coordinator {
             Err(denial) => return self.deny(requester, denial, out),
         };
         let text = format!("host {host} was removed");
-        changes.push(Change::Note { dbid: Dbid::WHOLE_CLUSTER, text: text.clone() });
+        changes.push(Change::Note { dbid: None, text: text.clone() });
 
         let id = self.batches.insert(BatchOrder::Sequential, changes, Some(requester), text);
         self.advance_batch(id, out);

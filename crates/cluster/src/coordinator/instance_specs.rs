@@ -52,12 +52,12 @@ pub(super) fn derive(
     let stage = shutdown_stage(catalog, now, state, agents, stops_coordinator);
     let coordinators = coordinators(state, catalog.identity().instance);
     let source = Source { catalog, state, agents, stage, coordinators };
-    let mut specs: BTreeMap<&String, Vec<_>> =
-        state.hosts.keys().map(|host| (host, Vec::new())).collect();
+    let mut specs: BTreeMap<&String, BTreeMap<_, _>> =
+        state.hosts.keys().map(|host| (host, BTreeMap::new())).collect();
 
     for (dbid, row) in &state.instances {
         if let (Some(spec), Some(specs)) = (source.spec(*dbid, row), specs.get_mut(&row.host)) {
-            specs.push((*dbid, spec));
+            specs.insert(*dbid, spec);
         }
     }
     specs.into_iter().map(|(host, specs)| (host.clone(), specs)).collect()

@@ -10,6 +10,7 @@
 //! - Each step is recorded in the catalog, so another coordinator can continue.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 
 use outrigger_net::ShardConfig;
 use outrigger_wal::{InstanceId, ShardId};
@@ -33,7 +34,7 @@ pub(super) struct Readmission {
     /// The one that an administrator has named; `None` for all that should run.
     pub(super) instance: Option<InstanceId>,
     pub(super) mode: RecoverMode,
-    pub(super) max_rate_bytes: u64,
+    pub(super) max_rate_bytes: Option<NonZeroU64>,
 }
 
 impl Coordinator {
@@ -250,7 +251,7 @@ impl Coordinator {
                          it stays excluded until `outrigger recover`",
                         row.shard
                     );
-                    self.add_history(dbid, text, out);
+                    self.add_history(Some(dbid), text, out);
                     changes.push(reissue(dbid, &row, DesiredState::Down));
                     changes.extend(exclude(&row, &config));
                 }
@@ -262,14 +263,18 @@ impl Coordinator {
 }
 
 /// Returns whether the last order for an instance has not failed, and needs no other rate.
-fn is_order_under_way(row: &Instance, status: &InstanceStatus, max_rate_bytes: u64) -> bool {
+fn is_order_under_way(
+    row: &Instance,
+    status: &InstanceStatus,
+    max_rate_bytes: Option<NonZeroU64>,
+) -> bool {
     match status.process {
         ProcessState::Exited { .. } | ProcessState::Stopped | ProcessState::Removed => {
             status.run < row.run
         }
         // A rebuild learns its rate only when it starts.
         ProcessState::Rebuilding { .. } => {
-            max_rate_bytes == 0 || max_rate_bytes == row.max_rate_bytes
+            max_rate_bytes.is_none() || max_rate_bytes == row.max_rate_bytes
         }
         _ => true,
     }

@@ -15,6 +15,7 @@ use outrigger_wal::{InstanceId, Lsn, Micros, ShardId};
 use super::CATALOG;
 use super::connections::Connections;
 use super::served_catalog::ServedCatalog;
+use crate::catalog::ShardDurableReport;
 use crate::catalog::record::MAX_REPORTS;
 
 /// How long a report may be known to this coordinator alone. A disk that is rolled back to an
@@ -92,7 +93,7 @@ impl ReplicaReports {
     }
 
     /// Removes and returns reports that must be recorded now.
-    pub(super) fn take_due(&mut self, now: Micros) -> Vec<(ShardId, DurableReport)> {
+    pub(super) fn take_due(&mut self, now: Micros) -> Vec<ShardDurableReport> {
         if self.record_at.take_if(|record_at| *record_at <= now).is_none() {
             return Vec::new();
         }
@@ -101,7 +102,7 @@ impl ReplicaReports {
         while due.len() < MAX_REPORTS
             && let Some(((shard, _), report)) = self.unrecorded.pop_first()
         {
-            due.push((shard, report));
+            due.push(ShardDurableReport { shard, report });
         }
 
         if !self.unrecorded.is_empty() {

@@ -148,9 +148,14 @@ impl ServedCatalog {
         self.config(shard).is_some_and(|config| config.primary == instance)
     }
 
-    /// Returns the dbid of an instance; 0 if it has no row.
-    pub(super) fn dbid_of(&self, instance: InstanceId) -> Dbid {
-        self.read(|state| state.row_of(instance).map(|(dbid, _)| dbid)).unwrap_or_default()
+    /// Returns the dbid of an instance; `None` if it has no row.
+    pub(super) fn dbid_of(&self, instance: InstanceId) -> Option<Dbid> {
+        self.read(|state| state.row_of(instance).map(|(dbid, _)| dbid))
+    }
+
+    /// Returns the dbid of an instance for a text, in which one without a row is dbid 0.
+    pub(super) fn printed_dbid(&self, instance: InstanceId) -> Dbid {
+        self.dbid_of(instance).unwrap_or_default()
     }
 
     /// Returns the name of an instance in messages: its dbid and place, or its id without a row.
@@ -159,9 +164,9 @@ impl ServedCatalog {
         self.read(name).unwrap_or_else(|| instance.to_string())
     }
 
-    /// Returns the dbid of a shard's primary; 0 if it has no row.
-    pub(super) fn primary_dbid(&self, shard: ShardId) -> Dbid {
-        self.config(shard).map(|config| self.dbid_of(config.primary)).unwrap_or_default()
+    /// Returns the dbid of a shard's primary; `None` if it has no row.
+    pub(super) fn primary_dbid(&self, shard: ShardId) -> Option<Dbid> {
+        self.dbid_of(self.config(shard)?.primary)
     }
 
     /// Returns where a shard is, for clients and new instances.

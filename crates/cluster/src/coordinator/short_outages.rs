@@ -111,14 +111,14 @@ impl Coordinator {
                 }
                 Verdict::Rejoining { .. } if matches!(before, Some(Verdict::MayRejoin { .. })) => {
                     let text = format!("dbid {dbid} rejoins by itself after a short outage");
-                    changes.push(Change::Note { dbid, text });
+                    changes.push(Change::Note { dbid: Some(dbid), text });
                 }
                 Verdict::Failed if keeps_stalling && before != Some(Verdict::Failed) => {
                     let text = format!(
                         "the disk of dbid {dbid} keeps stalling, so the replica no longer rejoins \
                          by itself; check the disk"
                     );
-                    changes.push(Change::Note { dbid, text });
+                    changes.push(Change::Note { dbid: Some(dbid), text });
                 }
                 _ => {}
             }

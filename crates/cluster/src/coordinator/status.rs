@@ -13,7 +13,7 @@ use crate::admin::{
 };
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::CatalogState;
-use crate::catalog::state::SegmentStatus;
+use crate::catalog::segment_status::{SegmentStatus, SyncMode, UpStatus};
 use crate::catalog::tables::{Dbid, Instance};
 use crate::client::routes::{Routes, RoutesVersion, ShardRoute};
 use crate::config::settings;
@@ -49,12 +49,12 @@ impl Coordinator {
                 votes: self.vote_states(state),
                 consistency_warnings: self.consistency_warnings.list(state),
                 instances: rows.map(|(dbid, row)| self.instance_state(state, *dbid, row)).collect(),
-                settings: state.settings.iter().map(|(key, value)| (key.clone(), *value)).collect(),
+                settings: state.settings.clone(),
                 operations: state
                     .running_operations()
                     .map(|row| self.operation_state(row))
                     .collect(),
-                expansion_progress: state.move_progress().map(|moves| (moves.moved, moves.planned)),
+                expansion_progress: state.move_progress(),
             }
         })
     }
@@ -87,7 +87,7 @@ impl Coordinator {
         if routes.shards.is_empty() { None } else { Some(routes) }
     }
 
-    /// Returns the letters of the `gp_` tables. A pair that may not shrink keeps a dead mirror as a
+    /// Returns the status for the `gp_` tables. A pair that may not shrink keeps a dead mirror as a
     /// member, so its configuration alone would show it as up and in sync.
     fn segment_status(&self, config: &ShardConfig, instance: InstanceId) -> SegmentStatus {
         let is_dead = |member| {
@@ -95,16 +95,16 @@ impl Coordinator {
             observation.is_some_and(|observation| matches!(observation.health, Health::Dead { .. }))
         };
 
-        let mut letters = SegmentStatus::of(config, instance);
+        let mut segment = SegmentStatus::of(config, instance);
         if !config.shrinks_on_failure()
             && let Some(dead) = config.members().find(|it| *it != config.primary && is_dead(*it))
         {
-            letters.mode = 'n';
+            segment.mode = SyncMode::NotInSync;
             if dead == instance {
-                letters.status = 'd';
+                segment.status = UpStatus::Down;
             }
         }
-        letters
+        segment
     }
 
     fn instance_state(&self, state: &CatalogState, dbid: Dbid, row: &Instance) -> InstanceState {
@@ -306,7 +306,7 @@ impl Coordinator {
 
         let replicas = config.replicas.iter().map(|replica| {
             let instance = replica.instance;
-            let progress = progress_of(instance).unwrap_or_default();
+            let progress = progress_of(instance);
             let durable = durable_of(instance);
             let lag_bytes = newest.since(durable);
             let need = SlotNeed {
@@ -324,8 +324,8 @@ impl Coordinator {
                 excluded: replica.excluded,
                 is_reachable: self.is_reachable(shard, instance),
                 durable,
-                commit: progress.commit,
-                applied: progress.applied,
+                commit: progress.map(|progress| progress.commit),
+                applied: progress.map(|progress| progress.applied),
                 lag_bytes,
                 slot_left_ms: slot_time_left(&need, &budget, free_bytes_of(config.primary), rate)
                     .map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),

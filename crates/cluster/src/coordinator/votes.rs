@@ -15,7 +15,6 @@ use super::event::Action;
 use super::vote_placement::{Place, Vote, VotePlacement};
 use crate::admin::{VoteState, VoteStatus};
 use crate::agent::AgentRequest;
-use crate::catalog::tables::Dbid;
 use crate::catalog::{CatalogState, Change};
 
 /// The time between two checks, unless an agent has news.
@@ -74,18 +73,21 @@ impl Coordinator {
             self.votes.next_check = self.now;
             let votes = self.catalog.read(|state| self.vote_states(state));
             let hosts: Vec<_> = votes.into_iter().map(|vote| vote.host).collect();
-            self.add_history(
-                Dbid::WHOLE_CLUSTER,
-                format!("the voters are now {}", hosts.join(", ")),
-                out,
-            );
+            self.add_history(None, format!("the voters are now {}", hosts.join(", ")), out);
         }
     }
 
     /// Handles the answer to [`AgentRequest::ReadVoter`]. An agent without a voter gets one.
-    pub(super) fn voter_read(&mut self, host: &str, body: &bytes::Bytes, out: &mut Vec<Action>) {
+    pub(super) fn voter_read(
+        &mut self,
+        host: &str,
+        body: Option<&bytes::Bytes>,
+        out: &mut Vec<Action>,
+    ) {
         let cluster = self.catalog.identity().cluster;
-        let voter = Acceptor::decode(body).ok().filter(|voter| voter.cluster() == cluster);
+        let voter = body
+            .and_then(|body| Acceptor::decode(body).ok())
+            .filter(|voter| voter.cluster() == cluster);
         let id = voter.map(|voter| voter.id());
         if self.votes.voters.insert(host.to_owned(), id) != Some(id) {
             self.votes.next_check = self.now;

@@ -16,6 +16,7 @@ use outrigger_node::Error;
 use parking_lot::Mutex;
 use ring::hmac;
 
+use crate::admin::HeartbeatSecret;
 use crate::failover::heartbeat::DATAGRAM_BYTES;
 
 const TAG_BYTES: usize = 32;
@@ -78,8 +79,8 @@ impl ReplayWindow {
 }
 
 impl HeartbeatKey {
-    pub(crate) fn new(key: u128) -> Arc<Self> {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.to_le_bytes());
+    pub(crate) fn new(secret: HeartbeatSecret) -> Arc<Self> {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.0.to_le_bytes());
         Arc::new(Self { key, last_sequence: AtomicU64::new(0), replay_window: Mutex::default() })
     }
 
@@ -143,14 +144,16 @@ impl HeartbeatKeyring {
     /// Starts without keys. Whenever a request is signed with an unknown key, `send_key` gets a new
     /// one and returns whether a coordinator accepted it. It may block: it runs on a thread of its
     /// own, which exits with the keyring.
-    pub(crate) fn start(send_key: impl Fn(u128) -> bool + Send + 'static) -> Result<Self, Error> {
+    pub(crate) fn start(
+        send_key: impl Fn(HeartbeatSecret) -> bool + Send + 'static,
+    ) -> Result<Self, Error> {
         let keys = Arc::new(Mutex::new(VecDeque::<Arc<HeartbeatKey>>::new()));
         let (key_requests, queue) = sync_channel(1);
         let shared_keys = Arc::clone(&keys);
         let work = move || {
             while queue.recv().is_ok() {
                 match outrigger_node::internals::random() {
-                    Ok(secret) => offer_key(secret, &shared_keys, &send_key),
+                    Ok(bits) => offer_key(HeartbeatSecret(bits), &shared_keys, &send_key),
                     Err(error) => tracing::error!(%error, "a new heartbeat key cannot be \
                                                            created; retrying later"),
                 }
@@ -183,9 +186,9 @@ impl HeartbeatKeyring {
 
 /// Sends a new key to the coordinator, and keeps it if it is accepted.
 fn offer_key(
-    secret: u128,
+    secret: HeartbeatSecret,
     keys: &Mutex<VecDeque<Arc<HeartbeatKey>>>,
-    send_key: impl Fn(u128) -> bool,
+    send_key: impl Fn(HeartbeatSecret) -> bool,
 ) {
     // ORDER: the key is known here before it is sent, because the next request may use it at once.
     let key = HeartbeatKey::new(secret);
@@ -209,8 +212,8 @@ mod tests {
 
     #[test]
     fn modified_replayed_and_reflected_datagrams_are_rejected() {
-        let here = HeartbeatKey::new(5);
-        let there = HeartbeatKey::new(5);
+        let here = HeartbeatKey::new(HeartbeatSecret(5));
+        let there = HeartbeatKey::new(HeartbeatSecret(5));
         let first = here.sign_request(&DATAGRAM);
         for at in 0..first.len() {
             let mut changed = first.clone();
@@ -218,7 +221,11 @@ mod tests {
             assert_eq!(there.verify(Direction::Request, &changed), None, "byte {at}");
         }
 
-        assert_eq!(HeartbeatKey::new(6).verify(Direction::Request, &first), None, "another key");
+        assert_eq!(
+            HeartbeatKey::new(HeartbeatSecret(6)).verify(Direction::Request, &first),
+            None,
+            "another key"
+        );
         assert_eq!(here.verify(Direction::Response, &first), None, "a reflected request");
         let second = here.sign_request(&DATAGRAM);
         assert_eq!(there.verify(Direction::Request, &second), Some((&DATAGRAM[..], 2)));
@@ -248,7 +255,7 @@ mod tests {
 
         let answer = there.sign(Direction::Response, &DATAGRAM, 2);
         assert_eq!(answer.len(), SIGNED_BYTES);
-        let back = HeartbeatKey::new(5);
+        let back = HeartbeatKey::new(HeartbeatSecret(5));
         assert_eq!(back.verify(Direction::Response, &answer), Some((&DATAGRAM[..], 2)));
     }
 }

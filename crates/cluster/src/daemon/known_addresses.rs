@@ -46,7 +46,7 @@ impl KnownAddresses {
 
     /// Saves the addresses of all hosts if they have changed. It waits for no look-up.
     pub(crate) fn update(&mut self, state: &AgentState) {
-        let Ok(backup) = CatalogBackup::decode(&state.catalog_backup.body) else { return };
+        let Some(Ok(backup)) = state.backup_body().map(CatalogBackup::decode) else { return };
         self.updates = self.updates.wrapping_add(1);
 
         // The first call starts the look-ups, and the second one finds their results.

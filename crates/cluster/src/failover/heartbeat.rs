@@ -8,6 +8,8 @@
 //! Decoding accepts any bytes and allocates nothing, and it distinguishes corrupt datagrams from
 //! foreign ones. [`super::detect`] evaluates heartbeats.
 
+use std::num::NonZeroU64;
+
 use bytes::{BufMut, BytesMut};
 use outrigger_net::internals::FieldReader;
 use outrigger_net::{CodecError, ConfigVersion};
@@ -294,7 +296,7 @@ impl Heartbeat {
             out.put_u32_le(self.free_mib.map_or(0, |free| free.saturating_add(1)));
             out.put_u64_le(self.usage.commits);
             out.put_u64_le(self.usage.commit_micros);
-            out.put_u64_le(self.usage.disk_bytes);
+            out.put_u64_le(self.usage.disk_bytes.map_or(0, NonZeroU64::get));
             put_store_fault(out, self.store_fault);
             put_readiness(out, self.readiness);
         })
@@ -358,7 +360,7 @@ impl Heartbeat {
             usage: Usage {
                 commits: reader.u64()?,
                 commit_micros: reader.u64()?,
-                disk_bytes: reader.u64()?,
+                disk_bytes: NonZeroU64::new(reader.u64()?),
             },
             store_fault: take_store_fault(&mut reader)?,
             readiness: take_readiness(&mut reader)?,

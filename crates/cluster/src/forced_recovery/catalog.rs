@@ -99,7 +99,7 @@ pub(super) fn reissued(row: &Instance, desired_state: DesiredState) -> Instance 
     // The agents drop the orders of the old generation.
     let may_be_rebuilding = false;
     let run = row.run.saturating_add(1);
-    Instance { desired_state, run, max_rate_bytes: 0, may_be_rebuilding, ..row.clone() }
+    Instance { desired_state, run, max_rate_bytes: None, may_be_rebuilding, ..row.clone() }
 }
 
 /// Returns the first catalog of the generation. Its coordinator begins after `coordinator_epoch`.
@@ -271,12 +271,12 @@ fn add_history(state: &mut CatalogState, Attempt { recovery, at_risk, .. }: &Att
     let without =
         if lost.is_empty() { String::new() } else { format!(" without {}", lost.join(", ")) };
     let text = format!("generation {} was started{without}", recovery.fence().generation);
-    state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
+    state.add_history(WHEN_RESTORED, None, truncate_text(text));
 
     if !at_risk.is_empty() {
         let contents: Vec<_> = at_risk.keys().map(ShardId::to_string).collect();
         let text = format!("these contents may have lost commits: {}", contents.join(", "));
-        state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, truncate_text(text));
+        state.add_history(WHEN_RESTORED, None, truncate_text(text));
     }
 
     for (shard, risk) in at_risk {
@@ -288,6 +288,6 @@ fn add_history(state: &mut CatalogState, Attempt { recovery, at_risk, .. }: &Att
         if let ArchiveLead::More { point } = risk.archive {
             text.push_str(&format!("; the archive has its rows at {point}"));
         }
-        state.add_history(WHEN_RESTORED, Dbid::WHOLE_CLUSTER, text);
+        state.add_history(WHEN_RESTORED, None, text);
     }
 }

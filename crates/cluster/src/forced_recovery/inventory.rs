@@ -128,7 +128,7 @@ impl Inventory {
         let checkpoints =
             self.survivors().flat_map(|host| &host.instances).filter_map(|instance| {
                 let (state, _) =
-                    decode_image(&control_of(instance).ok()?.catalog_checkpoint).ok()?;
+                    decode_image(control_of(instance).ok()?.catalog_checkpoint.as_ref()?).ok()?;
                 Some(state).filter(|state| state.cluster == layout.rows.cluster)
             });
         let history_end = |state: &CatalogState| state.dropped_history + state.history.len() as u64;
@@ -281,7 +281,8 @@ fn parse(
     }
 
     let backup = catalog_backup
-        .decode()
+        .map(|stored| stored.decode())
+        .transpose()
         .map_err(|error| format!("its backup of the catalog cannot be read: {error}"))?;
     Ok((host, HostInventory { addresses, generation_state, coordinator_epoch, backup, instances }))
 }

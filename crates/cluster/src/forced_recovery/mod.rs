@@ -32,7 +32,7 @@ use self::inventory::Inventory;
 use self::risk::Candidate;
 pub use self::risk::{ArchiveLead, ArchivedContent, ContentRisk, Survivor};
 use crate::admin::Request;
-use crate::agent::{AgentRequest, AgentResponse, InstanceSpec};
+use crate::agent::{AgentRequest, AgentResponse, InstanceSpec, NewDataDir};
 use crate::archive::ArchiveSettings;
 use crate::catalog::tables::{Dbid, Host, Instance};
 use crate::catalog::{CatalogBackup, CatalogState, PartitionMap, encode_within};
@@ -439,7 +439,8 @@ impl ClusterRecovery {
     ) -> Step {
         if let Some(host) = unchecked.first().and_then(|row| self.inventory.reached_at(&row.host)) {
             let own = unchecked.extract_if(.., |row| row.host == host.name);
-            let dirs = own.map(|row| (row.instance, row.data_dir)).collect();
+            let dirs =
+                own.map(|row| NewDataDir { instance: row.instance, path: row.data_dir }).collect();
             self.phase = Phase::Checking { attempt, plan, unchecked };
             return Ok(self.ask(vec![host], AgentRequest::CheckNewDirs { dirs }));
         }
@@ -622,12 +623,11 @@ impl ClusterRecovery {
             number: 1,
             cluster,
             coordinator_epoch: 0,
-            specs: vec![(
-                coordinator.dbid,
-                self.coordinator_spec(&catalog, &coordinator.row, voters),
-            )],
-            catalog_backup: CatalogBackup::from_state(&catalog, coordinator.row.instance)
-                .encode()?,
+            specs: [(coordinator.dbid, self.coordinator_spec(&catalog, &coordinator.row, voters))]
+                .into(),
+            catalog_backup: Some(
+                CatalogBackup::from_state(&catalog, coordinator.row.instance).encode()?,
+            ),
         };
 
         let rows = catalog.instances.iter();
@@ -664,7 +664,7 @@ impl ClusterRecovery {
             coordinators: row.addresses.clone(),
             voters,
             source: Vec::new(),
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             settings: settings.map(|(name, value)| (name.clone(), *value)).collect(),
             program: Vec::new(),
         }

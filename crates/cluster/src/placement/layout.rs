@@ -56,11 +56,6 @@ pub enum Mirroring {
 )]
 pub struct Dbid(pub u16);
 
-impl Dbid {
-    /// The history records events of the whole cluster under this number.
-    pub const WHOLE_CLUSTER: Self = Self(0);
-}
-
 /// Role of an instance in its shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Role {
@@ -68,6 +63,17 @@ pub enum Role {
     Primary,
     /// Mirror; for the catalog, the standby.
     Mirror,
+}
+
+impl Role {
+    /// Returns WarehousePG's letter: `p` or `m`.
+    #[must_use]
+    pub const fn letter(self) -> char {
+        match self {
+            Self::Primary => 'p',
+            Self::Mirror => 'm',
+        }
+    }
 }
 
 /// Location of an instance.

@@ -8,8 +8,8 @@ use crate::catalog::PartitionMap;
 
 /// Request to replace the partition map in the catalog.
 pub(crate) struct MapRequest {
-    /// The version to replace; 0 stands for no map.
-    pub(crate) expected: u64,
+    /// The version to replace; `None` stands for no map.
+    pub(crate) expected: Option<u64>,
     pub(crate) map: PartitionMap,
     /// Receives the catalog's decision. It is dropped when the coordinator's epoch ends.
     pub(crate) answer: oneshot::Sender<Result<(), String>>,
@@ -37,11 +37,15 @@ impl PartitionMapWriter {
         Self(Arc::new(send))
     }
 
-    /// Replaces the map of version `expected`; 0 stands for no map.
+    /// Replaces the map of version `expected`; `None` stands for no map.
     ///
     /// # Errors
     /// The coordinator does not record the map, or its epoch ends before it has answered.
-    pub async fn replace(&self, expected: u64, map: PartitionMap) -> Result<(), PartitionMapError> {
+    pub async fn replace(
+        &self,
+        expected: Option<u64>,
+        map: PartitionMap,
+    ) -> Result<(), PartitionMapError> {
         let (answer, decided) = oneshot::channel();
         (self.0)(MapRequest { expected, map, answer });
 

@@ -3,6 +3,7 @@
 //!
 //! A process has one instance, so the figures are global, as its metrics are.
 
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 static USAGE: Mutex<Usage> = Mutex::new(Usage::NONE);
 /// The sizes of the file systems of the log and of the store.
-static DISK_BYTES: Mutex<[u64; 2]> = Mutex::new([0; 2]);
+static DISK_BYTES: Mutex<[Option<NonZeroU64>; 2]> = Mutex::new([None; 2]);
 
 /// The figures of an instance since its process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -22,14 +23,14 @@ pub struct Usage {
     pub commits: u64,
     /// The sum of their latencies.
     pub commit_micros: u64,
-    /// The size of its file system at the start; 0 if it is unknown. Of two, it is the one with
-    /// less free space.
-    pub disk_bytes: u64,
+    /// The size of its file system at the start; `None` if it is unknown. Of two, it is the one
+    /// with less free space.
+    pub disk_bytes: Option<NonZeroU64>,
 }
 
 impl Usage {
     /// The figures of an instance that has reported none.
-    pub const NONE: Self = Self { commits: 0, commit_micros: 0, disk_bytes: 0 };
+    pub const NONE: Self = Self { commits: 0, commit_micros: 0, disk_bytes: None };
 
     pub(crate) fn of_process(status: Option<&Status>) -> Self {
         let [log_bytes, store_bytes] = *DISK_BYTES.lock();
@@ -52,10 +53,10 @@ pub(crate) fn measure_disk(dir: &Path) {
     *DISK_BYTES.lock() = sizes;
 }
 
-fn disk_bytes(dir: &Path) -> u64 {
-    let Ok(disk) = rustix::fs::statvfs(dir) else { return 0 };
+fn disk_bytes(dir: &Path) -> Option<NonZeroU64> {
+    let disk = rustix::fs::statvfs(dir).ok()?;
 
     // Reserved blocks are left out, so that the share in use is the one that `df` shows.
     let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
-    blocks.saturating_mul(disk.f_frsize)
+    NonZeroU64::new(blocks.saturating_mul(disk.f_frsize))
 }

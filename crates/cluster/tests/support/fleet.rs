@@ -96,7 +96,7 @@ pub(crate) struct Fleet {
     pub(crate) wants: Vec<(String, u64)>,
     pub(crate) switchovers: Vec<(InstanceId, InstanceId)>,
     pub(crate) swaps: Vec<(ConfigVersion, ShardConfig)>,
-    pub(crate) bad: Vec<(Dbid, String)>,
+    pub(crate) bad: BTreeMap<Dbid, String>,
     /// Primaries drop mirrors that do not run.
     pub(crate) shrinks: bool,
     /// Running replicas that are not excluded come in sync.
@@ -151,7 +151,7 @@ pub(crate) fn row(shard: i32, role: placement::Role, host: &str) -> Instance {
         data_dir: format!("/data/{instance}"),
         desired_state: DesiredState::New,
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     }
 }
@@ -166,7 +166,7 @@ pub(crate) fn catalog_row(instance: InstanceId, host: &str) -> Instance {
         data_dir: format!("/data/{instance}"),
         desired_state: DesiredState::Up,
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     }
 }
@@ -189,9 +189,9 @@ pub(crate) fn cluster_spec(shards: i32, hosts: usize, mirrors: Mirrors) -> Clust
     ClusterSpec {
         name: "fleet".to_owned(),
         hosts,
-        rows,
-        segment_bytes: 1 << 20,
-        settings: Vec::new(),
+        rows: rows.into_iter().collect(),
+        segment_bytes: Some(1 << 20),
+        settings: BTreeMap::new(),
     }
 }
 
@@ -214,7 +214,7 @@ impl Fleet {
             wants: Vec::new(),
             switchovers: Vec::new(),
             swaps: Vec::new(),
-            bad: Vec::new(),
+            bad: BTreeMap::new(),
             shrinks: true,
             grows: true,
             steps_down: true,
@@ -428,7 +428,7 @@ impl Fleet {
         let response = AgentResponse::Status {
             revision: 1,
             is_active: true,
-            cluster: CLUSTER,
+            cluster: Some(CLUSTER),
             host: host.to_owned(),
             coordinator_epoch: 3,
             instances: instances.collect(),
@@ -602,7 +602,7 @@ impl Fleet {
                 }
 
                 if !self.unconfirming.contains(host) {
-                    let response = AgentResponse::Accepted { number };
+                    let response = AgentResponse::Accepted { number: Some(number) };
                     self.world.step(Input::AgentResponse { host: host.to_owned(), response });
                 }
                 self.status(host);

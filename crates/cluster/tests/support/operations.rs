@@ -11,7 +11,7 @@ use outrigger_wal::InstanceId;
 use super::fleet::{Fleet, host};
 
 pub(crate) fn addition(hosts: Vec<Host>, rows: Vec<(Dbid, Instance)>) -> Request {
-    let added = ClusterSpec { hosts, rows, ..ClusterSpec::default() };
+    let added = ClusterSpec { hosts, rows: rows.into_iter().collect(), ..ClusterSpec::default() };
     Request::Submit(ReplicaPlan { added, ..ReplicaPlan::default() }.into())
 }
 

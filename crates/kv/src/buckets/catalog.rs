@@ -3,7 +3,7 @@
 use outrigger_cluster::internals::{MoveProgress, PartitionMap};
 use outrigger_net::CodecError;
 
-use super::{BucketAssignment, BucketCount, Buckets, MAX_PAST, MapVersion, MoveState};
+use super::{BucketAssignment, BucketCount, Buckets, MAX_PAST, MapVersion, MoveState, Moving};
 use crate::encoding::STORED;
 
 impl Buckets {
@@ -69,7 +69,9 @@ fn has_consistent_owners(assignment: &BucketAssignment) -> bool {
 
     match moving {
         None => true,
-        Some((source, MoveState::Moved)) => past_owners.contains(source),
-        Some((target, MoveState::Copying | MoveState::Handoff)) => target.0 >= 0 && target != owner,
+        Some(Moving { other: source, state: MoveState::Moved }) => past_owners.contains(source),
+        Some(Moving { other: target, state: MoveState::Copying | MoveState::Handoff }) => {
+            target.0 >= 0 && target != owner
+        }
     }
 }

@@ -90,9 +90,16 @@ pub struct BucketAssignment {
     /// Earlier owners, each once, without the current one.
     #[serde(deserialize_with = "bounded_list")]
     pub past_owners: Vec<ShardId>,
-    /// The other shard involved in a migration, and the migration's state. That shard is the target
-    /// before the move, and the source after it.
-    pub moving: Option<(ShardId, MoveState)>,
+    /// `None` unless the bucket is migrating.
+    pub moving: Option<Moving>,
+}
+
+/// The migration of a bucket, as its assignment records it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Moving {
+    /// The shard that is not the owner: the target, and after the move the source.
+    pub other: ShardId,
+    pub state: MoveState,
 }
 
 /// Reason why a map or a change of it is invalid.
@@ -197,7 +204,7 @@ impl Buckets {
                 Err(invalid_step(assignment, planned))
             }
             None => {
-                assignment.moving = Some((planned.to, MoveState::Copying));
+                assignment.moving = Some(Moving { other: planned.to, state: MoveState::Copying });
                 Ok(())
             }
         })
@@ -207,11 +214,12 @@ impl Buckets {
     fn begin_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         self.change(moves, |assignment, planned| {
             if assignment.owner != planned.from
-                || assignment.moving != Some((planned.to, MoveState::Copying))
+                || assignment.moving
+                    != Some(Moving { other: planned.to, state: MoveState::Copying })
             {
                 return Err(invalid_step(assignment, planned));
             }
-            assignment.moving = Some((planned.to, MoveState::Handoff));
+            assignment.moving = Some(Moving { other: planned.to, state: MoveState::Handoff });
             Ok(())
         })
     }
@@ -220,7 +228,7 @@ impl Buckets {
     fn finish_handoff(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         let version = self.version.next();
         self.change(moves, |assignment, planned| {
-            let handoff = Some((planned.to, MoveState::Handoff));
+            let handoff = Some(Moving { other: planned.to, state: MoveState::Handoff });
             if assignment.owner != planned.from || assignment.moving != handoff {
                 return Err(invalid_step(assignment, planned));
             }
@@ -243,10 +251,10 @@ impl Buckets {
         let version = self.version.next();
         self.change(moves, |assignment, planned| {
             match assignment.moving.take() {
-                Some((_, MoveState::Copying)) => {}
+                Some(Moving { state: MoveState::Copying, .. }) => {}
                 // The owner may have released the bucket, and acquires it again under this version.
-                Some((_, MoveState::Handoff)) => assignment.since = version,
-                Some((_, MoveState::Moved)) | None => {
+                Some(Moving { state: MoveState::Handoff, .. }) => assignment.since = version,
+                Some(Moving { state: MoveState::Moved, .. }) | None => {
                     return Err(invalid_step(assignment, planned));
                 }
             }
@@ -259,10 +267,10 @@ impl Buckets {
     fn end_moves(&mut self, moves: &[BucketMove]) -> Result<(), BucketsError> {
         self.change(moves, |assignment, planned| {
             let can_end = match assignment.moving {
-                Some((to, MoveState::Copying)) => {
+                Some(Moving { other: to, state: MoveState::Copying }) => {
                     (assignment.owner, to) == (planned.from, planned.to)
                 }
-                Some((from, MoveState::Moved)) => {
+                Some(Moving { other: from, state: MoveState::Moved }) => {
                     (from, assignment.owner) == (planned.from, planned.to)
                 }
                 _ => false,
@@ -305,7 +313,7 @@ impl Buckets {
     /// Returns the migrations in progress.
     pub fn moves(&self) -> impl Iterator<Item = (BucketMove, MoveState)> {
         self.iter().filter_map(|(bucket, assignment)| {
-            let (other, state) = assignment.moving?;
+            let Moving { other, state } = assignment.moving?;
             let (from, to) = match state {
                 MoveState::Moved => (other, assignment.owner),
                 MoveState::Copying | MoveState::Handoff => (assignment.owner, other),
@@ -379,7 +387,7 @@ fn hand_over(
 
     assignment.owner = planned.to;
     assignment.since = version;
-    assignment.moving = Some((planned.from, MoveState::Moved));
+    assignment.moving = Some(Moving { other: planned.from, state: MoveState::Moved });
     Ok(())
 }
 

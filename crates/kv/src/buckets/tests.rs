@@ -6,7 +6,8 @@ use outrigger_wal::ShardId;
 use proptest::prelude::*;
 
 use super::{
-    Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion, MoveState,
+    Bucket, BucketAssignment, BucketCount, BucketMove, Buckets, BucketsError, MapVersion,
+    MoveState, Moving,
 };
 use crate::encoding::STORED;
 
@@ -112,7 +113,7 @@ fn move_steps_follow_their_order_and_past_owners_are_recorded() {
     let assignment = map.assignment(bucket).clone();
     assert_eq!((assignment.owner, assignment.since), (ShardId(1), map.version()));
     assert_eq!(assignment.past_owners, [ShardId(0)]);
-    assert_eq!(assignment.moving, Some((ShardId(0), MoveState::Moved)));
+    assert_eq!(assignment.moving, Some(Moving { other: ShardId(0), state: MoveState::Moved }));
 
     map.end_moves(&there).unwrap();
 
@@ -181,8 +182,12 @@ fn inconsistent_maps_are_refused() {
     assert!(is_refused(|bucket| bucket.owner = ShardId(-1)));
     assert!(is_refused(|bucket| bucket.since = MapVersion(2)));
     assert!(is_refused(|bucket| bucket.since = MapVersion(0)));
-    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(0), MoveState::Copying))));
-    assert!(is_refused(|bucket| bucket.moving = Some((ShardId(1), MoveState::Moved))));
+    assert!(is_refused(
+        |bucket| bucket.moving = Some(Moving { other: ShardId(0), state: MoveState::Copying })
+    ));
+    assert!(is_refused(
+        |bucket| bucket.moving = Some(Moving { other: ShardId(1), state: MoveState::Moved })
+    ));
 
     let mut incomplete = map;
     incomplete.assignments.pop();

@@ -171,7 +171,7 @@ impl Mover {
     async fn create_map(&self, shards: &[ShardId]) -> Result<(), String> {
         let map = Buckets::even(shards).map_err(|error| error.to_string())?;
         let map = map.to_partition_map(0);
-        self.writer.replace(0, map).await.map_err(|error| error.to_string())
+        self.writer.replace(None, map).await.map_err(|error| error.to_string())
     }
 
     /// Records a step in the catalog.
@@ -190,7 +190,7 @@ impl Mover {
         let planned = progress.map_or(moves.len(), |progress| progress.planned as usize);
         let planned = u32::try_from(planned).unwrap_or(u32::MAX);
         let map = map.to_partition_map(planned);
-        self.writer.replace(known, map).await.map_err(|error| error.to_string())
+        self.writer.replace(Some(known), map).await.map_err(|error| error.to_string())
     }
 
     /// Sends a request to the acting primary of a shard.

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outrigger_wal::ShardId;
 
 use super::{MigrationAction, MigrationRequest, REFILL_VERSION, needs_refill};
-use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep};
+use crate::buckets::{Bucket, BucketMove, Buckets, MapVersion, MoveState, MoveStep, Moving};
 use crate::encoding::MAX_LIST_ITEMS;
 use crate::store::{MoveToken, Ownership, OwnershipChange};
 
@@ -162,16 +162,16 @@ fn correction(
 
         if assignment.owner == shard {
             match assignment.moving {
-                Some((_, MoveState::Moved))
+                Some(Moving { state: MoveState::Moved, .. })
                     if needs_refill(ownership) && is_unconfirmed && is_writable =>
                 {
                     release(REFILL_VERSION);
                 }
                 // If the target acquired the bucket now, the migration would not notice that the
                 // source has the last copy.
-                Some((_, MoveState::Moved)) if needs_refill(ownership) => {}
+                Some(Moving { state: MoveState::Moved, .. }) if needs_refill(ownership) => {}
                 // The record that ends the handoff may not have reached the catalog yet.
-                Some((_, MoveState::Handoff)) if is_unconfirmed && is_writable => {
+                Some(Moving { state: MoveState::Handoff, .. }) if is_unconfirmed && is_writable => {
                     release(map.version().0);
                 }
                 _ if logged < since => forgotten.entry(since).or_default().push(bucket),
@@ -181,7 +181,7 @@ fn correction(
             adopted.push(BucketMove { bucket, from: assignment.owner, to: shard });
         } else if is_writable {
             // A client may know of a move that both the map and the target have lost.
-            let is_target = is_new || assignment.moving.is_some_and(|(other, _)| other == shard);
+            let is_target = is_new || assignment.moving.is_some_and(|moving| moving.other == shard);
             if assignment.past_owners.contains(&shard) || (is_unconfirmed && is_target) {
                 release(map.version().0);
             }

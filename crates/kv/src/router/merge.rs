@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use outrigger_wal::ShardId;
 
-use crate::buckets::MoveState;
+use crate::buckets::{MoveState, Moving};
 use crate::protocol::{Answer, PAGE_BYTES};
 use crate::routes::Routes;
 
@@ -18,7 +18,7 @@ use crate::routes::Routes;
 pub(super) fn owner(routes: &Routes, key: &[u8]) -> Option<ShardId> {
     let assignment = routes.buckets.as_ref()?.assignment_of(key);
     match assignment.moving {
-        Some((_, MoveState::Handoff)) => None,
+        Some(Moving { state: MoveState::Handoff, .. }) => None,
         _ => Some(assignment.owner),
     }
 }
@@ -69,7 +69,9 @@ pub(super) fn destination(routes: &Routes, keys: &[Bytes], map_version: u64) -> 
         return Destination::Respond(Answer::Refused { text });
     }
 
-    if assignments().any(|assignment| matches!(assignment.moving, Some((_, MoveState::Handoff)))) {
+    if assignments().any(|assignment| {
+        matches!(assignment.moving, Some(Moving { state: MoveState::Handoff, .. }))
+    }) {
         return Destination::Wait;
     }
     Destination::Shard(first.owner)

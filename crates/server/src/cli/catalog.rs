@@ -4,8 +4,8 @@
 //! these columns can.
 
 use clap::{Args, ValueEnum};
-use outrigger_cluster::internals::HistoryEntry;
 use outrigger_cluster::internals::admin::ClusterState;
+use outrigger_cluster::internals::{HistoryEntry, SyncMode};
 use serde_json::Value;
 
 use super::admin_client::AdminClient;
@@ -103,9 +103,9 @@ fn configuration(state: &ClusterState) -> Vec<Row> {
         // WarehousePG always shows these values for the catalog's own shard, where they mean
         // nothing.
         let mode = match (replica.shard, replica.is_primary()) {
-            (CATALOG, true) => 'n',
-            (CATALOG, false) => 's',
-            _ => replica.mode_letter(),
+            (CATALOG, true) => SyncMode::NotInSync,
+            (CATALOG, false) => SyncMode::InSync,
+            _ => replica.sync_mode(),
         };
 
         Row::new([
@@ -113,8 +113,8 @@ fn configuration(state: &ClusterState) -> Vec<Row> {
             segment(replica),
             letter(replica.is_primary()).into(),
             letter(replica.prefers_primary()).into(),
-            mode.to_string().into(),
-            replica.status_letter().to_string().into(),
+            mode.letter().to_string().into(),
+            replica.up_status().letter().to_string().into(),
             number(replica.port()),
             replica.host().into(),
             replica.address().into(),
@@ -126,7 +126,9 @@ fn configuration(state: &ClusterState) -> Vec<Row> {
 
 fn history(rows: &[HistoryEntry]) -> Vec<Row> {
     let row = |row: &HistoryEntry| {
-        Row::new([utc(row.at).into(), number(row.dbid.0), row.description.as_str().into()])
+        // WarehousePG lists an event of the whole cluster under dbid 0.
+        let dbid = row.dbid.map_or(0, |dbid| dbid.0);
+        Row::new([utc(row.at).into(), number(dbid), row.description.as_str().into()])
     };
     rows.iter().map(row).collect()
 }
@@ -158,7 +160,7 @@ fn replication(state: &ClusterState) -> Vec<Row> {
                 empty(),
                 Cell::Lsn(status.durable),
                 Cell::Lsn(status.durable),
-                at(status.is_reachable, status.applied),
+                at(status.is_reachable, status.applied.unwrap_or_default()),
                 u64::from(status.in_sync).into(),
                 sync.into(),
                 "none".into(),

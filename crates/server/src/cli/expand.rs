@@ -90,7 +90,8 @@ impl Expand {
         self.confirm.plan(&plan, client, "Expand the cluster?").await?;
         claim_agents(client, &state, &hosts).await?;
 
-        let segment_bytes = config.segment_bytes;
+        let rows = rows.into_iter().collect();
+        let segment_bytes = Some(config.segment_bytes);
         let spec = ClusterSpec { hosts, rows, segment_bytes, ..ClusterSpec::default() };
         let report = self.submit(spec).await?;
         if state.has_embedders_program() {

@@ -265,7 +265,7 @@ impl<'a> NewCoordinator<'a> {
 
     async fn exit_reason(&self, outcome: &ForcedRecoveryOutcome) -> Option<String> {
         let agent = agent_of(&self.generation, outcome.catalog.hosts.get(&self.row.host)?);
-        let request = AgentRequest::Watch { known_revision: 0 };
+        let request = AgentRequest::Watch { known_revision: None };
         let Ok(AgentResponse::Status { instances, .. }) =
             ask_agent(&agent, &request, SURVEY_TIMEOUT).await
         else {

@@ -6,7 +6,7 @@ use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::HostSpec;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterConfig, Dbid, Host, Instance, MachineRequest,
-    PROBE_TIMEOUT, ask_agent, ask_machine, read_config,
+    NewDataDir, PROBE_TIMEOUT, ask_agent, ask_machine, read_config,
 };
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::Denial;
@@ -180,7 +180,9 @@ pub(super) async fn check_data_dirs(
 ) -> Result<(), Error> {
     for host in state.hosts.iter().map(|member| &member.host).chain(new_hosts) {
         let here = rows.iter().filter(|(_, row)| row.host == host.name);
-        let dirs: Vec<_> = here.map(|(_, row)| (row.instance, row.data_dir.clone())).collect();
+        let dirs: Vec<_> = here
+            .map(|(_, row)| NewDataDir { instance: row.instance, path: row.data_dir.clone() })
+            .collect();
         if !dirs.is_empty() {
             instruct_host(client, host, &AgentRequest::CheckNewDirs { dirs }).await?;
         }

@@ -16,7 +16,7 @@ use outrigger_cluster::internals::placement::{
     Directories, HOST_PLACEHOLDER, HostSpec, InstanceLocation, Layout, Mirroring, PlacedInstance,
     Ports, Role,
 };
-use outrigger_cluster::internals::{Dbid, DesiredState, Host, Instance, Rebuild, setting_number};
+use outrigger_cluster::internals::{Dbid, DesiredState, Host, Instance, Rebuild};
 use outrigger_wal::{InstanceId, ShardId};
 
 use super::page::{Cell, Label, Page, Row, UNTITLED};
@@ -52,8 +52,7 @@ pub(super) fn existing_layout(state: &ClusterState) -> Layout {
     let data = || instances.iter().filter(|placed| placed.shard != CATALOG);
     let lowest = data().filter(|placed| placed.role == Role::Primary);
     let lowest = lowest.map(|placed| placed.location.port).min().unwrap_or(0);
-    let port = |name, other| match u16::try_from(setting_number(&state.settings, name).unwrap_or(0))
-    {
+    let port = |name, other| match u16::try_from(state.settings.get(name).copied().unwrap_or(0)) {
         Ok(port) if port > 0 => port,
         _ => other,
     };
@@ -232,7 +231,7 @@ pub(super) fn new_row(
         data_dir: place.data_dir.clone(),
         desired_state: DesiredState::Rebuild(Rebuild::Full),
         run: 1,
-        max_rate_bytes: 0,
+        max_rate_bytes: None,
         may_be_rebuilding: false,
     })
 }

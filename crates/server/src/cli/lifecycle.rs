@@ -147,7 +147,7 @@ async fn hosts_to_start(client: &AdminClient, named: &[Host]) -> Result<Vec<Host
 
 /// Returns the coordinators and standbys on a host.
 async fn coordinators_on(client: &AdminClient, host: &Host) -> Result<Vec<InstanceStatus>, Error> {
-    let answer = ask_host(client, host, &AgentRequest::Watch { known_revision: 0 }).await?;
+    let answer = ask_host(client, host, &AgentRequest::Watch { known_revision: None }).await?;
     let AgentResponse::Status { mut instances, .. } = answer else {
         return Err(Error::refused(format!("the agent of {} sent no status", host.name)));
     };

@@ -3,13 +3,14 @@
 //! Both show their plan before they change anything. A new mirror is in sync before the old one is
 //! removed, and the file that undoes a move exists before the move begins.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{
-    ClusterSpec, ClusterState, RecoverMode, Replacement, ReplicaPlan,
+    ClusterSpec, ClusterState, PlannedRecovery, RecoverMode, Replacement, ReplicaPlan,
 };
 use outrigger_cluster::internals::placement::{
     InstanceLocation, Layout, MirrorMove, Mirroring, PlacementError, Role, add_mirrors,
@@ -108,11 +109,12 @@ impl AddMirrors {
         claim_agents(client, &state, &hosts).await?;
 
         let policy = MirroringPolicy::from(mirroring).to_number();
-        let mut settings = vec![("mirroring".to_owned(), policy)];
+        let mut settings = BTreeMap::from([("mirroring".to_owned(), policy)]);
         if let Mirroring::Block { hosts } = mirroring {
-            settings.push(("block_hosts".to_owned(), hosts as u64));
+            settings.insert("block_hosts".to_owned(), hosts as u64);
         }
 
+        let rows = rows.into_iter().collect();
         let added = ClusterSpec { hosts, rows, settings, ..ClusterSpec::default() };
         let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
         self.follow.run(client, task).await?.print(client, "every content has a mirror")
@@ -228,7 +230,9 @@ impl MoveMirrors {
             let new = mirror.replacement.unwrap_or(row.instance);
             changes.replaced.push(Replacement { old: mirror.old_instance, new });
             match mirror.replacement {
-                Some(_) => changes.recovered.push((new, RecoverMode::Auto)),
+                Some(_) => changes
+                    .recovered
+                    .push(PlannedRecovery { instance: new, mode: RecoverMode::Auto }),
                 None => rows.push(row),
             }
         }
@@ -243,7 +247,7 @@ impl MoveMirrors {
         self.confirm.plan(&plan, client, "Move these mirrors?").await?;
 
         let undo_file = write_undo_file(path, &planned)?;
-        changes.added.rows = rows;
+        changes.added.rows = rows.into_iter().collect();
         let mut report = self.follow.run(client, changes.into()).await?;
         let undo = format!("to undo this, run: outrigger move-mirrors -i {}", undo_file.display());
         report.page.remark("notes", undo);
@@ -396,7 +400,7 @@ mod tests {
     #[test]
     fn the_mirror_port_base_setting_is_used() {
         let mut state = sample_clusters::without_mirrors();
-        state.settings.push(("mirror_port_base".to_owned(), 9000));
+        state.settings.insert("mirror_port_base".to_owned(), 9000);
         let after = add_mirrors(&existing_layout(&state), Mirroring::Group).unwrap();
         assert_eq!(mirror_rows(&state, &after).unwrap()[0].1.port(), 9000);
     }

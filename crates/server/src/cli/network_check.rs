@@ -43,9 +43,10 @@ pub(super) async fn check(
             return Err(Error::refused(format!("{fault}; nothing was changed")));
         }
 
-        let (first, last) = view.ephemeral_ports;
+        let Some(ephemeral) = &view.ephemeral_ports else { continue };
         let mut own = ports.iter().filter(|(name, _)| *name == host.name);
-        if let Some((name, port)) = own.find(|(_, port)| (first..=last).contains(port)) {
+        if let Some((name, port)) = own.find(|(_, port)| ephemeral.contains(port)) {
+            let (first, last) = (ephemeral.start(), ephemeral.end());
             print_error(format_args!(
                 "warning: any connection on {name} may take port {port} while its instance is \
                  down; choose ports outside of {first} to {last}, or list them in \

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use outrigger_cluster::internals::admin::Request;
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, CATALOG, CatalogBackup,
@@ -17,7 +16,7 @@ use outrigger_cluster::internals::{
     find_neighbours, readdressed,
 };
 use outrigger_net::Role;
-use outrigger_net::internals::rpc::{Encoding, RpcClient, RpcTarget};
+use outrigger_net::internals::rpc::{RpcClient, RpcTarget};
 use outrigger_replica::internals::Denial;
 use outrigger_wal::ClusterId;
 use tokio::task::JoinSet;
@@ -53,9 +52,10 @@ pub(super) async fn readdress(
     machines: Machines,
 ) -> Result<(), Error> {
     let mut agents = find_agents(client, &hosts).await?;
-    let newest = agents.iter().map(|agent| &agent.backup).max().cloned().unwrap_or_default();
+    let newest = agents.iter().filter_map(|agent| agent.backup.as_ref()).max();
     let backup = newest
-        .decode()
+        .map(StoredCatalogBackup::decode)
+        .transpose()
         .map_err(|error| denied(format!("the backup of the catalog cannot be read: {error}")))?;
     let CatalogBackup { rows: old, .. } =
         backup.ok_or_else(|| denied("no agent knows a cluster; `outrigger init` creates one"))?;
@@ -118,7 +118,7 @@ pub(super) async fn readdress(
     }
 
     for agent in agents.iter_mut().filter(|agent| agent.cluster != cluster) {
-        agent.ask_machine(client, &MachineRequest::NewId { cluster: cluster.0 }).await?;
+        agent.ask_machine(client, &MachineRequest::NewId { cluster }).await?;
         agent.cluster = cluster;
     }
 
@@ -199,7 +199,7 @@ async fn check_moved(
     }
 
     neighbours.retain(|neighbour| {
-        agents.iter().all(|own| own.machine.incarnation != neighbour.incarnation)
+        agents.iter().all(|own| own.machine.incarnation != Some(neighbour.incarnation))
     });
     match neighbours.into_iter().map(|neighbour| neighbour.address).min() {
         Some(address) => Err(still_answers(&address)),
@@ -254,7 +254,8 @@ fn check_copied(agents: &[HostAgent], old: &CatalogState) -> Result<ClusterId, E
     for agent in agents {
         // An agent of an unrelated cluster has a backup of that cluster. A backup that cannot be
         // decoded names no cluster.
-        let backup = CatalogBackup::decode(&agent.backup.body).unwrap_or_default();
+        let backup =
+            agent.backup.as_ref().and_then(|stored| stored.decode().ok()).unwrap_or_default();
         if backup.rows.cluster != old.cluster {
             return Err(agent.misplaced());
         }
@@ -314,7 +315,7 @@ struct HostAgent {
     name: String,
     cluster: ClusterId,
     coordinator_epoch: u64,
-    backup: StoredCatalogBackup,
+    backup: Option<StoredCatalogBackup>,
     specs: Vec<(Dbid, InstanceSpec)>,
     machine: MachineReport,
 }
@@ -429,8 +430,8 @@ impl HostAgent {
             number: 0,
             cluster: self.cluster,
             coordinator_epoch: self.coordinator_epoch,
-            specs,
-            catalog_backup: Bytes::new(),
+            specs: specs.into_iter().collect(),
+            catalog_backup: None,
         };
         self.instruct(client, &request).await
     }
@@ -448,7 +449,7 @@ impl HostAgent {
         }
         self.send(client, specs.clone()).await?;
 
-        let request = AgentRequest::Watch { known_revision: 0 };
+        let request = AgentRequest::Watch { known_revision: None };
         let started = Instant::now();
         loop {
             let AgentResponse::Status { instances, .. } = self.ask(client, &request).await? else {

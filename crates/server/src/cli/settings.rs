@@ -4,7 +4,7 @@
 
 use clap::Args;
 use outrigger_cluster::internals::admin::{ClusterState, Request};
-use outrigger_cluster::internals::{LAYOUT, setting_number, settings_table};
+use outrigger_cluster::internals::{LAYOUT, settings_table};
 use outrigger_node::internals::settings::Setting;
 
 use super::admin_client::{AdminClient, DryRun};
@@ -61,7 +61,7 @@ fn page(state: &ClusterState, names: &[String]) -> Page {
         }
     };
     let row = |setting: &Setting| {
-        let value = match setting_number(&state.settings, setting.name) {
+        let value = match state.settings.get(setting.name).copied() {
             None if LAYOUT.contains(&setting.name) => "not recorded".into(),
             number => cell(setting, number.unwrap_or(setting.default)),
         };

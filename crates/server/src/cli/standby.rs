@@ -52,7 +52,7 @@ impl InitStandby {
         check_data_dirs(client, &state, &[], &rows).await?;
         self.confirm.plan(&plan, client, "Create this standby?").await?;
 
-        let added = ClusterSpec { rows, ..ClusterSpec::default() };
+        let added = ClusterSpec { rows: rows.into_iter().collect(), ..ClusterSpec::default() };
         let task = ReplicaPlan { added, ..ReplicaPlan::default() }.into();
         Follow::default().run(client, task).await?.print(client, "the standby is in sync")
     }

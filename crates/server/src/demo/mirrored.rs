@@ -87,7 +87,7 @@ impl Story<'_> {
             return self.say("The catalog commits without its standby.");
         }
 
-        let dbids = self.victim.killed.iter().map(|placed| placed.dbid);
+        let dbids = self.victim.killed.iter().map(|placed| Some(placed.dbid));
         summary.detect_ms = self.detection_millis(dbids, killed_at).await?;
         for (role, outcome) in [
             (Role::Primary, "the mirror takes over as primary"),

@@ -226,9 +226,10 @@ impl Story<'_> {
     }
 
     /// Returns how many milliseconds after the kill the history has an entry for all these dbids.
+    /// `None` stands for the whole cluster.
     pub(super) async fn detection_millis(
         &self,
-        dbids: impl Iterator<Item = Dbid>,
+        dbids: impl Iterator<Item = Option<Dbid>>,
         killed_at: u64,
     ) -> Result<Option<u64>, Error> {
         let history = self.cluster.history().await?;

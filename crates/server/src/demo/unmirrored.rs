@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outrigger_cluster::internals::placement::CATALOG;
-use outrigger_cluster::internals::{ClusterRunState, Dbid, ProcessState};
+use outrigger_cluster::internals::{ClusterRunState, ProcessState};
 use outrigger_testkit::{Error, Load, ensure, retry};
 use outrigger_wal::internals::disk::move_to;
 
@@ -28,8 +28,7 @@ impl Story<'_> {
 
         let killed_at = self.kill(&load, summary).await?;
         let reason = retry(MAX_WAIT, async || self.shutdown_reason().await).await?;
-        summary.detect_ms =
-            self.detection_millis([Dbid::WHOLE_CLUSTER].into_iter(), killed_at).await?;
+        summary.detect_ms = self.detection_millis([None].into_iter(), killed_at).await?;
         self.say(format!("The cluster shuts down in order: {reason}"))?;
         // Rows of the input that were not written yet are not made up for.
         load.stop().await;

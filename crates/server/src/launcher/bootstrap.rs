@@ -5,7 +5,7 @@
 //! repeated with the same file: all identities are derived from the cluster's own, which the agents
 //! remember.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use outrigger_cluster::internals::placement::{
 };
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ArchiveSettings, ClusterConfig, ClusterRunState,
-    DesiredState, FollowSettings, Host, Instance, InstanceSpec, ProcessState, ask_agent,
-    ask_coordinator, first_voters, read_config, read_voters,
+    DesiredState, FollowSettings, Host, Instance, InstanceSpec, NewDataDir, ProcessState,
+    ask_agent, ask_coordinator, first_voters, read_config, read_voters,
 };
 use outrigger_net::internals::rpc::{Encoding, RpcClient};
 use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
@@ -79,7 +79,7 @@ pub(crate) async fn create_cluster(
     timeout: Duration,
 ) -> Result<String, Error> {
     let creation = ClusterCreation::begin(client, config, layout, show_progress, timeout).await?;
-    creation.start(Vec::new(), None).await
+    creation.start(BTreeMap::new(), None).await
 }
 
 /// Waits until every replica is in sync, and every primary serves.
@@ -173,11 +173,12 @@ async fn existing_or_new_cluster(
             {
                 let cluster = generation_state.generation();
                 found.insert(cluster);
-                let backup = catalog_backup.decode().map_err(|error| {
-                    Error::refused(format!(
-                        "the backup of cluster {cluster} cannot be read: {error}"
-                    ))
-                })?;
+                let backup =
+                    catalog_backup.map(|stored| stored.decode()).transpose().map_err(|error| {
+                        Error::refused(format!(
+                            "the backup of cluster {cluster} cannot be read: {error}"
+                        ))
+                    })?;
                 if backup.is_some_and(|backup| backup.rows.run_state != ClusterRunState::Creating) {
                     in_use = Some((host, cluster));
                 }
@@ -250,7 +251,7 @@ impl<'a> ClusterCreation<'a> {
     /// and `follow` are those of a restore.
     pub(super) async fn start(
         &self,
-        settings: Vec<(String, u64)>,
+        settings: BTreeMap<String, u64>,
         follow: Option<FollowSettings>,
     ) -> Result<String, Error> {
         let progress = WaitProgress::new("waiting for the coordinator", self.show_progress);
@@ -344,7 +345,10 @@ impl<'a> ClusterCreation<'a> {
             let here =
                 self.layout.instances.iter().filter(|placed| placed.location.host == host.name());
             let dirs = here
-                .map(|placed| (self.instance(placed), placed.location.data_dir.clone()))
+                .map(|placed| NewDataDir {
+                    instance: self.instance(placed),
+                    path: placed.location.data_dir.clone(),
+                })
                 .collect();
             let ask = AgentRequest::CheckNewDirs { dirs };
             let agent = AgentTarget::of_host(&self.client, host.name(), &host.agent);
@@ -409,7 +413,7 @@ impl<'a> ClusterCreation<'a> {
             coordinators,
             voters: self.voters(),
             source: Vec::new(),
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             settings: self.config.coordinator_settings(),
             program: Vec::new(),
         };
@@ -423,8 +427,8 @@ impl<'a> ClusterCreation<'a> {
             cluster: self.cluster,
             coordinator_epoch: 0,
             number: 0,
-            specs: vec![(placed.dbid, order)],
-            catalog_backup: bytes::Bytes::new(),
+            specs: [(placed.dbid, order)].into(),
+            catalog_backup: None,
         };
         let has_served = match ask_agent(&target, &ask, REQUEST_TIMEOUT).await? {
             // The coordinator has already contacted this agent: an earlier attempt got this far.
@@ -473,7 +477,7 @@ impl<'a> ClusterCreation<'a> {
     async fn submit_plan(
         &self,
         address: &str,
-        more_settings: Vec<(String, u64)>,
+        more_settings: BTreeMap<String, u64>,
     ) -> Result<(), Error> {
         let rows = self.layout.instances.iter().map(|placed| {
             let row = Instance {
@@ -485,7 +489,7 @@ impl<'a> ClusterCreation<'a> {
                 data_dir: placed.location.data_dir.clone(),
                 desired_state: DesiredState::New,
                 run: 1,
-                max_rate_bytes: 0,
+                max_rate_bytes: None,
                 may_be_rebuilding: false,
             };
             (placed.dbid, row)
@@ -495,8 +499,8 @@ impl<'a> ClusterCreation<'a> {
             name: self.config.name.clone(),
             hosts: catalog_hosts(self.config).map(|(_, row)| row).collect(),
             rows: rows.collect(),
-            segment_bytes: self.config.segment_bytes,
-            settings: [self.config.settings(), more_settings].concat(),
+            segment_bytes: Some(self.config.segment_bytes),
+            settings: self.config.settings().into_iter().chain(more_settings).collect(),
         };
         self.execute(address, &Request::CreateCluster(spec)).await
     }
@@ -516,7 +520,7 @@ async fn coordinator_status(
     placed: &PlacedInstance,
 ) -> Option<(u64, ProcessState)> {
     let answer =
-        ask_agent(agent, &AgentRequest::Watch { known_revision: 0 }, REQUEST_TIMEOUT).await;
+        ask_agent(agent, &AgentRequest::Watch { known_revision: None }, REQUEST_TIMEOUT).await;
     let Ok(AgentResponse::Status { revision, instances, .. }) = answer else { return None };
     Some((revision, instances.into_iter().find(|instance| instance.dbid == placed.dbid)?.process))
 }

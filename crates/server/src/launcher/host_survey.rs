@@ -8,7 +8,7 @@ use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, CatalogBackup, DataDirState, DesiredState, Host,
     InstanceInventory, ProcessState, ask_agent,
 };
-use outrigger_net::internals::rpc::{Encoding, RpcClient};
+use outrigger_net::internals::rpc::RpcClient;
 use outrigger_replica::internals::generation::GenerationState;
 
 /// How long a process may fail to start before a command gives up. Its agent tries again meanwhile.
@@ -104,7 +104,7 @@ impl HostSurvey {
             };
 
             let order = |backup: &CatalogBackup| (backup.rows.cluster, backup.rows.revision);
-            if let Ok(backup) = CatalogBackup::decode(&catalog_backup.body)
+            if let Some(Ok(backup)) = catalog_backup.map(|stored| stored.decode())
                 && order(&backup) > order(&self.backup)
             {
                 self.backup = backup;

@@ -12,7 +12,7 @@ use outrigger_cluster::internals::admin::Request;
 use outrigger_cluster::internals::placement::{Layout, Role};
 use outrigger_cluster::internals::{
     AgentRequest, AgentResponse, AgentTarget, ClusterConfig, FollowSettings, HostJob, PartitionMap,
-    RESTORED_EPOCH, RESTORED_SHARDS, RestoreRequest, ask_agent, ask_restore,
+    RESTORED_EPOCH, RESTORED_SHARDS, RestoreRequest, RestoreTarget, ask_agent, ask_restore,
 };
 use outrigger_net::internals::rpc::RpcClient;
 use outrigger_wal::ClusterId;
@@ -68,7 +68,7 @@ impl EarlierRestore {
         for host in &config.hosts {
             let agent = AgentTarget::at(&client.for_cluster(ClusterId::default()), &host.agent);
             let status =
-                ask_agent(&agent, &AgentRequest::Watch { known_revision: 0 }, max_wait).await?;
+                ask_agent(&agent, &AgentRequest::Watch { known_revision: None }, max_wait).await?;
             let has_instances = match status {
                 AgentResponse::Status { instances, .. } => !instances.is_empty(),
                 _ => true,
@@ -185,10 +185,13 @@ impl<'a> ClusterRestore<'a> {
         HostJob {
             request: self.request.clone(),
             plan: self.plan.clone(),
-            cluster: cluster.0,
+            cluster,
             program: self.config.program.clone(),
             instances: placed
-                .map(|placed| (placed.shard.0, placed.location.data_dir.clone().into()))
+                .map(|placed| RestoreTarget {
+                    shard: placed.shard,
+                    data_dir: placed.location.data_dir.clone().into(),
+                })
                 .collect(),
         }
     }
@@ -218,8 +221,10 @@ impl<'a> ClusterRestore<'a> {
                     )));
                 }
 
-                for ((shard, _), progress) in job.instances.iter().zip(found.instances) {
-                    let plan = self.plan.shards.iter().find(|plan| plan.shard == *shard);
+                for (RestoreTarget { shard, .. }, progress) in
+                    job.instances.iter().zip(found.instances)
+                {
+                    let plan = self.plan.shards.iter().find(|plan| plan.shard == shard.0);
                     let bytes = plan.map_or(0, |plan| plan.bytes());
                     total = total.saturating_add(bytes);
 

@@ -345,7 +345,7 @@ impl ClusterSim {
         receiver.pending_requests.insert(op, pending);
         if matches!(request, AgentRequest::CheckNewDirs { .. }) {
             // Each simulated instance has a disk of its own.
-            return self.send_agent_response(host, op, AgentResponse::Accepted { number: 0 });
+            return self.send_agent_response(host, op, AgentResponse::Accepted { number: None });
         }
 
         match self.answer_for_voter(host, &request) {
@@ -419,7 +419,11 @@ impl ClusterSim {
             }
 
             if let AgentResponse::Status { revision, .. } = response {
-                world.send_to_agent(node, host, AgentRequest::Watch { known_revision: revision });
+                world.send_to_agent(
+                    node,
+                    host,
+                    AgentRequest::Watch { known_revision: Some(revision) },
+                );
             }
 
             let input = Input::AgentResponse { host: host_name(host), response };
@@ -465,7 +469,7 @@ impl ClusterSim {
         let input = Input::AgentConnection { host: host_name(host), connected };
         self.step_coordinator(node, input);
         if connected {
-            self.send_to_agent(node, host, AgentRequest::Watch { known_revision: 0 });
+            self.send_to_agent(node, host, AgentRequest::Watch { known_revision: None });
         }
     }
 }

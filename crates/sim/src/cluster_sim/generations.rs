@@ -526,14 +526,14 @@ impl ClusterSim {
             is_lost: control.is_lost,
             end: None,
             log: None,
-            catalog_checkpoint: bytes::Bytes::new(),
+            catalog_checkpoint: None,
             config: control.config,
             last_upload: None,
         };
 
         match (fenced, self.nodes[node].store.catalog_slots()) {
             (_, Some(mut slots)) => {
-                state.catalog_checkpoint = Catalog::read_checkpoint(&mut slots).unwrap_or_default();
+                state.catalog_checkpoint = Catalog::read_checkpoint(&mut slots).ok();
             }
             (None, _) => {}
             (Some(_), _) if self.is_up(node) => {

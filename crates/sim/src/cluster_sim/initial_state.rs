@@ -98,8 +98,8 @@ impl ClusterSim {
                 coordinators: coordinators.clone(),
                 voters: voters.clone(),
                 source: Vec::new(),
-                max_rate_bytes: 0,
-                settings: Vec::new(),
+                max_rate_bytes: None,
+                settings: BTreeMap::new(),
                 program: Vec::new(),
             };
 

@@ -63,7 +63,7 @@ impl ClusterSim {
             && let Some(old) = pair.find(|node| Some(*node) != primary)
             && self.happens(100)
         {
-            let rows = vec![(dbid(SPARE_NODE), self.instance_row(SPARE_NODE))];
+            let rows = [(dbid(SPARE_NODE), self.instance_row(SPARE_NODE))].into();
             let added = ClusterSpec { rows, ..ClusterSpec::default() };
             let replaced = vec![Replacement { old: instance(old), new }];
             self.submit_task(ReplicaPlan { added, replaced, ..ReplicaPlan::default() }.into());

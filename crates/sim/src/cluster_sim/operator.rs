@@ -250,14 +250,15 @@ impl ClusterSim {
                 let mut row = self.instance_row(2);
                 row.instance = InstanceId(u128::from(self.faults.next_u64()) + 1_000);
                 row.data_dir = "/elsewhere".to_owned();
-                let added = ClusterSpec { rows: vec![(Dbid(99), row)], ..ClusterSpec::default() };
+                let added =
+                    ClusterSpec { rows: [(Dbid(99), row)].into(), ..ClusterSpec::default() };
                 Request::Submit(ReplicaPlan { added, ..ReplicaPlan::default() }.into())
             }
             2 => Request::Set { key: "fts_probe_intervall".to_owned(), value: 1 },
             3 => {
                 // A second cluster on hosts that have one.
                 let mut spec = self.cluster_spec();
-                spec.rows.truncate(3);
+                spec.rows = spec.rows.into_iter().take(3).collect();
                 Request::CreateCluster(spec)
             }
             _ => Request::Submit(Task::RollingRestart(vec![InstanceId(77)])),
@@ -280,7 +281,7 @@ impl ClusterSim {
             data_dir: format!("/data/{}", dbid(node)),
             desired_state: if is_catalog { DesiredState::Up } else { DesiredState::New },
             run: 1,
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             may_be_rebuilding: false,
         }
     }
@@ -313,7 +314,7 @@ impl ClusterSim {
             name: "simulated".to_owned(),
             hosts: hosts.collect(),
             rows: rows.collect(),
-            segment_bytes: SEGMENT_BYTES,
+            segment_bytes: Some(SEGMENT_BYTES),
             settings: rejoin.into_iter().chain(outage).chain(min_in_sync).collect(),
         }
     }

@@ -54,7 +54,7 @@ impl ClusterSim {
             AgentRequest::ReadVoter => {
                 let body = voter.as_ref().and_then(|voter| voter.acceptor().encode().ok());
                 let generation_state = state.generation_state.clone();
-                Some(AgentResponse::Voted { body: body.unwrap_or_default(), generation_state })
+                Some(AgentResponse::Voted { body, generation_state })
             }
             AgentRequest::CreateVoter { body } => {
                 let vote = Acceptor::decode(body).ok()?;
@@ -68,7 +68,7 @@ impl ClusterSim {
                     *voter = file.ok().map(|file| Voter::new(file, self.now));
                     self.stats.new_voters += 1;
                 }
-                Some(AgentResponse::Accepted { number: 0 })
+                Some(AgentResponse::Accepted { number: None })
             }
             _ => None,
         }

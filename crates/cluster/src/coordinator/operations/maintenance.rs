@@ -224,10 +224,11 @@ impl Coordinator {
             return;
         }
 
+        let Some(dbid) = self.catalog.dbid_of(row.instance) else { return };
         let request = AgentRequest::Restart {
             cluster: self.catalog.identity().cluster,
             coordinator_epoch: self.catalog.epoch_number(),
-            dbid: self.catalog.dbid_of(row.instance),
+            dbid,
             pid,
         };
         context.out.push(Action::AskAgent { host: row.host.clone(), request });

@@ -341,7 +341,7 @@ impl Coordinator {
             submitted_at: operation.submitted_at,
             completed_steps: operation.completed_steps,
             total_steps: operation.completed_steps.saturating_add(remaining),
-            step: operation.steps.front().map(|step| self.describe(step)).unwrap_or_default(),
+            step: operation.steps.front().map(|step| self.describe(step)),
             waits: attempt.map(|attempt| attempt.waits.clone()).unwrap_or_default(),
             replicas: operation.replicas.clone(),
             failures: operation.failures.clone(),

@@ -49,7 +49,7 @@ impl Coordinator {
             return Ok(());
         }
 
-        if spec.rows.iter().any(|(dbid, _)| !state.instances.contains_key(dbid)) {
+        if spec.rows.keys().any(|dbid| !state.instances.contains_key(dbid)) {
             changes.retain(|change| !matches!(change, Change::CreateShard { .. }));
             context.wait("the new instances are not recorded yet");
         }
@@ -93,7 +93,7 @@ impl Coordinator {
 }
 
 fn hosts_of_other_shards<'a>(state: &'a CatalogState, spec: &ClusterSpec) -> BTreeSet<&'a str> {
-    let added: BTreeSet<_> = spec.rows.iter().map(|(_, row)| row.shard).collect();
+    let added: BTreeSet<_> = spec.rows.values().map(|row| row.shard).collect();
     let others = state.instances.values().filter(|row| {
         row.shard != CATALOG
             && !added.contains(&row.shard)

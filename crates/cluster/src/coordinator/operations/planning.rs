@@ -2,7 +2,7 @@
 
 use outrigger_wal::{InstanceId, ShardId};
 
-use crate::admin::{RecoverMode, ReplicaPlan, Task};
+use crate::admin::{PlannedRecovery, RecoverMode, ReplicaPlan, Task};
 use crate::catalog::operation::{EXPANSION_TITLE, OperationKind, Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{ClusterRunState, Dbid, DesiredState, Instance};
 use crate::catalog::{CatalogState, Change};
@@ -44,7 +44,8 @@ impl Coordinator {
                         || !self.is_alive(row)
                         || self.is_held_by_old_store(row)
                 });
-                let recovered = unhealthy.map(|row| (row.instance, mode)).collect();
+                let recovered =
+                    unhealthy.map(|row| PlannedRecovery { instance: row.instance, mode }).collect();
                 self.plan(state, ReplicaPlan { recovered, ..ReplicaPlan::default() }.into())
             }
             Task::ChangeReplicas(changes) => {
@@ -136,7 +137,7 @@ impl Coordinator {
         }
 
         let mut recoveries = Vec::new();
-        for (_, row) in &added.rows {
+        for row in added.rows.values() {
             recoveries.push(Recovery {
                 stage: RecoveryStage::New,
                 mode: RecoverMode::Full,
@@ -144,7 +145,7 @@ impl Coordinator {
             });
         }
 
-        for (instance, mode) in recovered {
+        for PlannedRecovery { instance, mode } in recovered {
             let row = row_of(state, instance)?;
             let is_hung = hung.contains(&instance) && !self.is_alive(row);
             let is_held = self.is_held_by_old_store(row);
@@ -286,7 +287,7 @@ impl Coordinator {
         Recovery {
             instance: row.instance,
             mode: RecoverMode::Auto,
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             stage: RecoveryStage::Planned,
             is_awaited: true,
             replaces: None,
@@ -312,10 +313,11 @@ fn title_of(state: &CatalogState, plan: &ReplicaPlan) -> String {
         plan.replaced.iter().all(|replacement| replacement.new != *instance)
     };
     let added = plan.added.rows.iter().filter(|(_, row)| replaces_none(&row.instance));
+    let recovered = plan.recovered.iter().map(|recovery| recovery.instance);
     let parts = [
         ("remove", dbids(state, plan.removed.iter().copied())),
         ("add", added.map(|(dbid, _)| *dbid).collect()),
-        ("recover", dbids(state, plan.recovered.iter().map(|(id, _)| *id).filter(replaces_none))),
+        ("recover", dbids(state, recovered.filter(replaces_none))),
         ("move", dbids(state, plan.replaced.iter().map(|replacement| replacement.old))),
     ];
 

@@ -5,7 +5,9 @@ use outrigger_net::ReplicaKind;
 use outrigger_wal::InstanceId;
 
 use super::StepContext;
-use crate::admin::{ConsistencyWarning, ConsistencyWarningKind, RecoverMode, ReplicaResult, Wait};
+use crate::admin::{
+    ConsistencyWarning, ConsistencyWarningKind, RecoverMode, ReplicaResult, Wait, WaitProgress,
+};
 use crate::agent::{ExitCause, ProcessState};
 use crate::catalog::operation::{Recovery, RecoveryStage, Step};
 use crate::catalog::tables::{Dbid, DesiredState, Instance};
@@ -411,7 +413,7 @@ impl Coordinator {
     fn blocking_warning(&self, state: &CatalogState, dbid: Dbid) -> Option<ConsistencyWarning> {
         let mut consistency_warnings = self.consistency_warnings.list(state).into_iter();
         consistency_warnings.find(|warning| {
-            warning.dbid == dbid && warning.kind != ConsistencyWarningKind::NotCompared
+            warning.dbid == Some(dbid) && warning.kind != ConsistencyWarningKind::NotCompared
         })
     }
 
@@ -432,7 +434,8 @@ impl Coordinator {
         let text = match (status.map(|status| &status.process), self.blocking_warning(state, dbid))
         {
             (Some(&ProcessState::Rebuilding { done_bytes: done, total_bytes: total }), _) => {
-                wait = Wait { done, total, position: done, ..wait };
+                let progress = Some(WaitProgress { done, total });
+                wait = Wait { progress, position: done, ..wait };
                 format!("{}/{} kB copied", done / 1024, total / 1024)
             }
             (_, Some(warning)) => {
@@ -476,7 +479,8 @@ impl Coordinator {
         let floor =
             state.shards.get(&row.shard).map(|entry| entry.register.durable_floor(row.instance));
         let predates_loss = floor.map(|floor| floor.epoch) < self.loss_epoch(row);
-        let warning = self.blocking_warning(state, self.catalog.dbid_of(row.instance));
+        let warning =
+            self.catalog.dbid_of(row.instance).and_then(|dbid| self.blocking_warning(state, dbid));
         let config = self.catalog.config_in(state, row.shard);
         config.is_none_or(|config| config.may_rebuild(row.instance))
             && (predates_loss || warning.is_some())
@@ -508,7 +512,7 @@ impl Coordinator {
     }
 
     pub(super) fn pid_of(&self, row: &Instance) -> Option<u32> {
-        match self.agents.status(self.catalog.dbid_of(row.instance), row)?.process {
+        match self.agents.status(self.catalog.dbid_of(row.instance)?, row)?.process {
             ProcessState::Running { pid } => Some(pid),
             _ => None,
         }

@@ -14,10 +14,14 @@ use crate::coordinator::replica_changes::reissue;
 
 /// The agents that were asked to check their data directories, with their answers.
 #[derive(Debug, Default)]
-pub(in crate::coordinator) struct StartCheck(BTreeMap<String, Option<Vec<(Dbid, String)>>>);
+pub(in crate::coordinator) struct StartCheck(BTreeMap<String, Option<BTreeMap<Dbid, String>>>);
 
 impl StartCheck {
-    pub(in crate::coordinator) fn answered(&mut self, host: &str, unusable: Vec<(Dbid, String)>) {
+    pub(in crate::coordinator) fn answered(
+        &mut self,
+        host: &str,
+        unusable: BTreeMap<Dbid, String>,
+    ) {
         self.0.insert(host.to_owned(), Some(unusable));
     }
 

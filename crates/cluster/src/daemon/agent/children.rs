@@ -292,8 +292,8 @@ impl ChildProcesses {
                 if mode == Rebuild::RepairFirst {
                     command.arg("--repair");
                 }
-                if spec.max_rate_bytes > 0 {
-                    command.args(["--max-rate", &spec.max_rate_bytes.to_string()]);
+                if let Some(rate) = spec.max_rate_bytes {
+                    command.args(["--max-rate", &rate.to_string()]);
                 }
             }
             _ => {}
@@ -534,7 +534,7 @@ fn own_program() -> PathBuf {
 }
 
 /// Returns the data directories that hold no instance that could start, and why.
-pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> Vec<(Dbid, String)> {
+pub(super) fn check(specs: &[(Dbid, InstanceSpec)]) -> BTreeMap<Dbid, String> {
     let find_problem = |(dbid, spec): &(Dbid, InstanceSpec)| {
         let dir = Path::new(&spec.data_dir);
         let reason = match super::inspection::read_replica(dir).map(|control| control.identity) {

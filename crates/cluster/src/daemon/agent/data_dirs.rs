@@ -11,7 +11,7 @@ use outrigger_node::Error;
 use outrigger_node::internals::{check_available, directory_owner};
 use outrigger_wal::InstanceId;
 
-use crate::agent::InstanceSpec;
+use crate::agent::{InstanceSpec, NewDataDir};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::config::AgentConfig;
 
@@ -88,14 +88,10 @@ impl DataDirs {
     }
 
     /// Checks the directories of several new instances, also against each other.
-    pub(super) fn check_all_new(
-        &self,
-        dirs: &[(InstanceId, String)],
-        specs: &Specs,
-    ) -> Result<(), Error> {
+    pub(super) fn check_all_new(&self, dirs: &[NewDataDir], specs: &Specs) -> Result<(), Error> {
         let mut earlier: Vec<PathBuf> = Vec::new();
-        for (instance, dir) in dirs {
-            let dir = Path::new(dir);
+        for NewDataDir { instance, path } in dirs {
+            let dir = Path::new(path);
             self.check_new(*instance, dir, specs)?;
             let resolved = resolve(dir)?;
             if let Some(other) = earlier.iter().find(|other| overlap(&resolved, other)) {
@@ -173,8 +169,9 @@ mod tests {
         let dirs = DataDirs { agent_dir: path("root/agent"), roots: vec![path("root")] };
         let check = |names: &[&str]| {
             let ids = (1..).map(InstanceId);
+            let paths = names.iter().map(|name| path(name).display().to_string());
             let new: Vec<_> =
-                ids.zip(names.iter().map(|name| path(name).display().to_string())).collect();
+                ids.zip(paths).map(|(instance, path)| NewDataDir { instance, path }).collect();
             dirs.check_all_new(&new, &Specs::new())
         };
         check(&["root/new/deep", "root/disk", "root/same/other"]).unwrap();

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
-use bytes::Bytes;
 use outrigger_node::Error;
 use outrigger_node::internals::{ReplicaDir, directory_entries, is_without_data};
 use outrigger_replica::internals::generation::GenerationState;
@@ -120,9 +119,9 @@ fn read_control(dir: &Path) -> Result<ControlFile, String> {
 fn accepted_state(dir: &Path, control: ControlFile) -> ControlState {
     // A forced recovery takes the layout from the agents' backups if no checkpoint can be read.
     let catalog_checkpoint = if control.identity.shard == CATALOG {
-        Catalog::read_checkpoint(&mut catalog_slots(dir)).unwrap_or_default()
+        Catalog::read_checkpoint(&mut catalog_slots(dir)).ok()
     } else {
-        Bytes::new()
+        None
     };
 
     ControlState {

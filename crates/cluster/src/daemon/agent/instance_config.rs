@@ -15,7 +15,7 @@ use outrigger_wal::{ClusterId, MIN_SEGMENT_BYTES};
 use crate::agent::InstanceSpec;
 use crate::catalog::tables::Dbid;
 use crate::config::settings::{
-    ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed_settings, setting_number,
+    ClusterSettings, CoordinatorFailover, RESTORED_SHARDS, listed_settings,
 };
 use crate::config::{AgentConfig, InstanceConfig};
 use crate::placement::CATALOG;
@@ -61,7 +61,7 @@ pub(super) fn write(
 fn instance_config(cluster: ClusterId, spec: &InstanceSpec, agent: &AgentConfig) -> InstanceConfig {
     let ClusterSettings { coordinator_failover, coordinator_takeover, fts_probe_timeout, .. } =
         listed_settings(&spec.settings);
-    let restored = setting_number(&spec.settings, RESTORED_SHARDS).unwrap_or(0);
+    let restored = spec.settings.get(RESTORED_SHARDS).copied().unwrap_or(0);
     let InstanceSpec { shard, instance, log, .. } = *spec;
     let segment_bytes = if shard == CATALOG { MIN_SEGMENT_BYTES } else { spec.segment_bytes };
 
@@ -115,6 +115,8 @@ fn both_families() -> &'static [&'static str] {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::catalog::tables::DesiredState;
     use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
@@ -136,8 +138,8 @@ mod tests {
             coordinators: vec!["127.0.0.1:7000".to_owned(), "127.0.0.2:7000".to_owned()],
             voters: vec![vec!["127.0.0.1:6900".to_owned(), "127.0.1.1:6900".to_owned()]],
             source: Vec::new(),
-            max_rate_bytes: 0,
-            settings: vec![("replica_grace".to_owned(), 300)],
+            max_rate_bytes: None,
+            settings: BTreeMap::from([("replica_grace".to_owned(), 300)]),
             program: Vec::new(),
         }
     }
@@ -166,7 +168,7 @@ mod tests {
         for shard in [-1, 3] {
             let mut forged = spec(shard);
             for name in ["plaintext = true\nretain_bytes", "metrics_port_offset"] {
-                forged.settings.push((name.to_owned(), 1));
+                forged.settings.insert(name.to_owned(), 1);
             }
             assert_eq!(text(&forged), text(&spec(shard)));
         }
@@ -225,7 +227,7 @@ mod tests {
     #[test]
     fn a_generated_coordinator_configuration_is_valid() -> Result<(), Box<dyn std::error::Error>> {
         let directory = tempfile::tempdir()?;
-        let spec = InstanceSpec { settings: Vec::new(), ..spec(-1) };
+        let spec = InstanceSpec { settings: BTreeMap::new(), ..spec(-1) };
         let path = write(directory.path(), Dbid(1), ClusterId(0xC), &spec, &inherited())?;
         let config = InstanceConfig::read(&path)?;
         assert_eq!(config.voters, [["127.0.0.1:6900", "127.0.1.1:6900"]]);

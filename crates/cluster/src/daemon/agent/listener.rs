@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use outrigger_net::internals::rpc::{ConnectionHandle, Naming, Reply, Services};
@@ -192,7 +193,7 @@ fn services(
             AgentRequest::LogEvent { text } => {
                 let text = truncated(&text, MAX_ROW_TEXT_BYTES).replace(char::is_control, " ");
                 tracing::warn!(target: crate::daemon::EVENT_TARGET, "{text}");
-                reply.send(&AgentResponse::Accepted { number: 0 });
+                reply.send(&AgentResponse::Accepted { number: None });
             }
             AgentRequest::Certificate => {
                 reply.send(&AgentResponse::Certificate(CertificateReport::of(&certificates)));
@@ -295,13 +296,13 @@ fn survey(names: &[String]) -> NetworkView {
             is_local: UdpSocket::bind(address).is_ok(),
         }));
     }
-    NetworkView { addresses, ephemeral_ports: ephemeral_ports().unwrap_or_default() }
+    NetworkView { addresses, ephemeral_ports: ephemeral_ports() }
 }
 
-fn ephemeral_ports() -> Option<(u16, u16)> {
+fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     let mut ports = text.split_whitespace().map(str::parse);
     let first = ports.next()?.ok()?;
     let last = ports.next()?.ok()?;
-    Some((first, last))
+    Some(first..=last)
 }

@@ -26,7 +26,8 @@ use crate::catalog::addresses::addresses_in_use;
 use crate::catalog::tables::{DesiredState, Host};
 use crate::client::agent_rpc::AgentTarget;
 use crate::client::machine_rpc::{
-    MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine, find_neighbours,
+    AgentIncarnation, MachineReport, MachineRequest, Neighbour, PROBE_TIMEOUT, ask_machine,
+    find_neighbours,
 };
 use crate::daemon::known_addresses;
 use crate::small_file::{load, save};
@@ -53,11 +54,12 @@ pub(crate) struct Record {
 
 /// Returns the rows of an agent's backup, which are empty until a coordinator has sent one.
 fn backed_up_rows(dir: &Path, state: &AgentState) -> Result<CatalogState, Error> {
-    let backup = state.catalog_backup.decode().map_err(|error| {
+    let Some(stored) = &state.catalog_backup else { return Ok(CatalogState::default()) };
+    let backup = stored.decode().map_err(|error| {
         let cause = format!("the backup of the catalog cannot be read: {error}");
         Error::path(dir, cause, "install the coordinator's release on this host")
     })?;
-    Ok(backup.unwrap_or_default().rows)
+    Ok(backup.rows)
 }
 
 #[derive(Clone)]
@@ -66,13 +68,13 @@ pub(super) struct Machine {
     dir: PathBuf,
     /// The IP addresses on which the agent listens.
     listen: Vec<IpAddr>,
-    incarnation: u128,
+    incarnation: AgentIncarnation,
     recorded: Record,
     quarantine_reason: Option<String>,
     cluster: ClusterId,
     host: String,
     /// The agent's catalog backup, and its rows.
-    backup: Bytes,
+    backup: Option<Bytes>,
     rows: CatalogState,
 }
 
@@ -84,12 +86,12 @@ impl Machine {
         client: RpcClient,
     ) -> Result<Self, Error> {
         let listen = listen.iter().flat_map(|address| Resolver::system().resolve_blocking(address));
-        let backup = state.catalog_backup.body.clone();
+        let backup = state.backup_body().cloned();
         Ok(Self {
             client,
             dir: dir.to_owned(),
             listen: listen.flatten().map(|address| address.ip()).collect(),
-            incarnation: outrigger_node::internals::random()?,
+            incarnation: AgentIncarnation(outrigger_node::internals::random()?),
             recorded: load(&dir.join(FILE_NAME))?.unwrap_or_default(),
             quarantine_reason: None,
             cluster: state.cluster(),
@@ -229,8 +231,8 @@ impl Machine {
             let own = self.incarnation;
             async move {
                 let request = MachineRequest::Describe { resolve: None };
-                let found = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?.incarnation;
-                if found == 0 || found == own { None } else { Some(address) }
+                let report = ask_machine(&agent, &request, PROBE_TIMEOUT).await.ok()?;
+                (report.incarnation? != own).then_some(address)
             }
         };
 
@@ -295,7 +297,7 @@ impl Machine {
         let host = resolved_host.and_then(|name| self.rows.hosts.get(name));
         let is_claimed = self.cluster != ClusterId::default();
         MachineReport {
-            incarnation: if is_claimed { self.incarnation } else { 0 },
+            incarnation: is_claimed.then_some(self.incarnation),
             quarantine_reason: self.quarantine_reason.clone(),
             is_copy: self.recorded.original.is_some(),
             resolved: host.map(resolve).unwrap_or_default().into_iter().collect(),
@@ -314,7 +316,7 @@ impl Machine {
     }
 
     fn follow_backup(&mut self, state: &AgentState) -> Result<(), Error> {
-        if state.catalog_backup.body == self.backup {
+        if state.backup_body() == self.backup.as_ref() {
             return Ok(());
         }
 
@@ -334,7 +336,7 @@ impl Machine {
             known_addresses::retire(&self.dir, BTreeSet::new(), &(&new - &old))?;
         }
 
-        self.backup = state.catalog_backup.body.clone();
+        self.backup = state.backup_body().cloned();
         self.rows = rows;
         Ok(())
     }
@@ -393,7 +395,7 @@ impl Machine {
 
             Replica::set_cluster(dir, cluster).map_err(|error| replica_error(dir, error))?;
             if spec.shard.0 < 0 {
-                save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster().0)?;
+                save(&crate::daemon::coordinator::copied_from_path(dir), &state.cluster())?;
             } else {
                 InstanceArchive::forget_settings(dir)?;
             }

@@ -29,8 +29,8 @@ use outrigger_node::{Certificates, Error, ProcessKind};
 use outrigger_replica::internals::generation::GenerationState;
 use outrigger_replica::internals::voters::VoterRequest;
 use outrigger_replica::internals::{DualSlotFile, FileKind, FileSlots};
+use outrigger_wal::ClusterId;
 use outrigger_wal::internals::disk::DirLock;
-use outrigger_wal::{ClusterId, InstanceId};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -40,7 +40,7 @@ use self::log_files::LogLimiter;
 use self::machine::Machine;
 use self::voter::AgentVoter;
 use crate::agent::{
-    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ExitCause,
+    Agent, AgentAction, AgentInput, AgentRequest, AgentResponse, AgentState, ExitCause, NewDataDir,
 };
 use crate::catalog::tables::DesiredState;
 use crate::client::agent_rpc::VoterAnswer;
@@ -368,7 +368,7 @@ impl AgentLoop {
                 return;
             }
             MachineRequest::Move { old, new } => (self.machine.relocate(old, &new), None),
-            MachineRequest::NewId { cluster } => (self.set_cluster(ClusterId(cluster)), None),
+            MachineRequest::NewId { cluster } => (self.set_cluster(cluster), None),
         };
 
         let report = result.map(|()| self.machine.report(resolve.as_deref()));
@@ -452,9 +452,9 @@ impl AgentLoop {
         Ok(())
     }
 
-    fn check_new_dirs(&self, dirs: &[(InstanceId, String)]) -> AgentResponse {
+    fn check_new_dirs(&self, dirs: &[NewDataDir]) -> AgentResponse {
         match self.children.data_dirs.check_all_new(dirs, &self.agent.state().specs) {
-            Ok(()) => AgentResponse::Accepted { number: 0 },
+            Ok(()) => AgentResponse::Accepted { number: None },
             Err(error) => AgentResponse::Denied(error.to_string().into()),
         }
     }

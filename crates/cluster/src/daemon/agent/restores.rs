@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 
 use super::children::instance_command;
 use super::data_dirs::DataDirs;
-use crate::archive::restore::{HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, Task};
+use crate::archive::restore::{
+    HostJob, HostProgress, RESTORE_COMMAND, RestoreProgress, RestoreTarget, Task,
+};
 use crate::config::AgentConfig;
 use crate::daemon::exit_report::{self, ExitReport};
 use crate::small_file::{load, save};
@@ -44,7 +46,7 @@ impl Restores {
     pub(super) fn answer(&mut self, job: Option<HostJob>) -> Result<HostProgress, Error> {
         let path = self.dir.join("job");
         if let Some(job) = job {
-            for (_, dir) in &job.instances {
+            for RestoreTarget { data_dir: dir, .. } in &job.instances {
                 self.data_dirs.check_permitted(dir)?;
                 self.data_dirs.check_separate(dir)?;
             }
@@ -83,7 +85,9 @@ impl Restores {
     /// Removes what an unfinished restore has staged, and forgets the job.
     pub(super) fn discard(&self) -> Result<(), Error> {
         let path = self.dir.join("job");
-        for (_, dir) in load::<HostJob>(&path)?.iter().flat_map(|job| &job.instances) {
+        for RestoreTarget { data_dir: dir, .. } in
+            load::<HostJob>(&path)?.iter().flat_map(|job| &job.instances)
+        {
             self.data_dirs.check_permitted(dir)?;
             unstage(dir)?;
         }

@@ -160,13 +160,13 @@ impl AgentVoter {
             let slots = vote_slots(&self.dir);
             self.voter = Some(VoterHost::new(VoterFile::create(slots, acceptor, Rules::all())?));
         }
-        Ok(AgentResponse::Accepted { number: 0 })
+        Ok(AgentResponse::Accepted { number: None })
     }
 
     fn read(&self, agent: &AgentState) -> Response {
         let body = match &self.voter {
-            Some(voter) if !voter.has_failed() => voter.acceptor().encode()?,
-            _ => Bytes::new(),
+            Some(voter) if !voter.has_failed() => Some(voter.acceptor().encode()?),
+            _ => None,
         };
         Ok(AgentResponse::Voted { body, generation_state: agent.generation_state.clone() })
     }

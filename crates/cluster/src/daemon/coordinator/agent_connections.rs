@@ -186,11 +186,11 @@ impl ConnectionTask {
             |response| self.send_event(Input::AgentResponse { host: self.host.clone(), response });
 
         let watching = async {
-            let mut known_revision = 0;
+            let mut known_revision = None;
             loop {
                 let response = call(AgentRequest::Watch { known_revision }).await?;
                 if let AgentResponse::Status { revision, .. } = &response {
-                    known_revision = *revision;
+                    known_revision = Some(*revision);
                 }
                 report(response);
             }

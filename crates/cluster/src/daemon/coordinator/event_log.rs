@@ -73,11 +73,11 @@ impl EventLog {
         self.disk_failure.get_or_insert_with(|| Incident {
             since_seconds: since_unix_epoch().saturating_sub(wait).as_secs(),
             is_inherited: false,
-            cause: match shortage {
+            cause: Some(match shortage {
                 Some(Shortage::DiskSpace) => "it is full".to_owned(),
                 Some(shortage) => shortage.to_string(),
                 None => "it hangs or fails".to_owned(),
-            },
+            }),
         });
     }
 
@@ -113,7 +113,8 @@ impl EventLog {
         self.is_disk_failure_reported = has_failed;
 
         let change = match &self.disk_failure {
-            Some(Incident { cause, .. }) => format!("accepts no writes: {cause}"),
+            Some(Incident { cause: Some(cause), .. }) => format!("accepts no writes: {cause}"),
+            Some(_) => "accepts no writes".to_owned(),
             None => "accepts writes again".to_owned(),
         };
         let text = format!("the disk of the coordinator, {}, {change}", own.label());
@@ -156,7 +157,11 @@ impl EventLog {
     }
 
     /// Returns the incidents. The history fills in what the journal has not seen.
-    pub(super) fn diagnostics(&self, catalog: &CatalogState, archive: bytes::Bytes) -> Diagnostics {
+    pub(super) fn diagnostics(
+        &self,
+        catalog: &CatalogState,
+        archive: Option<bytes::Bytes>,
+    ) -> Diagnostics {
         let mut incidents = self.journal.incidents();
         for (subject, incident) in &mut incidents {
             let Subject::Instance(dbid) = subject else { continue };
@@ -168,24 +173,22 @@ impl EventLog {
             if !is_out {
                 continue;
             }
-            let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == *dbid) else {
+            let Some(last) = catalog.history.iter().rfind(|entry| entry.dbid == Some(*dbid)) else {
                 continue;
             };
 
             if incident.is_inherited {
                 incident.since_seconds = Duration::from_micros(last.at).as_secs();
             }
-            if incident.cause.is_empty() {
-                incident.cause.clone_from(&last.description);
-            }
+            incident.cause.get_or_insert_with(|| last.description.clone());
         }
 
         if let Some(incident) = &self.disk_failure {
-            incidents.push((Subject::CoordinatorDisk, incident.clone()));
+            incidents.insert(Subject::CoordinatorDisk, incident.clone());
         }
 
-        let mut certificates = Vec::from_iter(self.certificates.clone());
-        certificates.retain(|(host, _)| catalog.hosts.contains_key(host));
+        let mut certificates = self.certificates.clone();
+        certificates.retain(|host, _| catalog.hosts.contains_key(host));
         Diagnostics { incidents, certificates, archive }
     }
 

@@ -26,7 +26,6 @@ use super::event_log::EventLog;
 use super::event_queue::{Batch, EventQueue};
 use crate::admin::{Answer, CertificateReport, Notice, Request};
 use crate::archive::ClusterArchive;
-use crate::catalog::tables::Dbid;
 use crate::catalog::{Catalog, Ticket};
 use crate::client::routes::RoutesPublisher;
 use crate::coordinator::{
@@ -295,7 +294,7 @@ impl EventLoop {
             for host in &hosts {
                 self.agents.log_event(host, &text);
             }
-            self.tell_coordinator(Input::Note { dbid, text });
+            self.tell_coordinator(Input::Note { dbid: Some(dbid), text });
         }
     }
 
@@ -424,7 +423,7 @@ impl EventLoop {
                 let Some(work) = self.archive.serve(request.clone()) else { return false };
                 if let Some(change) = request.change() {
                     let text = format!("{administrator} asked to {change}");
-                    self.tell_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
+                    self.tell_coordinator(Input::Note { dbid: None, text });
                 }
                 tokio::spawn(async move { answer_with(reply, work.await.map(Answer::Archive)) });
                 return true;
@@ -432,7 +431,7 @@ impl EventLoop {
             (Request::CreateRestorePoint(name), _) => {
                 let Some(creation) = self.archive.create_point(name.clone()) else { return false };
                 let text = format!("{administrator} asked to create the restore point {name}");
-                self.tell_coordinator(Input::Note { dbid: Dbid::WHOLE_CLUSTER, text });
+                self.tell_coordinator(Input::Note { dbid: None, text });
                 let done =
                     move |time| format!("the restore point {name} has every commit before {time}");
                 tokio::spawn(async move { answer_with(reply, creation.await.map(done)) });

@@ -32,7 +32,7 @@ use outrigger_node::{Certificates, Error, ProcessKind};
 use outrigger_replica::internals::voters::{QuorumOptions, VoterList};
 use outrigger_replica::internals::{Event, FileSlots, Rules};
 use outrigger_replica::{ConfigStore, Identity, Replica};
-use outrigger_wal::{ClusterId, Lsn, MIN_SEGMENT_BYTES, Micros};
+use outrigger_wal::{Lsn, MIN_SEGMENT_BYTES, Micros};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -100,7 +100,7 @@ pub fn run_coordinator(
         create(config)?;
     }
 
-    let copied_from = crate::small_file::load(&copied_from_path(dir))?.map(ClusterId);
+    let copied_from = crate::small_file::load(&copied_from_path(dir))?;
 
     raise_file_limit();
     let expected_peers = ExpectedPeers::default();

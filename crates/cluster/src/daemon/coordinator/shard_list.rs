@@ -24,7 +24,7 @@ pub(super) async fn keep_complete(
 ) {
     loop {
         let table = Arc::clone(&tables.borrow_and_update());
-        let expected = table.partition_map.as_ref().map_or(0, |map| map.version);
+        let expected = table.partition_map.as_ref().map(|map| map.version);
         if let Some(map) = next_map(&table)
             && let Err(error) = writer.replace(expected, map).await
         {

@@ -21,6 +21,7 @@ use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, channel, unb
 
 use self::address_probe::AddressProbe;
 use self::reachability::{DialTurns, Reachability};
+use crate::admin::HeartbeatSecret;
 use crate::coordinator::Input;
 use crate::daemon::heartbeat_auth::HeartbeatKey;
 use crate::failover::heartbeat::{DATAGRAM_BYTES, HeartbeatRequest};
@@ -93,7 +94,7 @@ impl HeartbeatProber {
     }
 
     /// Sets the key that an instance has sent; later requests are signed with it.
-    pub(crate) fn set_key(&self, instance: InstanceId, key: u128) {
+    pub(crate) fn set_key(&self, instance: InstanceId, key: HeartbeatSecret) {
         if let Some(keys) = &self.keys {
             keys.lock().insert(instance, HeartbeatKey::new(key));
         }

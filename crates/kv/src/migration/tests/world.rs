@@ -778,7 +778,7 @@ impl World {
         let known = &self.maps[at];
         let value = value.clone();
         let holder = known.assignment(bucket_of(key));
-        let moving = holder.moving.map(|(_, state)| state);
+        let moving = holder.moving.map(|moving| moving.state);
 
         if known.version().0 < map {
             return;

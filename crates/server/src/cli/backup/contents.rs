@@ -131,6 +131,7 @@ pub(super) fn verify(source: &Source, is_deep: bool) -> Result<Verdict, Error> {
 
     let lost: Vec<_> = found.lost().take(MAX_SUSPECTS).collect();
     let archived: BTreeSet<_> = found.sound.shards().map(|summary| summary.shard).collect();
+    let expected: BTreeSet<_> = expected.iter().map(|shard| shard.0).collect();
     let mut missing = &expected - &archived;
     missing.extend(found.sound.unlisted_shards());
     let is_repairable = missing.is_empty() && found.sound.missing_shards().next().is_none();

@@ -109,8 +109,8 @@ mod tests {
     fn a_cluster_whose_coordinator_cannot_write_needs_attention() {
         let mut diagnostics = Diagnostics::default();
         assert!(render(&healthy(), &diagnostics).contains("\noutrigger_cluster_needs_attention 0"));
-        let incident = Incident { since_seconds: 1, is_inherited: false, cause: String::new() };
-        diagnostics.incidents.push((Subject::CoordinatorDisk, incident));
+        let incident = Incident { since_seconds: 1, is_inherited: false, cause: None };
+        diagnostics.incidents.insert(Subject::CoordinatorDisk, incident);
         assert!(render(&healthy(), &diagnostics).contains("\noutrigger_cluster_needs_attention 1"));
     }
 }

@@ -1,5 +1,6 @@
 //! The cluster at a glance. `top` and the status page only lay it out.
 
+use std::num::NonZeroU64;
 use std::time::SystemTime;
 
 use outrigger_cluster::internals::admin::{ClusterState, Diagnostics, HostState, OperationState};
@@ -151,6 +152,7 @@ fn host(host: &HostState, replicas: &[&ReplicaEntry<'_>]) -> Host {
     let reports = here().filter(|replica| replica.is_alive()).filter_map(|replica| replica.status);
     let disks = reports.filter_map(|status| Some((status.free_bytes?, status.usage?.disk_bytes)));
     let (free_bytes, disk_bytes) = disks.min().unzip();
+    let disk_bytes = disk_bytes.map(|size| size.map_or(0, NonZeroU64::get));
     let name = host.host.name.clone();
     Host { name, level, is_connected: host.agent_connected, free_bytes, disk_bytes }
 }
@@ -181,14 +183,17 @@ fn replica(replica: &ReplicaEntry<'_>) -> Replica {
 
 fn operation(operation: &OperationState) -> Operation {
     let OperationState { id, administrator, title, step, .. } = operation.clone();
+    let step = step.unwrap_or_default();
     Operation { id: id.0, administrator, title, step, percent: operation.percent() }
 }
 
 /// Leaves WarehousePG's rows to `catalog`, because the history also has their events in words.
 fn event(entry: &HistoryEntry) -> Option<[String; 2]> {
     let mut text = entry.description.replace("contentid", "content");
-    if entry.dbid.0 != 0 && !text.contains("dbid") {
-        text = format!("dbid {}: {text}", entry.dbid);
+    if let Some(dbid) = entry.dbid
+        && !text.contains("dbid")
+    {
+        text = format!("dbid {dbid}: {text}");
     }
 
     if text.starts_with(STATUS_ROW_PREFIX) {

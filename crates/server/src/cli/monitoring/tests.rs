@@ -69,8 +69,11 @@ fn rates_count_neither_the_past_of_an_instance_nor_its_restart() {
     let reports = [(0, None), (1, Some(9000)), (3, Some(9500)), (3, Some(9500)), (4, Some(7))];
 
     for (second, commits) in reports {
-        let usage =
-            commits.map(|count| Usage { commits: count, commit_micros: count * 80, disk_bytes: 0 });
+        let usage = commits.map(|count| Usage {
+            commits: count,
+            commit_micros: count * 80,
+            disk_bytes: None,
+        });
         with_replica(&mut state, 2, |primary| primary.usage = usage);
         rates.record(start + Duration::from_secs(second), &state);
     }
@@ -100,7 +103,7 @@ fn the_live_views_show_running_operations() {
 #[test]
 fn the_history_is_in_words() {
     let rows = ["added for contentid 0".to_owned(), format!("{STATUS_ROW_PREFIX} for dbid 2")];
-    let rows = rows.map(|description| HistoryEntry { at: 0, dbid: Dbid(2), description });
+    let rows = rows.map(|description| HistoryEntry { at: 0, dbid: Some(Dbid(2)), description });
     let shown = Overview::new(&healthy(), &Diagnostics::default(), &rows, &Rates::default());
     assert_eq!(shown.history, [["1970-01-01 00:00:00", "dbid 2: added for content 0"]]);
 }

@@ -220,6 +220,7 @@ impl Follow {
 /// Returns a text such as `2 of 3, moving rows: 80 of 512 buckets of rows have moved`.
 pub(super) fn step_text(operation: &OperationState) -> String {
     let OperationState { completed_steps, total_steps, step, .. } = operation;
+    let step = step.as_deref().unwrap_or_default();
     let text = format!("{} of {total_steps}, {step}", completed_steps.saturating_add(1));
     match &operation.waits[..] {
         [] => text,

@@ -20,7 +20,7 @@ pub(in crate::cli) fn warn_of_lost_commits(
         for warning in state
             .consistency_warnings
             .iter()
-            .filter(|warning| warning.dbid == dbid && kinds.contains(&warning.kind))
+            .filter(|warning| warning.dbid == Some(dbid) && kinds.contains(&warning.kind))
         {
             plan.line(format!(
                 "WARNING: {}. If dbid {dbid} is rebuilt or removed, the commits that only it has \
@@ -45,7 +45,7 @@ mod tests {
         let text = "it has commits".to_owned();
         state.consistency_warnings.push(ConsistencyWarning {
             kind,
-            dbid: Dbid(4),
+            dbid: Some(Dbid(4)),
             since_micros: 0,
             text,
         });

@@ -6,6 +6,7 @@ pub(super) mod lost_commits;
 mod plan;
 
 use std::io::Write;
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -113,7 +114,10 @@ impl Recover {
         }
 
         claim_agents(client, &state, &plan.hosts).await?;
-        let report = self.follow.run(client, plan.into_task(self.max_rate.unwrap_or(0))).await?;
+        let report = self
+            .follow
+            .run(client, plan.into_task(self.max_rate.and_then(NonZeroU64::new)))
+            .await?;
         let done = match report.operation.replicas.len() {
             0 => "no segment needed a recovery; `outrigger state -f` shows the standby",
             _ => "Segments successfully recovered.",

@@ -4,9 +4,10 @@
 //! again. Only `-p` gives up a replacement, if it has failed and its host is not named.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use outrigger_cluster::internals::admin::{
-    ClusterState, InstanceCondition, RecoverMode, Replacement, ReplicaPlan, Task,
+    ClusterState, InstanceCondition, PlannedRecovery, RecoverMode, Replacement, ReplicaPlan, Task,
 };
 use outrigger_cluster::internals::placement::{
     HostSpec, InstanceLocation, MirrorMove, Role, move_mirrors, recovery_target,
@@ -283,7 +284,10 @@ impl Plan {
             {
                 let row = new_row(item.shard, item.preferred, place, &layout)?;
                 *instance = Some(row.instance);
-                made.push(Instance { max_rate_bytes: recover.max_rate.unwrap_or(0), ..row });
+                made.push(Instance {
+                    max_rate_bytes: recover.max_rate.and_then(NonZeroU64::new),
+                    ..row
+                });
             }
         }
 
@@ -300,7 +304,7 @@ impl Plan {
         !self.abandoned.is_empty() || self.items.iter().any(|item| !item.in_progress)
     }
 
-    pub(super) fn into_task(self, max_rate_bytes: u64) -> Task {
+    pub(super) fn into_task(self, max_rate_bytes: Option<NonZeroU64>) -> Task {
         let mut plan = ReplicaPlan { max_rate_bytes, ..ReplicaPlan::default() };
         plan.removed = self.abandoned.iter().map(|item| item.instance).collect();
         plan.hung = self.hung().map(|item| item.instance).collect();
@@ -318,9 +322,12 @@ impl Plan {
             }
         }
 
-        plan.recovered = recovered.into_iter().collect();
+        plan.recovered = recovered
+            .into_iter()
+            .map(|(instance, mode)| PlannedRecovery { instance, mode })
+            .collect();
         plan.added.hosts = self.hosts;
-        plan.added.rows = self.rows;
+        plan.added.rows = self.rows.into_iter().collect();
         plan.into()
     }
 

@@ -36,9 +36,9 @@ pub(in crate::cli) fn revocation_lists<'a>(
 fn reports<'a>(
     state: &'a ClusterState,
     diagnostics: &'a Diagnostics,
-) -> impl Iterator<Item = &'a (String, CertificateReport)> {
+) -> impl Iterator<Item = (&'a String, &'a CertificateReport)> {
     diagnostics.certificates.iter().filter(|(name, _)| {
-        state.hosts.iter().any(|member| member.host.name == *name && member.agent_connected)
+        state.hosts.iter().any(|member| member.host.name == **name && member.agent_connected)
     })
 }
 
@@ -92,7 +92,7 @@ mod tests {
             for (member, (count, digest)) in state.hosts.iter().zip(lists) {
                 let revocations = Revocations { count, digest };
                 let report = CertificateReport { end: None, revocations, failed_reload: None };
-                diagnostics.certificates.push((member.host.name.clone(), report));
+                diagnostics.certificates.insert(member.host.name.clone(), report);
             }
             let found = findings(state, &diagnostics, UNIX_EPOCH);
             found.into_iter().map(|finding| finding.place).collect::<Vec<_>>()

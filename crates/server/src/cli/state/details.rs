@@ -119,7 +119,7 @@ fn counts(replicas: &[&ReplicaEntry<'_>]) -> Vec<Fact> {
     let of = |test: &dyn Fn(&ReplicaEntry<'_>) -> bool| {
         replicas.iter().filter(|replica| test(replica)).count()
     };
-    let valid = of(&|replica| replica.status_letter() == 'u');
+    let valid = of(&|replica| replica.is_marked_up());
     let runs = of(&|replica| matches!(replica.process(), Some(ProcessState::Running { .. })));
     let unknown = of(&|replica| replica.process().is_none());
     vec![
@@ -199,12 +199,12 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
 
     if let Some(status) = replica.status {
         let durable = status.durable;
-        let applied = status.applied;
+        let applied = status.applied.unwrap_or_default();
         let at = |lsn| {
             if status.is_reachable || replica.is_primary() { Cell::Lsn(lsn) } else { unknown() }
         };
         facts.push((("Flush Location", "durable_lsn"), at(durable)));
-        facts.push((("Commit Location", "commit_lsn"), at(status.commit)));
+        facts.push((("Commit Location", "commit_lsn"), at(status.commit.unwrap_or_default())));
         facts.push((("Replay Location", "applied_lsn"), at(applied)));
 
         if !replica.is_primary() {
@@ -228,7 +228,7 @@ fn segment(pair: &Pair<'_>, replica: &ReplicaEntry<'_>) -> Vec<Fact> {
     };
     facts.push((("PID", "pid"), pid));
 
-    let configured = if replica.status_letter() == 'u' { "Up" } else { "Down" };
+    let configured = if replica.is_marked_up() { "Up" } else { "Down" };
     facts.push((("Configuration reports status as", "config_status"), configured.into()));
     facts.push((("Database status", "status"), replica.health_text().into()));
     facts.push((("In sync", "in_sync"), replica.in_sync().into()));
@@ -307,7 +307,7 @@ pub(super) fn standby(state: &ClusterState) -> Page {
         (("WAL Sender State", "sender_state"), stream.into()),
         (("Sync state", "sync_state"), sync.into()),
         (("Flush Location", "durable_lsn"), Cell::Lsn(status.durable)),
-        (("Replay Location", "applied_lsn"), Cell::Lsn(status.applied)),
+        (("Replay Location", "applied_lsn"), Cell::Lsn(status.applied.unwrap_or_default())),
         (("Bytes behind", "lag_bytes"), status.lag_bytes.into()),
     ];
     page.facts("replication", UNTITLED, facts);

@@ -220,7 +220,7 @@ impl Evidence<'_> {
         let Some(incident) = self.diagnostics.incident(subject) else { return finding };
         let since = moment(UNIX_EPOCH + Duration::from_secs(incident.since_seconds), self.now);
         let earlier = if incident.is_inherited { " or earlier" } else { "" };
-        let why = if incident.cause.is_empty() { finding.why } else { incident.cause.clone() };
+        let why = incident.cause.clone().unwrap_or(finding.why);
         Finding { since: Some(since + earlier), why, ..finding }
     }
 
@@ -670,7 +670,9 @@ impl Evidence<'_> {
             ),
         };
 
-        let replica = self.replicas().find(|replica| replica.dbid() == Some(warning.dbid));
+        let replica = warning
+            .dbid
+            .and_then(|dbid| self.replicas().find(|replica| replica.dbid() == Some(dbid)));
         let place = replica.map(ReplicaEntry::place).unwrap_or_default();
         let since =
             Some(moment(UNIX_EPOCH + Duration::from_micros(warning.since_micros), self.now));

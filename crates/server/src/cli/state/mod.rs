@@ -196,7 +196,7 @@ fn as_json(
         object.insert("contents".to_owned(), shards_json::to_json(state));
         let expanding = state
             .expansion_progress
-            .map(|(moved, planned)| json!({ "buckets_moved": moved, "buckets_planned": planned }));
+            .map(|moves| json!({ "buckets_moved": moves.moved, "buckets_planned": moves.planned }));
         object.insert("expanding".to_owned(), json!(expanding));
     }
     Value::Object(object)

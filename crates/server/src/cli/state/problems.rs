@@ -106,7 +106,7 @@ fn slot_time_left(mirror: &ReplicaEntry<'_>) -> Cell {
 }
 
 fn down_row(replica: &ReplicaEntry<'_>) -> Row {
-    let down = replica.status_letter() == 'd';
+    let down = !replica.is_marked_up();
     let status = match (down, replica.is_excluded()) {
         (_, true) => {
             format!("Down in configuration until it is recovered: {}", replica.symptom())

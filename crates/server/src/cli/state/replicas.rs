@@ -8,7 +8,9 @@ use outrigger_cluster::internals::admin::{
 };
 pub(in crate::cli) use outrigger_cluster::internals::placement::CATALOG;
 use outrigger_cluster::internals::placement::Role;
-use outrigger_cluster::internals::{Dbid, DesiredState, ProcessState, Readiness, short_id};
+use outrigger_cluster::internals::{
+    Dbid, DesiredState, ProcessState, Readiness, SyncMode, UpStatus, short_id,
+};
 use outrigger_wal::{InstanceId, Lsn, ShardId};
 
 /// One replica of a shard.
@@ -241,7 +243,7 @@ impl ReplicaEntry<'_> {
 
     /// Returns whether the replica keeps up. With `min_in_sync = 2`, a dead one stays a member.
     pub(in crate::cli) fn in_sync(&self) -> bool {
-        self.is_member() && self.status_letter() != 'd'
+        self.is_member() && self.is_marked_up()
     }
 
     pub(in crate::cli) fn is_excluded(&self) -> bool {
@@ -351,17 +353,27 @@ impl ReplicaEntry<'_> {
         format!("{}, {}", self.label(), self.data_dir())
     }
 
-    /// Returns `s` or `n`, the letters of WarehousePG's tables.
-    pub(in crate::cli) fn mode_letter(&self) -> char {
-        let health = self.instance.and_then(|instance| instance.segment_status);
-        health.map_or(if self.is_member() { 's' } else { 'n' }, |health| health.mode)
+    /// Returns the column `mode` of WarehousePG's tables.
+    pub(in crate::cli) fn sync_mode(&self) -> SyncMode {
+        match self.instance.and_then(|instance| instance.segment_status) {
+            Some(segment) => segment.mode,
+            None if self.is_member() => SyncMode::InSync,
+            None => SyncMode::NotInSync,
+        }
     }
 
-    /// Returns `u` or `d`, the letters of WarehousePG's tables.
-    pub(in crate::cli) fn status_letter(&self) -> char {
-        let health = self.instance.and_then(|instance| instance.segment_status);
-        let up = self.is_primary() || self.is_member();
-        health.map_or(if up { 'u' } else { 'd' }, |health| health.status)
+    /// Returns the column `status` of WarehousePG's tables.
+    pub(in crate::cli) fn up_status(&self) -> UpStatus {
+        match self.instance.and_then(|instance| instance.segment_status) {
+            Some(segment) => segment.status,
+            None if self.is_primary() || self.is_member() => UpStatus::Up,
+            None => UpStatus::Down,
+        }
+    }
+
+    /// Returns whether the configuration counts it as up, whatever its process does.
+    pub(in crate::cli) fn is_marked_up(&self) -> bool {
+        self.up_status() == UpStatus::Up
     }
 
     pub(in crate::cli) fn durable(&self) -> Lsn {

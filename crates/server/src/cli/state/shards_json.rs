@@ -50,8 +50,8 @@ fn replica_json(replica: &ReplicaEntry<'_>) -> Value {
         "seen": replica.health_text(),
         "pid": pid,
         "durable_lsn": replica.durable().0,
-        "commit_lsn": status.map_or(0, |status| status.commit.0),
-        "applied_lsn": status.map_or(0, |status| status.applied.0),
+        "commit_lsn": status.and_then(|status| status.commit).unwrap_or_default().0,
+        "applied_lsn": status.and_then(|status| status.applied).unwrap_or_default().0,
         "lag_bytes": replica.lag_bytes(),
     })
 }

@@ -4,7 +4,7 @@
 
 use outrigger_cluster::internals::admin::ClusterState;
 use outrigger_cluster::internals::placement::Mirroring;
-use outrigger_cluster::internals::{ClusterSettings, listed_settings, setting_number};
+use outrigger_cluster::internals::{ClusterSettings, listed_settings};
 
 use super::replicas::{CATALOG, Pair, ReplicaEntry, data_pairs, pairs};
 use crate::cli::page::{Cell, Label, Page, Row, UNTITLED};
@@ -45,7 +45,7 @@ pub(super) struct CheckedPage {
 /// Returns how mirrors are placed; `None` if that was never recorded.
 pub(in crate::cli) fn mirroring(state: &ClusterState) -> Option<Mirroring> {
     let recorded: ClusterSettings = listed_settings(&state.settings);
-    setting_number(&state.settings, "mirroring").map(|_| recorded.placement())
+    state.settings.contains_key("mirroring").then(|| recorded.placement())
 }
 
 /// `-m`: the preferred mirrors, and whether any of them has a problem.
@@ -161,10 +161,8 @@ fn map_row(pair: &Pair<'_>) -> Row {
 /// marked as down.
 pub(super) fn configured(state: &ClusterState) -> CheckedPage {
     let pairs = data_pairs(state);
-    let (up, down): (Vec<_>, Vec<_>) = pairs
-        .iter()
-        .flat_map(|pair| &pair.replicas)
-        .partition(|replica| replica.status_letter() == 'u');
+    let (up, down): (Vec<_>, Vec<_>) =
+        pairs.iter().flat_map(|pair| &pair.replicas).partition(|replica| replica.is_marked_up());
     let mut page = Page::default();
     let count = |count: usize| Cell::from(count as u64);
     page.facts(

@@ -6,6 +6,8 @@ mod narrow_terminals;
 mod readiness;
 pub(in crate::cli) mod sample_clusters;
 
+use std::collections::BTreeMap;
+
 use outrigger_cluster::internals::admin::{
     ClusterState, Diagnostics, InstanceCondition, ShardCondition,
 };
@@ -225,7 +227,7 @@ fn mirrors_are_listed_with_the_configured_layout() {
     assert_eq!(shown["mirrors"][0]["data_status"], "Synchronized");
 
     let mut state = sample_clusters::healthy();
-    state.settings = vec![("mirroring".to_owned(), 3)];
+    state.settings = BTreeMap::from([("mirroring".to_owned(), 3)]);
     assert_eq!(json(&tables::mirrors(&state).page)["mirroring"]["type"], "Spread");
 
     state.settings.clear();

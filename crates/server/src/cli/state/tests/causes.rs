@@ -30,7 +30,7 @@ fn after_reboot() -> ClusterState {
 
 fn with_archive(report: &ArchiveReport) -> Assessment {
     let archive = outrigger_net::internals::rpc::encode(report).unwrap();
-    let diagnostics = Diagnostics { archive, ..Diagnostics::default() };
+    let diagnostics = Diagnostics { archive: Some(archive), ..Diagnostics::default() };
     Assessment::new(&healthy(), &diagnostics, Vec::new(), UNIX_EPOCH)
 }
 

@@ -99,7 +99,7 @@ fn a_new_coordinator_reports_no_old_event_and_no_cause_outlives_a_readmission() 
     let incident = found.incident(&Subject::Instance(Dbid(2))).unwrap();
     assert!(lines.is_empty());
     assert!(incident.is_inherited);
-    assert!(incident.cause.is_empty());
+    assert!(incident.cause.is_none());
 }
 
 #[test]
@@ -135,6 +135,9 @@ fn a_machine_that_was_paused_is_not_blamed_on_its_disk() {
     for (first, then, expected) in [(silent, disk, silent), (disk, full, full)] {
         let incidents = observe(&[&healthy(), &seen_as(first), &seen_as(then)]).0.incidents();
         let found = Diagnostics { incidents, ..Diagnostics::default() };
-        assert_eq!(found.incident(&Subject::Instance(Dbid(2))).unwrap().cause, expected);
+        assert_eq!(
+            found.incident(&Subject::Instance(Dbid(2))).unwrap().cause.as_deref(),
+            Some(expected)
+        );
     }
 }

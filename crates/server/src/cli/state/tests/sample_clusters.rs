@@ -1,6 +1,8 @@
 //! Sample clusters as a coordinator reports them: two shards with mirrors on two hosts, a
 //! coordinator and a standby.
 
+use std::collections::BTreeMap;
+
 use outrigger_cluster::internals::admin::{
     ClusterState, HostState, InstanceCondition, InstanceState, ReplicaState, ShardCondition,
     ShardState,
@@ -8,7 +10,7 @@ use outrigger_cluster::internals::admin::{
 use outrigger_cluster::internals::placement::Role;
 use outrigger_cluster::internals::{
     ClusterRunState, Dbid, DesiredState, ExitCause, Host, Instance, ProcessState, Readiness,
-    Rebuild, SegmentStatus,
+    Rebuild, SegmentStatus, SyncMode, UpStatus,
 };
 use outrigger_net::ConfigVersion;
 use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
@@ -38,13 +40,13 @@ fn row(shard: i32, dbid: u16, host: &str, preferred: Role) -> InstanceState {
             data_dir: dir,
             desired_state: DesiredState::Up,
             run: 1,
-            max_rate_bytes: 0,
+            max_rate_bytes: None,
             may_be_rebuilding: false,
         },
         segment_status: Some(SegmentStatus {
-            role: if primary { 'p' } else { 'm' },
-            mode: 's',
-            status: 'u',
+            role: if primary { Role::Primary } else { Role::Mirror },
+            mode: SyncMode::InSync,
+            status: UpStatus::Up,
         }),
         process: Some(ProcessState::Running { pid: 100 + u32::from(dbid) }),
         condition: InstanceCondition::Other,
@@ -66,8 +68,8 @@ fn replica(instance: &InstanceState) -> ReplicaState {
         excluded: false,
         is_reachable: true,
         durable: Lsn(END),
-        commit: Lsn(END),
-        applied: Lsn(END),
+        commit: Some(Lsn(END)),
+        applied: Some(Lsn(END)),
         lag_bytes: 0,
         slot_left_ms: None,
         free_bytes: None,
@@ -136,7 +138,7 @@ pub(in crate::cli) fn with_contents(contents: u16) -> ClusterState {
         hosts: vec![host("sdw1", 1), host("sdw2", 2)],
         votes: Vec::new(),
         consistency_warnings: Vec::new(),
-        settings: vec![("mirroring".to_owned(), 2)],
+        settings: BTreeMap::from([("mirroring".to_owned(), 2)]),
         operations: Vec::new(),
         expansion_progress: None,
         instances,
@@ -186,10 +188,16 @@ fn mark_dead(state: &mut ClusterState, dbid: u16) {
 pub(in crate::cli) fn failed_over() -> ClusterState {
     let mut state = healthy();
     mark_dead(&mut state, 2);
-    instance(&mut state, 2).segment_status =
-        Some(SegmentStatus { role: 'm', mode: 'n', status: 'd' });
-    instance(&mut state, 4).segment_status =
-        Some(SegmentStatus { role: 'p', mode: 'n', status: 'u' });
+    instance(&mut state, 2).segment_status = Some(SegmentStatus {
+        role: Role::Mirror,
+        mode: SyncMode::NotInSync,
+        status: UpStatus::Down,
+    });
+    instance(&mut state, 4).segment_status = Some(SegmentStatus {
+        role: Role::Primary,
+        mode: SyncMode::NotInSync,
+        status: UpStatus::Up,
+    });
     with_replica(&mut state, 2, |replica| {
         replica.role = Role::Mirror;
         replica.in_sync = false;
@@ -254,11 +262,12 @@ pub(in crate::cli) fn without_mirrors() -> ClusterState {
     }
 
     for instance in &mut state.instances {
-        instance.segment_status =
-            instance.segment_status.map(|status| SegmentStatus { mode: 'n', ..status });
+        instance.segment_status = instance
+            .segment_status
+            .map(|status| SegmentStatus { mode: SyncMode::NotInSync, ..status });
     }
 
-    state.settings = vec![("mirroring".to_owned(), 1)];
+    state.settings = BTreeMap::from([("mirroring".to_owned(), 1)]);
     state
 }
 
