@@ -110,6 +110,8 @@ pub mod internals {
     pub use crate::compare::{
         CompareError, Comparison, ComparisonAction, ComparisonReport, Difference,
     };
+    #[cfg(feature = "testing")]
+    pub use crate::config::MemoryConfigStore;
     pub use crate::config::dual_slot_file::{
         DualSlotFile, FileKind, FileSlots, MemorySlots, SlotStorage,
     };

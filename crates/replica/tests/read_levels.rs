@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_replica::internals::MemoryConfigStore;
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, Identity, PairStore, PendingCommit, ReadLevel, ReadToken, Replica,
-    ReplicaError, ReplicaOptions, Role, Status, SyncLevel,
+    CommitOutcome, Identity, PairStore, PendingCommit, ReadLevel, ReadToken, Replica, ReplicaError,
+    ReplicaOptions, Role, Status, SyncLevel,
 };
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::{Register, own_address};
+use crate::loopback::own_address;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ fn open(
     home: &Path,
     instance: u128,
     port: &str,
-    register: &Arc<Register>,
+    config_store: &Arc<MemoryConfigStore>,
 ) -> (Replica, Arc<PairStore>) {
     let identity = Identity {
         cluster: ClusterId(9),
@@ -59,8 +59,7 @@ fn open(
     let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(home, own_address(port));
     let state: Arc<dyn outrigger_replica::StateStore> = store.clone();
-    let config_store: Arc<dyn ConfigStore> = register.clone();
-    (Replica::open(options, state, config_store, None).expect("opens"), store)
+    (Replica::open(options, state, config_store.clone(), None).expect("opens"), store)
 }
 
 fn put(replica: &Replica, key: &str) -> PendingCommit {
@@ -76,30 +75,11 @@ fn both_in_sync(status: &Status) -> bool {
 #[test]
 fn each_read_level_sees_its_writes_or_reports_why_not() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = [dirs.path().join("a"), dirs.path().join("b")];
-    let (a, a_rows) = open(&homes[0], 1, "0", &register);
-    let (b, b_rows) = open(&homes[1], 2, "0", &register);
-    let replica = |replica: &Replica| ReplicaInfo {
-        instance: replica.instance(),
-        addresses: vec![replica.local_addr().to_string()],
-        is_member: replica.instance() == InstanceId(1),
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-        command_version: 0,
-    };
-    *register.config.lock() = Some(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(1),
-        replicas: vec![replica(&a), replica(&b)],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
-    register.push();
+    let (a, a_rows) = open(&homes[0], 1, "0", &config_store);
+    let (b, b_rows) = open(&homes[1], 2, "0", &config_store);
+    config_store.record_first(&[a.local_addr(), b.local_addr()]);
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
 
     for n in 0..50 {
@@ -143,7 +123,7 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
 
     // The mirror is gone, and the configuration store does not remove it from the in-sync set. So
     // this write is only on the primary.
-    register.silent.store(true, std::sync::atomic::Ordering::SeqCst);
+    config_store.ignore_proposals();
     let address = b.local_addr().port().to_string();
     b.close().expect("closes");
     drop(b);
@@ -165,12 +145,12 @@ fn each_read_level_sees_its_writes_or_reports_why_not() {
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
     drop(a);
 
-    register.silent.store(false, std::sync::atomic::Ordering::SeqCst);
-    register.change(|config| {
+    config_store.accept_proposals();
+    config_store.change(|config| {
         config.primary = InstanceId(2);
         config.epoch = Epoch { number: config.epoch.number + 1, nonce: 2 };
     });
-    let (b, b_rows) = open(&homes[1], 2, &address, &register);
+    let (b, b_rows) = open(&homes[1], 2, &address, &config_store);
     assert!(b.wait_serving(TIMEOUT), "{:?}", b.status());
     let gone = block_on(b.readable(token, TIMEOUT));
     assert!(matches!(gone, Err(ReplicaError::LostWrite { .. })), "{gone:?}");

@@ -9,17 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
+use outrigger_net::ShardConfig;
 use outrigger_replica::internals::voters::ReplicaPosition;
-use outrigger_replica::internals::{BackupRefused, Event};
+use outrigger_replica::internals::{BackupRefused, Event, MemoryConfigStore};
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, Identity, PairStore, Replica, ReplicaError, ReplicaOptions, Role,
-    Status,
+    CommitOutcome, Identity, PairStore, Replica, ReplicaError, ReplicaOptions, Role, Status,
 };
 use outrigger_testkit::eventually;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, FileId, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, Epoch, FileId, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::{Register, own_address};
+use crate::loopback::own_address;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -33,12 +32,15 @@ fn identity(instance: u128) -> Identity {
     }
 }
 
-fn open(dir: &Path, port: &str, register: &Arc<Register>) -> (Replica, Arc<PairStore>) {
+fn open(
+    dir: &Path,
+    port: &str,
+    config_store: &Arc<MemoryConfigStore>,
+) -> (Replica, Arc<PairStore>) {
     let store = Arc::new(PairStore::default());
     let options = ReplicaOptions::new(dir, own_address(port));
     let state: Arc<dyn outrigger_replica::StateStore> = store.clone();
-    let config_store: Arc<dyn ConfigStore> = register.clone();
-    let replica = Replica::open(options, state, config_store, None).expect("opens");
+    let replica = Replica::open(options, state, config_store.clone(), None).expect("opens");
     (replica, store)
 }
 
@@ -52,29 +54,8 @@ fn homes(dir: &Path) -> [PathBuf; 2] {
 }
 
 /// Records the first configuration: `a` serves alone, and the other replica listens at `b`.
-fn configure_pair(register: &Register, a: &Replica, b: SocketAddr) {
-    let replica = |instance, address: SocketAddr| ReplicaInfo {
-        instance: InstanceId(instance),
-        addresses: vec![address.to_string()],
-        is_member: instance == 1,
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-        command_version: 0,
-    };
-
-    *register.config.lock() = Some(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(1),
-        replicas: vec![replica(1, a.local_addr()), replica(2, b)],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
-
-    register.push();
+fn configure_pair(config_store: &MemoryConfigStore, a: &Replica, b: SocketAddr) {
+    config_store.record_first(&[a.local_addr(), b]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 }
 
@@ -85,9 +66,9 @@ fn both_in_sync(status: &Status) -> bool {
 }
 
 /// A primary and its mirror, both in sync.
-fn mirrored(homes: &[PathBuf; 2], register: &Arc<Register>) -> [Replica; 2] {
-    let [a, b] = homes.each_ref().map(|home| open(home, "0", register).0);
-    configure_pair(register, &a, b.local_addr());
+fn mirrored(homes: &[PathBuf; 2], config_store: &Arc<MemoryConfigStore>) -> [Replica; 2] {
+    let [a, b] = homes.each_ref().map(|home| open(home, "0", config_store).0);
+    configure_pair(config_store, &a, b.local_addr());
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
     [a, b]
 }
@@ -99,11 +80,11 @@ fn put(key: &str, value: &str, sequence: u64) -> Vec<u8> {
 #[test]
 fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = homes(dirs.path());
-    let (a, _) = open(&homes[0], "0", &register);
-    let (b, b_rows) = open(&homes[1], "0", &register);
-    configure_pair(&register, &a, b.local_addr());
+    let (a, _) = open(&homes[0], "0", &config_store);
+    let (b, b_rows) = open(&homes[1], "0", &config_store);
+    configure_pair(&config_store, &a, b.local_addr());
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
 
     let mut acked = Vec::new();
@@ -120,7 +101,7 @@ fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
     a.close().expect("closes");
     drop(a);
 
-    register.change(|config| {
+    config_store.change(|config| {
         config.primary = InstanceId(2);
         config.epoch = Epoch { number: config.epoch.number + 1, nonce: 2 };
     });
@@ -133,7 +114,7 @@ fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
     }
     assert!(after > end, "the log continues");
 
-    let (a, a_rows) = open(&homes[0], &address, &register);
+    let (a, a_rows) = open(&homes[0], &address, &config_store);
     assert!(b.wait_until(TIMEOUT, both_in_sync), "{:?} {:?}", b.status(), a.status());
     assert!(a.wait_until(TIMEOUT, |status| status.applied >= after), "{:?}", a.status());
     assert!(a_rows.get(b"after").is_some());
@@ -145,7 +126,7 @@ fn an_acknowledged_commit_survives_a_promotion_and_the_old_primary_returns() {
 fn a_mirror_grants_no_base_backup() {
     // It may know an old in-sync set, and may follow a primary that was deposed.
     let dirs = tempfile::tempdir().expect("a directory");
-    let [primary, mirror] = mirrored(&homes(dirs.path()), &Arc::new(Register::default()));
+    let [primary, mirror] = mirrored(&homes(dirs.path()), &Arc::new(MemoryConfigStore::default()));
     assert_eq!(mirror.grant_backup(InstanceId(3)), Err(BackupRefused::NotServing));
     assert_eq!(primary.grant_backup(primary.instance()), Err(BackupRefused::SameInstance));
 }
@@ -153,9 +134,9 @@ fn a_mirror_grants_no_base_backup() {
 #[test]
 fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = homes(dirs.path());
-    let [a, b] = mirrored(&homes, &register);
+    let [a, b] = mirrored(&homes, &config_store);
     let told = Arc::new(AtomicBool::new(false));
     let tell = Arc::clone(&told);
     b.on_event(move |event| {
@@ -176,7 +157,7 @@ fn a_replica_with_a_corrupt_store_stops_following_and_requests_a_rebuild() {
     let mut options = ReplicaOptions::new(&homes[1], address);
     options.store_corruption = Some("a table is corrupt".to_owned());
     let store = Arc::new(PairStore::default());
-    let b = Replica::open(options, store, register, None).expect("opens");
+    let b = Replica::open(options, store, config_store, None).expect("opens");
     assert!(b.wait_until(TIMEOUT, |status| status.needs_base_backup.is_some()), "{:?}", b.status());
     assert!(!both_in_sync(&a.status()), "the replica must not join again");
     a.close().expect("closes");
@@ -188,14 +169,14 @@ fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
     // Its log has every commit. Refusing to serve because of a corrupt table would lose all of
     // them.
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = homes(dirs.path());
-    let [a, b] = mirrored(&homes, &register);
+    let [a, b] = mirrored(&homes, &config_store);
     assert!(a.append(put("key", "v", 1)).expect("serves").wait().is_committed());
 
     a.close().expect("closes");
     b.report_store_corruption("a table is corrupt".to_owned());
-    register.change(|config| {
+    config_store.change(|config| {
         config.primary = InstanceId(2);
         config.epoch = Epoch { number: config.epoch.number + 1, nonce: 2 };
     });
@@ -209,12 +190,12 @@ fn a_replica_with_a_corrupt_store_serves_if_no_other_can() {
 #[test]
 fn repeated_switchovers_leave_no_write_in_doubt() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = homes(dirs.path());
     let progress = Arc::new(AtomicU64::new(u64::MAX));
-    let (a, a_rows) = open(&homes[0], "0", &register);
-    let (b, b_rows) = open(&homes[1], "0", &register);
-    configure_pair(&register, &a, b.local_addr());
+    let (a, a_rows) = open(&homes[0], "0", &config_store);
+    let (b, b_rows) = open(&homes[1], "0", &config_store);
+    configure_pair(&config_store, &a, b.local_addr());
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
     let knows = |status: &Status| status.primary_heard_at.is_some();
     assert!(b.wait_until(TIMEOUT, knows), "{:?}", b.status());
@@ -252,7 +233,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     for turn in 0..6_usize {
         let to = replicas[(turn + 1) % 2];
         let asked = if turn % 3 == 2 { to } else { replicas[turn % 2] };
-        register.set_next_primary(to.instance(), turn as u128 + 10);
+        config_store.set_next_primary(to.instance(), turn as u128 + 10);
         asked
             .request_switchover(to.instance(), Duration::from_secs(10))
             .expect("the replica knows a configuration");
@@ -293,7 +274,7 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
     progress.store(0, Ordering::SeqCst);
     options.recovery_progress = Some(Arc::clone(&progress));
     let store = Arc::new(PairStore::default());
-    let b = Replica::open(options, store, register, None).expect("opens");
+    let b = Replica::open(options, store, config_store, None).expect("opens");
     assert_eq!(progress.load(Ordering::SeqCst), b.status().end.0, "progress of the recovery");
     b.close().expect("closes");
 }
@@ -302,14 +283,14 @@ fn repeated_switchovers_leave_no_write_in_doubt() {
 fn catching_up_over_several_connections_is_counted_in_full() {
     // A mirror that has missed much is stopped while it catches up, and started again.
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
+    let config_store = Arc::new(MemoryConfigStore::default());
     let homes = homes(dirs.path());
-    let (a, _) = open(&homes[0], "0", &register);
-    let (b, _) = open(&homes[1], "0", &register);
+    let (a, _) = open(&homes[0], "0", &config_store);
+    let (b, _) = open(&homes[1], "0", &config_store);
     let address = b.local_addr();
     b.close().expect("closes");
     drop(b);
-    configure_pair(&register, &a, address);
+    configure_pair(&config_store, &a, address);
     let value = "v".repeat(200 << 10);
     let mut end = Lsn::ZERO;
     for n in 0..300 {
@@ -320,14 +301,14 @@ fn catching_up_over_several_connections_is_counted_in_full() {
     let stored = 300 * value.len() as u64;
 
     let port = address.port().to_string();
-    let (b, _) = open(&homes[1], &port, &register);
+    let (b, _) = open(&homes[1], &port, &config_store);
     assert!(b.wait_until(TIMEOUT, |status| status.durable.0 > end.0 / 4), "{:?}", b.status());
     b.close().expect("closes");
     drop(b);
 
     // If the mirror has joined before it was stopped, a second join may replace this one.
     let early_join = a.status().last_join;
-    let (b, _) = open(&homes[1], &port, &register);
+    let (b, _) = open(&homes[1], &port, &config_store);
     let joined = |status: &Status| {
         let both = status.config.as_ref().is_some_and(|config| config.members().count() == 2);
         both && status.last_join.is_some()
@@ -352,13 +333,13 @@ fn catching_up_over_several_connections_is_counted_in_full() {
 #[test]
 fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let [a, b] = homes(dirs.path()).map(|home| open(&home, "0", &register).0);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let [a, b] = homes(dirs.path()).map(|home| open(&home, "0", &config_store).0);
     let hole = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    configure_pair(&register, &a, b.local_addr());
+    configure_pair(&config_store, &a, b.local_addr());
 
     let at = hole.local_addr().expect("bound").to_string();
-    register.change(|config| {
+    config_store.change(|config| {
         let replica = config.replicas.last_mut().expect("the mirror");
         replica.addresses.insert(0, at.clone());
     });
@@ -366,9 +347,9 @@ fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
     drop(b);
     assert!(a.wait_until(TIMEOUT, |status| !both_in_sync(status)), "{:?}", a.status());
 
-    let port = register.config.lock().as_ref().expect("one").replicas[1].addresses[1].clone();
+    let port = config_store.config().expect("one").replicas[1].addresses[1].clone();
     let port = port.rsplit(':').next().expect("a port").to_owned();
-    let (b, _) = open(&dirs.path().join("b"), &port, &register);
+    let (b, _) = open(&dirs.path().join("b"), &port, &config_store);
     assert!(a.wait_until(TIMEOUT, both_in_sync), "{:?}", a.status());
 
     a.close().expect("closes");
@@ -381,9 +362,9 @@ fn a_replica_is_reached_at_its_second_address_if_the_first_never_answers() {
 fn the_log_of_a_replica_cannot_be_opened_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let homes = homes(dir.path());
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&homes[0], "0", &register);
-    configure_pair(&register, &a, "127.0.0.1:1".parse().unwrap());
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&homes[0], "0", &config_store);
+    configure_pair(&config_store, &a, "127.0.0.1:1".parse().unwrap());
 
     // The names in the directory change until the replica has prepared its next segment.
     let next_segment = homes[0].join("wal").join(FileId::Segment(1).name());
@@ -405,7 +386,7 @@ fn the_log_of_a_replica_cannot_be_opened_by_itself() {
     refuse();
     a.close().unwrap();
     refuse();
-    let (a, _) = open(&homes[0], "0", &register);
+    let (a, _) = open(&homes[0], "0", &config_store);
     a.close().unwrap();
 }
 
@@ -414,8 +395,8 @@ fn the_log_of_a_replica_cannot_be_opened_by_itself() {
 fn a_listener_may_ask_its_replica_and_add_a_listener() {
     let dir = tempfile::tempdir().unwrap();
     let homes = homes(dir.path());
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&homes[0], "0", &register);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&homes[0], "0", &config_store);
     let (tell, told) = std::sync::mpsc::channel();
     let asked = a.clone();
     a.on_event(move |event| {
@@ -427,7 +408,7 @@ fn a_listener_may_ask_its_replica_and_add_a_listener() {
         true
     });
 
-    configure_pair(&register, &a, "127.0.0.1:1".parse().unwrap());
+    configure_pair(&config_store, &a, "127.0.0.1:1".parse().unwrap());
     a.report_repaired(&(Lsn(0)..Lsn(1)), 1);
     assert_eq!(told.recv_timeout(TIMEOUT).unwrap(), 1);
     a.close().unwrap();
@@ -437,25 +418,26 @@ fn a_listener_may_ask_its_replica_and_add_a_listener() {
 fn a_configuration_store_may_ask_its_replica_and_no_panic_ends_a_thread() {
     let dir = tempfile::tempdir().unwrap();
     let homes = homes(dir.path());
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&homes[0], "0", &register);
-    let (b, _) = open(&homes[1], "0", &register);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&homes[0], "0", &config_store);
+    let (b, _) = open(&homes[1], "0", &config_store);
     let asked = a.clone();
     let mut is_first = true;
-    *register.on_proposal.lock() = Some(Box::new(move || {
+    config_store.on_proposal(move || {
         assert!(asked.streams().len() <= 1);
         assert!(!std::mem::take(&mut is_first), "a defect of the configuration store");
-    }));
+    });
 
     let (tell, told) = std::sync::mpsc::channel();
     a.on_event(|_| panic!("a defect of a listener"));
     a.on_event(move |event| !matches!(event, Event::BecamePrimary { .. }) || tell.send(()).is_ok());
-    configure_pair(&register, &a, b.local_addr());
+    configure_pair(&config_store, &a, b.local_addr());
     told.recv_timeout(TIMEOUT).unwrap();
 
     let is_pair = |config: &Arc<ShardConfig>| config.members().count() == 2;
     assert!(a.wait_until(TIMEOUT, |status| status.config.as_ref().is_some_and(is_pair)));
-    register.on_proposal.lock().take();
+    // The hook holds the replica, which holds the store.
+    config_store.on_proposal(|| ());
     a.close().unwrap();
     b.close().unwrap();
 }
@@ -463,10 +445,11 @@ fn a_configuration_store_may_ask_its_replica_and_no_panic_ends_a_thread() {
 #[tokio::test]
 async fn a_task_waits_for_a_status_until_the_replica_is_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&homes(dir.path())[0], "0", &register);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&homes(dir.path())[0], "0", &config_store);
     let serving = a.until(|status| status.serving_epoch.is_some());
-    let (status, ()) = tokio::join!(biased; serving, async { register.serve_alone(&a) });
+    let (status, ()) =
+        tokio::join!(biased; serving, async { config_store.record_first(&[a.local_addr()]) });
     assert_eq!(status.unwrap().role, Role::Primary);
 
     let (never, ()) = tokio::join!(biased; a.until(|_| false), async { a.close().unwrap() });
@@ -486,9 +469,9 @@ fn an_interrupted_creation_is_repeated() {
     drop(lose_control());
     Replica::init(&home, identity(1)).unwrap();
 
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&home, "0", &register);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&home, "0", &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT));
 
     a.close().unwrap();
@@ -499,9 +482,9 @@ fn an_interrupted_creation_is_repeated() {
 #[test]
 fn the_position_that_a_running_primary_gives_the_voters_has_its_last_commit() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (primary, _) = open(&homes(dirs.path())[0], "0", &register);
-    register.serve_alone(&primary);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (primary, _) = open(&homes(dirs.path())[0], "0", &config_store);
+    config_store.record_first(&[primary.local_addr()]);
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
 
     let end = primary.append(put("key", "v", 1)).expect("serves").end();

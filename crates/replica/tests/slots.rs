@@ -5,28 +5,32 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::internals::{Event, Limit, SlotBudget};
+use outrigger_replica::internals::{Event, Limit, MemoryConfigStore, SlotBudget};
 use outrigger_replica::{
-    AtLimit, ConfigStore, Identity, PairStore, PendingCommit, Replica, ReplicaError, ReplicaOptions,
+    AtLimit, Identity, PairStore, PendingCommit, Replica, ReplicaError, ReplicaOptions,
 };
 use outrigger_testkit::eventually;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId};
 
-use crate::register::{Register, own_address};
+use crate::loopback::own_address;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SEGMENT: u64 = 1 << 20;
 const MIRROR: InstanceId = InstanceId(2);
 
-fn open(home: &Path, port: u16, register: &Arc<Register>, slots: SlotBudget) -> Replica {
-    open_retaining(home, port, register, slots, 0)
+fn open(
+    home: &Path,
+    port: u16,
+    config_store: &Arc<MemoryConfigStore>,
+    slots: SlotBudget,
+) -> Replica {
+    open_retaining(home, port, config_store, slots, 0)
 }
 
 fn open_retaining(
     home: &Path,
     port: u16,
-    register: &Arc<Register>,
+    config_store: &Arc<MemoryConfigStore>,
     slots: SlotBudget,
     retain_bytes: u64,
 ) -> Replica {
@@ -34,9 +38,8 @@ fn open_retaining(
     options.checkpoint_bytes = SEGMENT;
     options.core.retain_bytes = retain_bytes;
     options.core.slots = slots;
-    let config_store: Arc<dyn ConfigStore> = register.clone();
     let store = Arc::new(PairStore::default());
-    Replica::open(options, store, config_store, None).expect("opens")
+    Replica::open(options, store, config_store.clone(), None).expect("opens")
 }
 
 /// Returns a primary whose mirror was never connected, its events, and the port that the mirror
@@ -44,8 +47,8 @@ fn open_retaining(
 fn primary_without_mirror(
     dir: &Path,
     slots: SlotBudget,
-) -> (Replica, mpsc::Receiver<Event>, u16, Arc<Register>) {
-    let register = Arc::new(Register::default());
+) -> (Replica, mpsc::Receiver<Event>, u16, Arc<MemoryConfigStore>) {
+    let config_store = Arc::new(MemoryConfigStore::default());
     for (name, instance) in [("a", 1), ("b", 2)] {
         let identity = Identity {
             cluster: ClusterId(9),
@@ -57,36 +60,15 @@ fn primary_without_mirror(
         Replica::init(&dir.join(name), identity).expect("the instance is created");
     }
 
-    let primary = open(&dir.join("a"), 0, &register, slots);
+    let primary = open(&dir.join("a"), 0, &config_store, slots);
     let (tell, told) = mpsc::channel();
     primary.on_event(move |event| tell.send(event.clone()).is_ok());
 
     let free = std::net::TcpListener::bind(own_address(0)).expect("a port");
     let port = free.local_addr().expect("bound").port();
-    let replica = |instance, port: u16| ReplicaInfo {
-        instance: InstanceId(instance),
-        addresses: vec![own_address(port)],
-        is_member: instance == 1,
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-        command_version: 0,
-    };
-
-    *register.config.lock() = Some(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(1),
-        replicas: vec![replica(1, primary.local_addr().port()), replica(2, port)],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
-
-    register.push();
+    config_store.record_first(&[own_address(primary.local_addr().port()), own_address(port)]);
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
-    (primary, told, port, register)
+    (primary, told, port, config_store)
 }
 
 fn append(replica: &Replica, sequence: u64) -> PendingCommit {
@@ -135,7 +117,7 @@ fn log_bytes(home: &Path) -> u64 {
 fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild() {
     let dir = tempfile::tempdir().expect("a directory");
     let budget = SlotBudget { max_bytes: 8 * SEGMENT, min_free_bytes: 0, ..SlotBudget::default() };
-    let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
+    let (primary, told, port, config_store) = primary_without_mirror(dir.path(), budget);
     let used = || log_bytes(&dir.path().join("a"));
     for sequence in 1..=1_000 {
         assert!(append(&primary, sequence).wait().is_committed());
@@ -154,7 +136,7 @@ fn an_absent_mirror_never_fills_the_disk_of_its_primary_and_is_told_to_rebuild()
     assert_eq!(dropped, Some((MIRROR, Lsn::ZERO, Limit::Lag)));
 
     // The mirror returns. It learns where the log now begins, and receives nothing.
-    let mirror = open(&dir.path().join("b"), port, &register, budget);
+    let mirror = open(&dir.path().join("b"), port, &config_store, budget);
     let needs = loop {
         let event = told.recv_timeout(TIMEOUT).expect("the primary reports it");
         if let Event::NeedsBaseBackup { text, .. } = event {
@@ -175,14 +157,14 @@ fn with_hold_writes_the_primary_waits_until_its_mirror_has_caught_up() {
     let max_bytes = 4 * SEGMENT;
     let min_free_bytes = 0;
     let budget = SlotBudget { max_bytes, min_free_bytes, at_limit, ..SlotBudget::default() };
-    let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
+    let (primary, told, port, config_store) = primary_without_mirror(dir.path(), budget);
     let (sequence, last) = append_until_paused(&primary, &told);
 
     // Held writes fill the memory of the log, and then there is no space for another one.
     let held = try_append(&primary, sequence + 1).or(last).expect("something was written");
     assert!(!held.is_committed(), "{:?}", primary.status());
 
-    let mirror = open(&dir.path().join("b"), port, &register, budget);
+    let mirror = open(&dir.path().join("b"), port, &config_store, budget);
     let end = held.end();
     assert!(held.wait().is_committed());
     assert!(mirror.wait_until(TIMEOUT, |status| status.durable >= end), "{:?}", mirror.status());
@@ -200,7 +182,7 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
     let max_bytes = 4 * SEGMENT;
     let at_limit = AtLimit::PauseWrites;
     let budget = SlotBudget { max_bytes, min_free_bytes: 0, at_limit, ..SlotBudget::default() };
-    let (primary, told, port, register) = primary_without_mirror(dir.path(), budget);
+    let (primary, told, port, config_store) = primary_without_mirror(dir.path(), budget);
     let (mut sequence, _) = append_until_paused(&primary, &told);
 
     // The writes before the pause may all commit. This one is held, unless others fill the memory.
@@ -210,10 +192,10 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
     assert!(matches!(primary.close(), Err(ReplicaError::InDoubt { .. })));
 
     drop(primary);
-    let primary = open(&dir.path().join("a"), 0, &register, budget);
+    let primary = open(&dir.path().join("a"), 0, &config_store, budget);
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
 
-    let mirror = open(&dir.path().join("b"), port, &register, budget);
+    let mirror = open(&dir.path().join("b"), port, &config_store, budget);
     assert!(append(&primary, sequence + 1).wait().is_committed());
     mirror.close().expect("closes");
     primary.close().expect("closes");
@@ -225,11 +207,11 @@ fn a_primary_with_held_writes_serves_after_a_restart() {
 fn a_mirror_whose_log_was_retained_can_catch_up() {
     let dir = tempfile::tempdir().expect("a directory");
     let budget = SlotBudget { max_bytes: 4 * SEGMENT, min_free_bytes: 0, ..SlotBudget::default() };
-    let (first, _, port, register) = primary_without_mirror(dir.path(), budget);
+    let (first, _, port, config_store) = primary_without_mirror(dir.path(), budget);
     first.close().expect("closes");
     drop(first);
 
-    let primary = open_retaining(&dir.path().join("a"), 0, &register, budget, 1 << 40);
+    let primary = open_retaining(&dir.path().join("a"), 0, &config_store, budget, 1 << 40);
     let (tell, told) = mpsc::channel();
     primary.on_event(move |event| tell.send(event.clone()).is_ok());
     assert!(primary.wait_serving(TIMEOUT), "{:?}", primary.status());
@@ -238,7 +220,7 @@ fn a_mirror_whose_log_was_retained_can_catch_up() {
         assert!(append(&primary, sequence).wait().is_committed());
     }
 
-    let mirror = open(&dir.path().join("b"), port, &register, budget);
+    let mirror = open(&dir.path().join("b"), port, &config_store, budget);
     let end = primary.status().end;
     assert!(mirror.wait_until(TIMEOUT, |status| status.durable >= end), "{:?}", mirror.status());
 

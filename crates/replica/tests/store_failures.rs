@@ -9,19 +9,18 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{ThreadId, current};
 use std::time::Duration;
 
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
-use outrigger_replica::internals::{Event, Fingerprint};
+use outrigger_net::{ReplicaInfo, ReplicaKind};
+use outrigger_replica::internals::{Event, Fingerprint, MemoryConfigStore};
 use outrigger_replica::{
-    CommitOutcome, ConfigStore, FingerprintJob, Identity, LocalCluster, PairStore, Replica,
-    ReplicaError, ReplicaOptions, Role, Snapshot, StateStore, Status, StoreCall, StoreError,
+    CommitOutcome, FingerprintJob, Identity, LocalCluster, PairStore, Replica, ReplicaError,
+    ReplicaOptions, Role, Snapshot, StateStore, Status, StoreCall, StoreError,
 };
 use outrigger_testkit::eventually;
 use outrigger_wal::internals::PAGE_BYTES;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, Lsn, Record, ShardId};
+use outrigger_wal::{ClusterId, DurableMark, InstanceId, LogId, Lsn, Record, ShardId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::fingerprints::fingerprint_at;
-use crate::register::Register;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -144,14 +143,18 @@ fn disk_full() -> StoreError {
     StoreError::DiskFull { path: "store".into(), operation, cause }
 }
 
-fn open(home: &Path, instance: u128, register: &Arc<Register>) -> (Replica, Arc<GatedStore>) {
-    open_with(home, instance, register, 64 << 20)
+fn open(
+    home: &Path,
+    instance: u128,
+    config_store: &Arc<MemoryConfigStore>,
+) -> (Replica, Arc<GatedStore>) {
+    open_with(home, instance, config_store, 64 << 20)
 }
 
 fn open_with(
     home: &Path,
     instance: u128,
-    register: &Arc<Register>,
+    config_store: &Arc<MemoryConfigStore>,
     checkpoint_bytes: u64,
 ) -> (Replica, Arc<GatedStore>) {
     let identity = Identity {
@@ -167,8 +170,7 @@ fn open_with(
     let mut options = ReplicaOptions::new(home, "127.0.0.1:0");
     options.checkpoint_bytes = checkpoint_bytes;
     let state: Arc<dyn StateStore> = store.clone();
-    let config_store: Arc<dyn ConfigStore> = register.clone();
-    (Replica::open(options, state, config_store, None).expect("opens"), store)
+    (Replica::open(options, state, config_store.clone(), None).expect("opens"), store)
 }
 
 fn put(sequence: u64) -> Vec<u8> {
@@ -176,7 +178,7 @@ fn put(sequence: u64) -> Vec<u8> {
 }
 
 /// Records a member that never answers and is never removed, so that nothing more commits.
-fn add_dead_member(primary: &Replica, register: &Register) {
+fn add_dead_member(primary: &Replica, config_store: &MemoryConfigStore) {
     let dead = ReplicaInfo {
         instance: InstanceId(2),
         addresses: vec!["127.0.0.1:1".to_owned()],
@@ -187,8 +189,8 @@ fn add_dead_member(primary: &Replica, register: &Register) {
         command_version: 0,
     };
 
-    register.silent.store(true, Ordering::SeqCst);
-    register.change(|config| config.replicas.push(dead));
+    config_store.ignore_proposals();
+    config_store.change(|config| config.replicas.push(dead));
     assert!(primary.wait_until(TIMEOUT, |status| {
         status.config.as_ref().is_some_and(|config| config.members().count() == 2)
     }));
@@ -199,29 +201,10 @@ fn add_dead_member(primary: &Replica, register: &Register) {
 #[test]
 fn a_primary_whose_store_fails_steps_down_in_order() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (a, store) = open(&dirs.path().join("a"), 1, &register);
-    let (b, _) = open(&dirs.path().join("b"), 2, &register);
-    let replica = |replica: &Replica| ReplicaInfo {
-        instance: replica.instance(),
-        addresses: vec![replica.local_addr().to_string()],
-        is_member: replica.instance() == InstanceId(1),
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-        command_version: 0,
-    };
-    *register.config.lock() = Some(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(1),
-        replicas: vec![replica(&a), replica(&b)],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
-    register.push();
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open(&dirs.path().join("a"), 1, &config_store);
+    let (b, _) = open(&dirs.path().join("b"), 2, &config_store);
+    config_store.record_first(&[a.local_addr(), b.local_addr()]);
     let both = |status: &Status| {
         let config = status.config.as_ref();
         status.serving_epoch.is_some() && config.is_some_and(|config| config.members().count() == 2)
@@ -239,7 +222,7 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
     let first = a.append(put(1)).expect("serves");
     assert!(first.wait().is_committed());
     assert!(a.wait_until(TIMEOUT, |_| store.waits.load(Ordering::SeqCst)));
-    register.silent.store(true, Ordering::SeqCst);
+    config_store.ignore_proposals();
     b.close().expect("closes");
     let waiting = a.append(put(2)).expect("serves");
     store.set(Gate::Broken);
@@ -262,27 +245,9 @@ fn a_primary_whose_store_fails_steps_down_in_order() {
 #[test]
 fn a_replica_waits_for_a_store_whose_disk_is_full() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (a, store) = open(&dirs.path().join("a"), 1, &register);
-    *register.config.lock() = Some(ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(1),
-        replicas: vec![ReplicaInfo {
-            instance: InstanceId(1),
-            addresses: vec![a.local_addr().to_string()],
-            is_member: true,
-            excluded: false,
-            kind: ReplicaKind::Full,
-            durable: DurableMark::NONE,
-            command_version: 0,
-        }],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    });
-    register.push();
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open(&dirs.path().join("a"), 1, &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
     store.set(Gate::Full);
@@ -309,9 +274,9 @@ fn a_replica_waits_for_a_store_whose_disk_is_full() {
 fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
     let dirs = tempfile::tempdir().expect("a directory");
     let home = dirs.path().join("a");
-    let register = Arc::new(Register::default());
-    let (a, store) = open(&home, 1, &register);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open(&home, 1, &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
     store.set(Gate::Shut);
@@ -334,9 +299,9 @@ fn a_dropped_replica_locks_its_directory_until_its_store_is_released() {
 #[test]
 fn a_closed_replica_has_committed_what_was_appended() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&dirs.path().join("a"), 1, &register);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&dirs.path().join("a"), 1, &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
     for sequence in 1..=20 {
@@ -352,12 +317,12 @@ fn a_closed_replica_has_committed_what_was_appended() {
 #[test]
 fn a_closed_replica_reports_records_in_doubt() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&dirs.path().join("a"), 1, &register);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&dirs.path().join("a"), 1, &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
-    add_dead_member(&a, &register);
+    add_dead_member(&a, &config_store);
 
     let pending = a.append(put(1)).expect("serves");
     assert!(matches!(a.close(), Err(ReplicaError::InDoubt { .. })));
@@ -367,15 +332,15 @@ fn a_closed_replica_reports_records_in_doubt() {
 #[test]
 fn a_watermark_that_cannot_be_committed_leaves_nothing_in_doubt() {
     let dirs = tempfile::tempdir().expect("a directory");
-    let register = Arc::new(Register::default());
-    let (a, _) = open(&dirs.path().join("a"), 1, &register);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, _) = open(&dirs.path().join("a"), 1, &config_store);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
     let pending = a.append(put(1)).expect("serves");
     let end = pending.end();
     assert!(pending.wait().is_committed());
-    add_dead_member(&a, &register);
+    add_dead_member(&a, &config_store);
 
     // The padding of the record's block is shorter than a page, and the watermark fills one.
     let after_watermark = end.saturating_add(PAGE_BYTES);
@@ -387,10 +352,10 @@ fn a_watermark_that_cannot_be_committed_leaves_nothing_in_doubt() {
 fn a_close_waits_for_a_checkpoint_that_outlasts_a_failure_of_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let home = dir.path().join("a");
-    let register = Arc::new(Register::default());
-    let (a, store) = open_with(&home, 1, &register, 1);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open_with(&home, 1, &config_store, 1);
     store.has_slow_checkpoints.store(true, Ordering::SeqCst);
-    register.serve_alone(&a);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT), "{:?}", a.status());
 
     eventually("a checkpoint has begun", || {
@@ -408,10 +373,10 @@ fn a_close_waits_for_a_checkpoint_that_outlasts_a_failure_of_the_store() {
 #[test]
 fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
     let dir = tempfile::tempdir().unwrap();
-    let register = Arc::new(Register::default());
-    let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open_with(&dir.path().join("a"), 1, &config_store, 1);
     store.set(Gate::UnreadableCheckpoint);
-    register.serve_alone(&a);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT));
 
     let mut sequences = 1..10_000;
@@ -436,9 +401,9 @@ fn a_replica_serves_and_tells_why_while_its_checkpoints_cannot_be_read_back() {
 fn a_panic_of_the_store_takes_the_replica_down() {
     for gate in [Gate::PanicInApply, Gate::PanicInCheckpoint] {
         let dir = tempfile::tempdir().unwrap();
-        let register = Arc::new(Register::default());
-        let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
-        register.serve_alone(&a);
+        let config_store = Arc::new(MemoryConfigStore::default());
+        let (a, store) = open_with(&dir.path().join("a"), 1, &config_store, 1);
+        config_store.record_first(&[a.local_addr()]);
         assert!(a.wait_serving(TIMEOUT));
 
         store.set(gate);
@@ -471,9 +436,9 @@ fn a_panic_of_the_store_takes_the_replica_down() {
 async fn a_failure_on_a_writers_thread_counts_as_one_on_the_apply_thread() {
     for gate in [Gate::Full, Gate::Broken, Gate::PanicInApply] {
         let dir = tempfile::tempdir().unwrap();
-        let register = Arc::new(Register::default());
-        let (a, store) = open(&dir.path().join("a"), 1, &register);
-        register.serve_alone(&a);
+        let config_store = Arc::new(MemoryConfigStore::default());
+        let (a, store) = open(&dir.path().join("a"), 1, &config_store);
+        config_store.record_first(&[a.local_addr()]);
         assert!(a.wait_serving(TIMEOUT));
 
         store.only_for.set(current().id()).unwrap();
@@ -529,9 +494,9 @@ fn a_fingerprint_that_is_declined_panics_or_never_ends_holds_up_nothing() {
 #[test]
 fn checkpoints_never_overlap_and_none_follows_one_that_has_failed() {
     let dir = tempfile::tempdir().unwrap();
-    let register = Arc::new(Register::default());
-    let (a, store) = open_with(&dir.path().join("a"), 1, &register, 1);
-    register.serve_alone(&a);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let (a, store) = open_with(&dir.path().join("a"), 1, &config_store, 1);
+    config_store.record_first(&[a.local_addr()]);
     assert!(a.wait_serving(TIMEOUT));
 
     std::thread::scope(|scope| {

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use outrigger_node::{Engine, Node, NodeConfig};
+use outrigger_replica::internals::MemoryConfigStore;
 use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, Process, TIMEOUT};
 use outrigger_wal::InstanceId;
 
 use super::database::Database;
 use crate::output::{Verdict, announce, log_to_stderr};
-use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, NullStore};
+use crate::suites::test_replica::{self, LinkOptions, NullStore};
 use crate::suites::{InterruptFlag, ScratchDir, addresses};
 
 const COPIES: usize = 3;
@@ -87,9 +88,9 @@ impl Layout {
         interrupts: &InterruptFlag,
     ) -> Result<Mirrored<Replica>, Error> {
         let mirrors = self.start_mirrors()?;
-        let register = Arc::new(ConfigRegister::default());
-        let primary = self.open_replica(0, Arc::clone(&register))?;
-        register.record_first(&self.peers);
+        let config_store = Arc::new(MemoryConfigStore::default());
+        let primary = self.open_replica(0, Arc::clone(&config_store))?;
+        config_store.record_first(&self.peers);
 
         wait_until("the first replica leads two mirrors", interrupts, || {
             let members = primary.status().config.map(|config| config.members().count());
@@ -122,11 +123,15 @@ impl Layout {
         Ok(Node::open_with_blocking(config, engine)?)
     }
 
-    fn open_replica(&self, index: usize, register: Arc<ConfigRegister>) -> Result<Replica, Error> {
+    fn open_replica(
+        &self,
+        index: usize,
+        config_store: Arc<MemoryConfigStore>,
+    ) -> Result<Replica, Error> {
         let dir = self.dir.join(index.to_string());
         let instance = InstanceId((index + 1).try_into()?);
         let listen = self.peers[index].clone();
-        test_replica::open(&dir, instance, listen, register, LinkOptions::default())
+        test_replica::open(&dir, instance, listen, config_store, LinkOptions::default())
     }
 }
 

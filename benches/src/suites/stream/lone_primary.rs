@@ -7,10 +7,11 @@ use std::time::Duration;
 use outrigger_net::internals::rpc::Services;
 use outrigger_node::ReplicaSettings;
 use outrigger_node::internals::{ReplicaDir, ReplicaHost, ReplicaParts};
+use outrigger_replica::internals::MemoryConfigStore;
 use outrigger_replica::{Replica, StateStore};
 use outrigger_testkit::{Error, ensure, error_at};
 
-use crate::suites::test_replica::{ConfigRegister, PRIMARY, create};
+use crate::suites::test_replica::{PRIMARY, create};
 
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -22,10 +23,10 @@ pub(super) fn open(
 ) -> Result<Replica, Error> {
     let mut options = create(home, PRIMARY, "127.0.0.1:0".to_owned())?;
     options.checkpoint_bytes = checkpoint_bytes;
-    let register = Arc::new(ConfigRegister::default());
-    let replica = Replica::open(options, store, Arc::clone(&register) as _, None);
+    let config_store = Arc::new(MemoryConfigStore::default());
+    let replica = Replica::open(options, store, Arc::clone(&config_store) as _, None);
     let replica = replica.map_err(|error| error_at(home, error))?;
-    make_primary(&replica, &register)?;
+    make_primary(&replica, &config_store)?;
     Ok(replica)
 }
 
@@ -36,16 +37,21 @@ pub(super) fn host(home: &Path, store: Arc<dyn StateStore>) -> Result<ReplicaHos
 
     // A scrub would compete for the disk that is being measured.
     settings.scrub_bytes_per_second = 0;
-    let register = Arc::new(ConfigRegister::default());
-    let config_store = Arc::clone(&register) as _;
+    let config_store = Arc::new(MemoryConfigStore::default());
     let services = Services::default();
-    let parts = ReplicaParts { options, store, config_store, services, connections: None };
+    let parts = ReplicaParts {
+        options,
+        store,
+        config_store: Arc::clone(&config_store) as _,
+        services,
+        connections: None,
+    };
     let host = ReplicaDir::lock(home)?.into_replica(settings)?.open(parts)?;
-    make_primary(host.replica(), &register)?;
+    make_primary(host.replica(), &config_store)?;
     Ok(host)
 }
 
-fn make_primary(replica: &Replica, register: &ConfigRegister) -> Result<(), Error> {
-    register.record_first(&[replica.local_addr()]);
+fn make_primary(replica: &Replica, config_store: &MemoryConfigStore) -> Result<(), Error> {
+    config_store.record_first(&[replica.local_addr()]);
     ensure(replica.wait_serving(MAX_WAIT), "a primary without a mirror does not serve")
 }

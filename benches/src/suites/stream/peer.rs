@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use outrigger_replica::MemoryConfigStore;
 use outrigger_testkit::{Error, MemorySampler, error_at};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
@@ -25,7 +26,7 @@ use crate::signals::{Interrupted, Stop, catch_stop};
 use crate::suites::ScratchDir;
 use crate::suites::cpu_time::cpu_time;
 use crate::suites::raw::{Device, MAX_WRITE_BYTES, WriteMethod};
-use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, MIRROR};
+use crate::suites::test_replica::{self, LinkOptions, MIRROR};
 
 /// Size of the raw files on either side.
 pub(super) const RAW_BYTES: u64 = 256 << 20;
@@ -137,8 +138,13 @@ impl Peer {
 
         let listen = SocketAddr::new(host, 0).to_string();
         let link = LinkOptions { tls, multipath, ..LinkOptions::default() };
-        let mirror =
-            test_replica::open(&home, MIRROR, listen, Arc::new(ConfigRegister::default()), link)?;
+        let mirror = test_replica::open(
+            &home,
+            MIRROR,
+            listen,
+            Arc::new(MemoryConfigStore::default()),
+            link,
+        )?;
         let sampler = MemorySampler::start();
         sampler.watch("mirror", rustix::process::getpid());
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use outrigger_replica::internals::MemoryConfigStore;
 use outrigger_replica::{Replica, Status};
 use outrigger_testkit::{Error, MemorySampler, Process, error_at};
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ use super::peer_connection::{PeerConnection, resolve};
 use super::protocol::{MirrorInfo, Task, Usage, receive, send};
 use super::{loads, test_credentials};
 use crate::suites::raw::Device;
-use crate::suites::test_replica::{self, ConfigRegister, LinkOptions, MIRROR, PRIMARY};
+use crate::suites::test_replica::{self, LinkOptions, MIRROR, PRIMARY};
 use crate::suites::{InterruptFlag, POLL_INTERVAL, ScratchDir};
 
 /// Time limit for the replicas to be in sync.
@@ -32,7 +33,7 @@ pub(super) struct ReplicaPair {
     pub(super) rounds: u32,
     pub(super) primary: Replica,
     pub(super) device: Device,
-    register: Arc<ConfigRegister>,
+    config_store: Arc<MemoryConfigStore>,
     sampler: MemorySampler,
     /// The mirror lives as long as this connection.
     mirror: Mutex<PeerConnection>,
@@ -83,11 +84,11 @@ impl ReplicaPair {
         let device = Device::new(scratch.path(), RAW_BYTES)?;
 
         interrupts.check()?;
-        let register = Arc::new(ConfigRegister::default());
+        let config_store = Arc::new(MemoryConfigStore::default());
         let home = scratch.path().join("primary");
         let listen = "127.0.0.1:0".to_owned();
         let link = LinkOptions { tls, ..link };
-        let primary = test_replica::open(&home, PRIMARY, listen, Arc::clone(&register), link)?;
+        let primary = test_replica::open(&home, PRIMARY, listen, Arc::clone(&config_store), link)?;
         let sampler = MemorySampler::start();
         sampler.watch("primary", rustix::process::getpid());
 
@@ -96,7 +97,7 @@ impl ReplicaPair {
             rounds,
             primary,
             device,
-            register,
+            config_store,
             sampler,
             mirror: Mutex::new(mirror),
             mirror_method: method,
@@ -124,7 +125,7 @@ impl ReplicaPair {
     }
 
     fn start_replication(&self, mirror: SocketAddr) -> Result<(), Error> {
-        self.register.record_first(&[self.primary.local_addr(), mirror]);
+        self.config_store.record_first(&[self.primary.local_addr(), mirror]);
         self.wait_for("the mirror did not get in sync", is_mirrored)
     }
 
@@ -153,7 +154,7 @@ impl ReplicaPair {
 
     /// Excludes the mirror, so that it falls behind, or admits it again.
     pub(super) fn exclude_mirror(&self, excluded: bool) {
-        self.register.update(|config| {
+        self.config_store.change(|config| {
             for replica in config.replicas.iter_mut().filter(|replica| replica.instance == MIRROR) {
                 replica.excluded = excluded;
                 replica.is_member &= !excluded;

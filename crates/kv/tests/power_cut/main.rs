@@ -14,16 +14,15 @@ use std::error::Error;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use outrigger_kv::internals::{ClientId, LsmOptions, LsmStore, Op, Rows, Write};
-use outrigger_net::{ConfigVersion, ShardConfig};
-use outrigger_replica::internals::first_config;
-use outrigger_replica::{ConfigSink, ConfigStore, Identity, Replica, ReplicaOptions};
-use outrigger_wal::{ClusterId, Epoch, InstanceId, LogId, Lsn, ShardId, Wal, WalOptions};
+use outrigger_replica::internals::{MemoryConfigStore, first_config};
+use outrigger_replica::{Identity, Replica, ReplicaOptions};
+use outrigger_wal::{ClusterId, InstanceId, LogId, Lsn, ShardId, Wal, WalOptions};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -427,7 +426,8 @@ fn open_store(directory: &Path) -> Result<(Replica, BTreeMap<u8, u64>), Failure>
     let mut options = ReplicaOptions::new(directory, "127.0.0.1:0");
     options.checkpoint_bytes = 2 * SEGMENT_BYTES;
 
-    let config_store = Arc::new(SingleReplicaConfig::default());
+    // After a restart, the store continues with the configuration that the replica had accepted.
+    let config_store = Arc::new(MemoryConfigStore::default());
     let replica = Replica::open(options, store.clone(), config_store.clone(), None)?;
     let mut config = control.config.unwrap_or_else(|| first_config(IDENTITY.instance, Vec::new()));
     config.version = config.version.max(control.version).next();
@@ -484,46 +484,3 @@ const IDENTITY: Identity = Identity {
     log: LogId(1),
     segment_bytes: SEGMENT_BYTES,
 };
-
-/// The configuration store of a shard with a single replica. It accepts every proposal. After a
-/// restart it continues with the configuration that the replica had accepted.
-#[derive(Default)]
-struct SingleReplicaConfig {
-    config: Mutex<Option<ShardConfig>>,
-    sink: Mutex<Option<ConfigSink>>,
-}
-
-impl SingleReplicaConfig {
-    fn record(&self, config: ShardConfig) {
-        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = Some(config);
-        self.read();
-    }
-}
-
-impl ConfigStore for SingleReplicaConfig {
-    fn attach(&self, sink: ConfigSink) {
-        *self.sink.lock().unwrap_or_else(PoisonError::into_inner) = Some(sink);
-    }
-
-    fn read(&self) {
-        let config = self.config.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let sink = self.sink.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let (Some(config), Some(sink)) = (config, sink) {
-            sink.config_recorded(config, 1);
-        }
-    }
-
-    fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
-        let mut config = self.config.lock().unwrap_or_else(PoisonError::into_inner);
-        if config.as_ref().is_some_and(|config| config.version == seen) {
-            *config = Some(new);
-        }
-        drop(config);
-        self.read();
-    }
-
-    fn report(&self, _: outrigger_replica::LogReport) {}
-
-    /// There is no other replica.
-    fn report_step_down(&self, _: Epoch, _: Lsn) {}
-}

@@ -8,8 +8,12 @@ mod denial;
 pub(crate) mod dual_slot_file;
 mod error;
 mod local;
+#[cfg(feature = "testing")]
+mod memory;
 pub(crate) mod register;
 
 pub use denial::{Denial, DenialReason};
 pub use error::ConfigError;
 pub use local::LocalCluster;
+#[cfg(feature = "testing")]
+pub use memory::MemoryConfigStore;

@@ -5,52 +5,15 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use outrigger_net::internals::rpc::{ClientHandle, RequestHandler, Service, Services};
-use outrigger_net::{ConfigVersion, MinInSync, ReplicaInfo, ReplicaKind, ShardConfig};
 use outrigger_testkit::eventually;
-use outrigger_wal::{ClusterId, DurableMark, Epoch, InstanceId, LogId, ShardId};
+use outrigger_wal::{ClusterId, InstanceId, LogId, ShardId};
 
 use super::actions::MAX_CALLER_WRITE_BYTES;
 use super::*;
+use crate::config::MemoryConfigStore;
 use crate::core::Event;
-use crate::runtime::{ClientService, ConfigSink, Replica, ReplicaOptions};
+use crate::runtime::{ClientService, Replica, ReplicaOptions};
 use crate::store::PairStore;
-
-/// Configuration store in memory that accepts every valid compare-and-swap.
-struct MemoryConfigStore(Mutex<(ShardConfig, Option<ConfigSink>)>);
-
-impl MemoryConfigStore {
-    fn notify(&self) {
-        let (config, sink) = self.0.lock().clone();
-        if let Some(sink) = sink {
-            sink.config_recorded(config, 1);
-        }
-    }
-}
-
-impl ConfigStore for MemoryConfigStore {
-    fn attach(&self, sink: ConfigSink) {
-        self.0.lock().1 = Some(sink);
-        self.notify();
-    }
-
-    fn read(&self) {
-        self.notify();
-    }
-
-    fn compare_and_swap(&self, seen: ConfigVersion, new: ShardConfig) {
-        let mut recorded = self.0.lock();
-        if recorded.0.version == seen {
-            recorded.0 = new;
-        }
-        drop(recorded);
-        self.notify();
-    }
-
-    fn report(&self, _: crate::LogReport) {}
-
-    /// There is no other replica.
-    fn report_step_down(&self, _: Epoch, _: Lsn) {}
-}
 
 fn open_single(
     dir: &std::path::Path,
@@ -69,34 +32,15 @@ fn open_with_service(
     let identity = Identity {
         cluster: ClusterId(1),
         shard: ShardId(0),
-        instance: InstanceId(2),
+        instance: InstanceId(1),
         log: LogId(3),
         segment_bytes: 1 << 20,
     };
     Replica::init(dir, identity).unwrap();
 
-    let replica = ReplicaInfo {
-        instance: InstanceId(2),
-        addresses: Vec::new(),
-        is_member: true,
-        excluded: false,
-        kind: ReplicaKind::Full,
-        durable: DurableMark::NONE,
-        command_version: 0,
-    };
+    let config_store = Arc::new(MemoryConfigStore::default());
+    config_store.record_first(&[listen]);
 
-    let config = ShardConfig {
-        version: ConfigVersion(1),
-        epoch: Epoch { number: 1, nonce: 1 },
-        primary: InstanceId(2),
-        replicas: vec![replica],
-        min_in_sync: MinInSync::One,
-        recheck_epoch: 0,
-        accepted_loss: None,
-        commit: DurableMark::NONE,
-    };
-
-    let config_store = Arc::new(MemoryConfigStore(Mutex::new((config, None))));
     let mut options = ReplicaOptions::new(dir, listen);
     options.core.report_interval = Duration::MAX;
     options.core.log.idle_time = Duration::MAX;
