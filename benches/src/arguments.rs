@@ -6,9 +6,9 @@ use clap::{Args, Parser};
 use outrigger_testkit::Error;
 
 use crate::output::Verdict;
-use crate::suites::{append, engine, join, memory, stream};
+use crate::suites::{append, engine, stream};
 #[cfg(feature = "cluster")]
-use crate::suites::{archive, calm, chaos, failover, group, paths, scale};
+use crate::suites::{calm, chaos, failover, group, paths, scale};
 
 #[cfg(not(feature = "cluster"))]
 pub(crate) const BUILD_WITH_CLUSTER: &str =
@@ -19,7 +19,7 @@ pub(crate) const BUILD_WITH_CLUSTER: &str =
 #[command(name = "outrigger-bench", version, max_term_width = 100)]
 #[cfg_attr(
     not(feature = "cluster"),
-    command(after_help = format!("For `failover`, `group` and `archive`, {BUILD_WITH_CLUSTER}."))
+    command(after_help = format!("For `failover`, `group` and `scale`, {BUILD_WITH_CLUSTER}."))
 )]
 pub(crate) enum Bench {
     /// Append to a local log, case by case, next to the raw device
@@ -41,17 +41,6 @@ pub(crate) enum Bench {
     /// Write through a group of nodes, next to bare records through a replica
     #[cfg(feature = "cluster")]
     Group(group::Options),
-    /// Measure the memory and the pauses of a node with a large state, during snapshots and while
-    /// another node joins
-    Memory(memory::Options),
-    /// Run a node that `memory` measures
-    #[command(hide = true)]
-    MemoryNode(memory::NodeOptions),
-    /// Add a node to a group with a large state in files, next to `cp` and `sync`
-    Join(join::Options),
-    /// Archive and restore, next to plain programs
-    #[cfg(feature = "cluster")]
-    Archive(archive::Options),
     /// Run a node that `group` kills
     #[command(hide = true)]
     #[cfg(feature = "cluster")]
@@ -99,11 +88,6 @@ impl Bench {
             Self::Scale(options) => scale::run(options),
             #[cfg(feature = "cluster")]
             Self::Group(options) => group::run(options),
-            Self::Join(options) => join::run(options),
-            Self::Memory(options) => memory::run(options),
-            Self::MemoryNode(options) => memory::run_node(options),
-            #[cfg(feature = "cluster")]
-            Self::Archive(options) => archive::run(options),
             #[cfg(feature = "cluster")]
             Self::GroupNode(options) => group::run_node(options),
             #[cfg(feature = "cluster")]

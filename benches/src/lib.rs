@@ -1,9 +1,9 @@
 //! Benchmarks next to the bare machine, and fault-injection runs.
 //!
-//! `append`, `stream`, `engine`, `memory` and `join` need only the library, so that they build
-//! quickly on a host whose disks and network cards are to be measured. The feature `cluster` adds the
-//! rest. With it, this program also accepts the server's commands and starts clusters of itself, so
-//! that a run always measures its own build.
+//! `append`, `stream` and `engine` need only the library, so that they build quickly on a host
+//! whose disks and network cards are to be measured. The feature `cluster` adds the rest. With it,
+//! this program also accepts the server's commands and starts clusters of itself, so that a run
+//! always measures its own build.
 // Two files need unsafe code, for the kernel's submission ring and for its filter of system calls.
 #![deny(unsafe_code)]
 

@@ -327,7 +327,7 @@ async fn wait_for(
     }
 }
 
-pub(super) fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2], Error> {
+fn open_pair(dir: &Path, stores: &[Arc<MemoryStore>; 2]) -> Result<[Replica; 2], Error> {
     let failed = |error| error_at(dir, error);
     let cluster = LocalCluster::new().map_err(failed)?;
     let open =
@@ -391,7 +391,7 @@ async fn load_node(
     load(writers, time, write).await
 }
 
-pub(super) async fn load_replica(
+async fn load_replica(
     replica: &Replica,
     writers: u64,
     time: Duration,

@@ -6,8 +6,6 @@
 
 pub(crate) mod append;
 #[cfg(feature = "cluster")]
-pub(crate) mod archive;
-#[cfg(feature = "cluster")]
 pub(crate) mod calm;
 #[cfg(feature = "cluster")]
 pub(crate) mod chaos;
@@ -22,12 +20,11 @@ mod distance;
 pub(crate) mod engine;
 #[cfg(feature = "cluster")]
 pub(crate) mod failover;
+#[cfg(feature = "cluster")]
 mod file_store;
 #[cfg(feature = "cluster")]
 pub(crate) mod group;
-pub(crate) mod join;
 mod latency;
-pub(crate) mod memory;
 #[cfg(feature = "cluster")]
 pub(crate) mod paths;
 mod raw;
@@ -76,6 +73,7 @@ impl InterruptFlag {
     }
 
     /// Does the work, but drops it and fails as soon as Ctrl-C is received.
+    #[cfg(feature = "cluster")]
     async fn run_until_interrupted<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,

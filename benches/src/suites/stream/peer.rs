@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use outrigger_replica::MemoryConfigStore;
 use outrigger_testkit::{Error, MemorySampler, error_at};
 use parking_lot::{Mutex, RwLock};
 use rustix::net::sockopt;
@@ -138,13 +137,7 @@ impl Peer {
 
         let listen = SocketAddr::new(host, 0).to_string();
         let link = LinkOptions { tls, multipath, ..LinkOptions::default() };
-        let mirror = test_replica::open(
-            &home,
-            MIRROR,
-            listen,
-            Arc::new(MemoryConfigStore::default()),
-            link,
-        )?;
+        let mirror = test_replica::open(&home, MIRROR, listen, Arc::default(), link)?;
         let sampler = MemorySampler::start();
         sampler.watch("mirror", rustix::process::getpid());
 
