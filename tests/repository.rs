@@ -1,10 +1,12 @@
 //! Rules for the whole tree that neither clippy nor rustfmt can check: the layers, the creation of
-//! files, and the links and claims of the documentation.
+//! files, the tests of the safety rules, and the links and claims of the documentation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+
+use outrigger_replica::internals::RuleCheck;
 
 /// Which of our crates each one may depend on: the arrows of ARCHITECTURE.md.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -213,6 +215,25 @@ fn examples_and_guides_use_no_internals() {
             if line.contains("::internals") || line.contains("internals::") {
                 violations.push(format!("{}:{number}: {}", file.path, line.trim()));
             }
+        }
+    }
+    assert_none(&violations);
+}
+
+/// The simulators and models iterate over their rules, but a scripted test has to be written.
+#[test]
+fn each_safety_rule_that_relies_on_a_scripted_test_has_one() {
+    let mut tests = files(".rs");
+    tests.retain(|file| file.path.contains("tests"));
+
+    let mut violations = Vec::new();
+    for rule in RuleCheck::ScriptedTest.rules() {
+        let calls = [
+            format!("Rules::without(Rule::{rule:?})"),
+            format!("assert_rule_matters(Rule::{rule:?},"),
+        ];
+        if tests.iter().all(|file| calls.iter().all(|call| file.calls(call).is_empty())) {
+            violations.push(format!("no test disables {rule:?}"));
         }
     }
     assert_none(&violations);

@@ -65,7 +65,6 @@ jobs:
           - { part: same_run, build: simulator }
           - { part: simulator, build: simulator }
           - { part: rules, build: simulator }
-          - { part: generations, build: simulator }
           - { part: model, build: simulator }
           - { part: fuzz, build: fuzzers }
           - { part: crates, build: none }

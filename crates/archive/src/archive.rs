@@ -42,6 +42,17 @@ pub enum Rule {
     SameHistory,
 }
 
+impl Rule {
+    /// Every rule.
+    pub const ALL: [Self; 5] = [
+        Self::WriteIfAbsent,
+        Self::CompareAndSwap,
+        Self::FloorBeforeDeletion,
+        Self::SameSeries,
+        Self::SameHistory,
+    ];
+}
+
 /// An immutable object, as a manifest names it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ObjectRef {
@@ -144,6 +155,7 @@ impl Archive {
     }
 
     pub(crate) fn enforces(&self, rule: Rule) -> bool {
+        debug_assert!(Rule::ALL.contains(&rule), "the simulator would never disable {rule:?}");
         self.disabled != Some(rule)
     }
 

@@ -133,7 +133,7 @@ pub mod internals {
         Staging, StagingDir, rebuilt_control, stale_source,
     };
     pub use crate::repair::{RepairError, RepairJob, find_corrupt_ranges};
-    pub use crate::rules::{Rule, Rules};
+    pub use crate::rules::{Rule, RuleCheck, Rules};
     pub use crate::runtime::seeded_log::{create_seeded_log, seeded_log_start};
     pub use crate::runtime::{
         AcceptedVersion, AnnouncedFingerprint, Fingerprint, FingerprintRound, Join, Replay,

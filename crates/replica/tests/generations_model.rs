@@ -451,7 +451,7 @@ fn no_walk_of_many_breaks_a_promise_of_generations() {
 #[cfg(all(feature = "seeded-bugs", debug_assertions))]
 #[test]
 fn each_clause_of_a_forced_recovery_is_needed() {
-    for rule in outrigger_replica::internals::Rule::GENERATIONS {
+    for rule in outrigger_replica::internals::RuleCheck::GenerationsModel.rules() {
         assert!(explore(100_000, Rules::without(rule)).0.is_some(), "{rule:?} is not missed");
     }
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use outrigger_sim::internals::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
+use outrigger_archive::internals::Rule;
+use outrigger_sim::internals::{ARCHIVE_EVENTS, run_archive};
 
 use super::{Arguments, FULL_SUITE, MIN_COUNT, failure_code, find_by_name};
 
 pub(super) fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let disabled =
-        arguments.rule.as_deref().map(|name| find_by_name(&ARCHIVE_RULES, name)).transpose()?;
+        arguments.rule.as_deref().map(|name| find_by_name(&Rule::ALL, name)).transpose()?;
     let first = arguments.seed.unwrap_or(arguments.from);
     let count = if arguments.seed.is_some() { 1 } else { arguments.seeds };
 

@@ -53,7 +53,7 @@ pub use state_machine::{Simulation, SimulationFailure, SimulationReport};
 #[doc(hidden)]
 pub mod internals {
     #[cfg(feature = "simulators")]
-    pub use crate::archive_sim::{ARCHIVE_EVENTS, ARCHIVE_RULES, run_archive};
+    pub use crate::archive_sim::{ARCHIVE_EVENTS, run_archive};
     #[cfg(feature = "simulators")]
     pub use crate::cluster_sim::{Bug, ClusterPlan, run_cluster};
     pub use crate::disk::{Latency, OpKind, SimDisk, SimDiskOptions};

@@ -4,6 +4,7 @@
 
 mod archive_suite;
 mod model_command;
+mod rules_command;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -17,11 +18,15 @@ use outrigger_sim::internals::{Bug, Runner, Stats, Suite};
 const FULL_SUITE: u64 = 500;
 /// How often each event must happen in a full suite.
 const MIN_COUNT: u64 = 50;
-/// The same for the rows of the fault table, some of which need a whole scenario.
-const MIN_ROW_COUNT: u64 = 10;
+/// The same for a cluster, where some events need a whole scenario.
+const MIN_CLUSTER_COUNT: u64 = 10;
+
+const NO_SWITCHES: &str =
+    "a release build has no switches for rules or bugs; build with `--profile simulator`";
 
 /// Runs simulated replicas, by default those of one shard. A seed always gives the same run.
 #[derive(Parser, Debug)]
+#[command(after_help = "The subcommands `rules` and `model` have a --help of their own.")]
 struct Arguments {
     /// The number of seeds.
     #[arg(long, default_value_t = 100)]
@@ -58,7 +63,7 @@ struct Arguments {
     archive: bool,
     /// With --cluster: seed a defect by name, such as ObeyLower. Some seed must then fail.
     #[arg(long, requires = "cluster")]
-    bug: Option<String>,
+    bug: Option<Bug>,
     /// Stop after this many failed seeds.
     #[arg(long, default_value_t = 1)]
     stop_after: usize,
@@ -74,10 +79,15 @@ impl Arguments {
             _ => Suite::Shard,
         };
 
+        let rules = match &self.rule {
+            Some(name) => rules_without(find_by_name(Rule::ALL, name)?)?,
+            None => Rules::all(),
+        };
+
         Ok(Runner {
             suite,
-            rules: self.rule.as_deref().map_or(Ok(Rules::all()), rules_without)?,
-            bug: self.bug.as_deref().map(|name| find_by_name(&Bug::ALL, name)).transpose()?,
+            rules,
+            bug: self.bug,
             kills_only: self.kills_only,
             trace: self.trace && self.seed.is_some(),
         })
@@ -106,18 +116,18 @@ impl Arguments {
             command += &format!(" --rule {rule}");
         }
         if let Some(bug) = &self.bug {
-            command += &format!(" --bug {bug}");
+            command += &format!(" --bug {bug:?}");
         }
         command
     }
 }
 
 fn main() -> ExitCode {
-    let mut arguments = std::env::args().skip(1).peekable();
-    let result = if arguments.next_if(|word| word == "model").is_some() {
-        model_command::run(arguments)
-    } else {
-        run(&Arguments::parse())
+    let mut arguments = std::env::args().skip(1);
+    let result = match arguments.next().as_deref() {
+        Some("model") => model_command::run(arguments),
+        Some("rules") => rules_command::run(arguments),
+        _ => run(&Arguments::parse()),
     };
 
     match result {
@@ -131,10 +141,8 @@ fn main() -> ExitCode {
 }
 
 fn run(arguments: &Arguments) -> io::Result<ExitCode> {
-    if !cfg!(debug_assertions) && (arguments.rule.is_some() || arguments.bug.is_some()) {
-        return Err(io::Error::other(
-            "a release build has no switches for rules or bugs; build with `--profile simulator`",
-        ));
+    if arguments.rule.is_some() || arguments.bug.is_some() {
+        require_switches()?;
     }
 
     let mut out = io::stdout();
@@ -172,7 +180,7 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
         return Ok(failure_code(summary.failures.iter().any(|failure| failure.panicked)));
     }
 
-    let min_count = if arguments.cluster { MIN_ROW_COUNT } else { MIN_COUNT };
+    let min_count = if arguments.cluster { MIN_CLUSTER_COUNT } else { MIN_COUNT };
     let rare = runner.rare_events(&summary.stats, min_count);
     if rare.is_empty() {
         return Ok(ExitCode::SUCCESS);
@@ -187,8 +195,8 @@ fn run(arguments: &Arguments) -> io::Result<ExitCode> {
     Ok(if is_full { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// A panic keeps its usual exit code, so that a script that disables a rule does not take it for
-/// proof that the checker sees the loss.
+/// A panic keeps its usual exit code, so that nobody who disables a rule takes it for proof that
+/// the checker sees the loss.
 fn failure_code(panicked: bool) -> ExitCode {
     if panicked { ExitCode::from(101) } else { ExitCode::FAILURE }
 }
@@ -207,26 +215,17 @@ fn find_by_name<T: Copy + std::fmt::Debug>(known: &[T], name: &str) -> io::Resul
     found.ok_or_else(|| io::Error::other(format!("{name} is not one of {known:?}")))
 }
 
-#[cfg(all(feature = "seeded-bugs", debug_assertions))]
-fn rules_without(name: &str) -> io::Result<Rules> {
-    let rules = [
-        &Rule::ALL[..],
-        &Rule::SCRIPTED,
-        &Rule::VOTERS,
-        &Rule::TAKEOVER,
-        &Rule::NODE,
-        &Rule::JOIN,
-        &Rule::EXPANSION,
-        &Rule::GENERATIONS,
-    ]
-    .concat();
-    find_by_name(&rules, name).map(Rules::without)
+fn require_switches() -> io::Result<()> {
+    if cfg!(debug_assertions) { Ok(()) } else { Err(io::Error::other(NO_SWITCHES)) }
 }
 
-#[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
-fn rules_without(name: &str) -> io::Result<Rules> {
-    Err(io::Error::other(format!(
-        "cannot disable {name} of {:?}; build with `--profile simulator`",
-        Rule::ALL
-    )))
+#[cfg(debug_assertions)]
+#[expect(clippy::unnecessary_wraps, reason = "it fails in a release build")]
+const fn rules_without(rule: Rule) -> io::Result<Rules> {
+    Ok(Rules::without(rule))
+}
+
+#[cfg(not(debug_assertions))]
+fn rules_without(_: Rule) -> io::Result<Rules> {
+    Err(io::Error::other(NO_SWITCHES))
 }

@@ -10,6 +10,8 @@ use outrigger_sim::internals::{
     Exploration, LINKS_PLAN, MODEL_PLANS, ModelPlan, explore, without_rule,
 };
 
+use super::rules_without;
+
 /// The number of distinct states that all explorations together must reach.
 const MIN_STATES: usize = 1_000_000;
 
@@ -100,10 +102,9 @@ const REQUIRED_EVENTS: [&str; 7] = [
     "stale messages",
 ];
 
-#[cfg(all(feature = "seeded-bugs", debug_assertions))]
 fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     let mut has_undetected_rule = false;
-    for rule in Rule::ALL.into_iter().chain(Rule::SCRIPTED) {
+    for &rule in Rule::ALL {
         let name = format!("{rule:?}");
         if arguments.rule.as_ref().is_some_and(|only| *only != name) {
             continue;
@@ -113,7 +114,7 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
             continue;
         };
 
-        let exploration = run_exploration(0, &plan, Rules::without(rule), arguments);
+        let exploration = run_exploration(0, &plan, rules_without(rule)?, arguments);
         print_exploration(out, &format!("without {name}"), &exploration, arguments)?;
         has_undetected_rule |= exploration.violation.is_none();
 
@@ -126,14 +127,6 @@ fn explore_without_rules(out: &mut impl Write, arguments: &Arguments) -> io::Res
     }
 
     Ok(if has_undetected_rule { ExitCode::from(1) } else { ExitCode::SUCCESS })
-}
-
-#[cfg(not(all(feature = "seeded-bugs", debug_assertions)))]
-fn explore_without_rules(_: &mut impl Write, _: &Arguments) -> io::Result<ExitCode> {
-    Err(io::Error::other(format!(
-        "cannot disable any of {:?}; build with `--profile simulator`",
-        Rule::ALL
-    )))
 }
 
 fn run_exploration(

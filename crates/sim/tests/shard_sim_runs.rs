@@ -1,7 +1,7 @@
 //! Complete runs of one shard, under the scripted coordinator and as a group: reproducible, without
 //! violations, and with a violation if a safety rule is disabled.
 
-use outrigger_replica::internals::{Rule, Rules};
+use outrigger_replica::internals::{Rule, RuleCheck, Rules};
 use outrigger_sim::internals::{Faults, Plan, Runner, ShardSim, Suite};
 
 fn assert_repeats(runner: Runner, seed: u64) {
@@ -168,7 +168,7 @@ fn a_rolled_back_node_that_becomes_primary_is_detected() {
 #[test]
 #[ignore = "slow"]
 fn a_join_that_breaks_one_of_its_rules_is_detected() {
-    for rule in Rule::JOIN {
+    for rule in RuleCheck::GrowthSimulator.rules() {
         assert_detected(Suite::Growth, rule, 50);
     }
 }

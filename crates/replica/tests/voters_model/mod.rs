@@ -347,9 +347,10 @@ fn no_interleaving_loses_an_acknowledged_write() {
 #[ignore = "soak: takes minutes"]
 fn every_rule_is_necessary() {
     use outrigger_replica::internals::Rule;
+    use outrigger_replica::internals::RuleCheck;
 
     let small = Bounds { proposals: 1, crashes: 0, ..BOUNDS };
-    for rule in Rule::VOTERS {
+    for rule in RuleCheck::VotersModel.rules() {
         let begin: fn(Rules) -> World = match rule {
             Rule::S8Again => World::one_voter_holds_a_shrink,
             Rule::S8Start => World::a_start_is_overtaken_by_an_activation,

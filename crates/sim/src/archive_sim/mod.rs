@@ -27,14 +27,6 @@ use self::replicas::{CLUSTER, REPLICAS, Shard};
 use self::scheduler::Scheduler;
 use crate::panics::catch_panic;
 
-/// The rules that can be disabled.
-pub const ARCHIVE_RULES: [Rule; 5] = [
-    Rule::WriteIfAbsent,
-    Rule::CompareAndSwap,
-    Rule::FloorBeforeDeletion,
-    Rule::SameSeries,
-    Rule::SameHistory,
-];
 /// The events that each suite must exercise.
 pub const ARCHIVE_EVENTS: [&str; 17] = [
     "accepted losses",

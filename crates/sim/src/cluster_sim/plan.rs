@@ -12,7 +12,8 @@ use crate::rng::Rng;
 use crate::world::{Faults, Plan};
 
 /// A defect that only the cluster simulator can detect. With one of them, some seed must fail.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+#[value(rename_all = "verbatim")]
 pub enum Bug {
     /// An agent obeys a coordinator of a lower epoch than it has accepted.
     ObeyLower,
@@ -31,17 +32,6 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All defects.
-    pub const ALL: [Self; 7] = [
-        Self::ObeyLower,
-        Self::RunAgain,
-        Self::TrustImage,
-        Self::TrustStandby,
-        Self::AbandonEpoch,
-        Self::ServeAlone,
-        Self::TrustRole,
-    ];
-
     /// Returns whether a run can expose this defect. Most defects appear only in one scenario,
     /// which few seeds choose.
     #[must_use]
