@@ -55,7 +55,7 @@ pub struct CertificateEnd {
     pub name: String,
 }
 
-/// Reads a time that can be shown as a date.
+/// Deserializes a time in seconds UTC, and refuses one that cannot be shown as a date.
 pub(crate) fn utc_seconds<'de, D: serde::Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     let seconds = u64::deserialize(from)?;
     if seconds > MAX_UTC_SECONDS {

@@ -1,22 +1,28 @@
 //! How an agent leaves one generation of its cluster and enters the next (S11).
 //!
-//! A survivor is fenced by the forced recovery, and enters with the first orders of the new
-//! generation. Any other agent stands down as soon as it hears of that generation, until it is
-//! readmitted.
+//! A forced recovery starts a new generation from the hosts that have survived. What happens to an
+//! agent depends on whether it was among them:
+//!
+//! - A survivor is fenced: it stops its processes, and then reports their logs. It enters the new
+//!   generation when that generation's first orders arrive.
+//! - Any other agent stands down as soon as it hears of the new generation: it stops its processes,
+//!   and runs nothing until the coordinator readmits it.
+//!
+//! A host that was switched off has heard nothing. So an agent with a vote asks its peers for their
+//! generations when it starts, which is the *generation check*.
 
 use outrigger_replica::internals::generation::{Fence, GenerationOutcome, GenerationState};
 use outrigger_replica::internals::voters::Acceptor;
 use outrigger_replica::internals::{Denial, DenialReason};
 use outrigger_wal::ClusterId;
 
-use super::{Agent, AgentAction, AgentResponse, AgentState, StopReason, deny};
+use super::processes::LocalProcess;
+use super::{Agent, AgentAction, AgentResponse, AgentState, NO_ORDER, deny};
 use crate::catalog::tables::{Dbid, DesiredState};
 use crate::placement::CATALOG;
 
-/// The run number of an instance that has had no order in this generation.
-pub(super) const NO_ORDER: u64 = 0;
-/// One of several voters asks no further hosts than this, because all of a large cluster start at
-/// once.
+/// How many hosts an agent asks if it is one of several voters. The limit matters because all hosts
+/// of a large cluster may start at once.
 const MAX_PEERS_TO_ASK: usize = 16;
 
 impl AgentState {
@@ -32,18 +38,17 @@ impl AgentState {
         self.owns_vote(vote) && self.generation_state.is_active()
     }
 
-    /// Returns the addresses of the agents that this one asks before its first vote: the other
-    /// voters, and further hosts, because all survivors may be among those. The only voter asks all.
+    /// Returns the addresses of the agents that this one asks before its first vote.
+    ///
+    /// These are the other voters and some further hosts, because the survivors of a forced
+    /// recovery need not include a voter. The only voter asks all hosts.
     #[must_use]
     pub fn peers_to_ask(&self, vote: &Acceptor) -> Vec<Vec<String>> {
         let mut peers_to_ask: Vec<_> = vote.other_voters().map(Vec::from).collect();
         let limit = if peers_to_ask.is_empty() { usize::MAX } else { MAX_PEERS_TO_ASK };
 
-        let backup = self
-            .catalog_backup
-            .as_ref()
-            .and_then(|stored| stored.decode().ok())
-            .unwrap_or_default();
+        let stored = self.catalog_backup.as_ref();
+        let backup = stored.and_then(|stored| stored.decode().ok()).unwrap_or_default();
         for host in backup.rows.hosts.into_values().filter(|host| host.name != self.host) {
             if peers_to_ask.len() < limit && !peers_to_ask.contains(&host.agent_addresses) {
                 peers_to_ask.push(host.agent_addresses);
@@ -73,24 +78,26 @@ impl Agent {
         self.awaited_peers > 0 && self.state.generation_state.is_active()
     }
 
+    /// Lets the agent start its processes without waiting for further peers.
+    pub(super) const fn end_generation_check(&mut self) {
+        self.awaited_peers = 0;
+    }
+
     pub(super) fn on_peer_generations(
         &mut self,
-        generation_states: &[GenerationState],
+        peers: &[GenerationState],
         out: &mut Vec<AgentAction>,
     ) {
-        for generation_state in generation_states {
-            self.hear_of(generation_state.latest_started(), out);
+        for peer in peers {
+            self.stand_down_if_superseded(peer.latest_started(), out);
         }
 
-        // Any silent host may have taken over, and those that answer may have been lost with this
-        // one. A host that was reinstalled knows nothing, and a fenced one is about to take over.
+        // Every peer has to confirm. A silent one may have taken over, and those that answer would
+        // not know it if they were lost together with this host.
         let own = self.state.cluster();
-        let vouching = generation_states.iter().filter(|other| {
-            other.generation().is_same_cluster(own)
-                && other.last_fence().is_none_or(|fence| !fence.generation.is_later_than(own))
-        });
-        if vouching.count() >= self.awaited_peers {
-            self.awaited_peers = 0;
+        let confirmations = peers.iter().filter(|peer| confirms_generation(peer, own)).count();
+        if confirmations >= self.awaited_peers {
+            self.end_generation_check();
         }
     }
 
@@ -104,6 +111,7 @@ impl Agent {
         self.on_generation_state_changed(out);
     }
 
+    /// Lets the next fence proceed, if the inspection `op` was that of a fence.
     pub(super) fn finish_fence(&mut self, op: u64) {
         if self.fence_requests.front() == Some(&op) {
             self.fence_requests.pop_front();
@@ -113,14 +121,10 @@ impl Agent {
 
     /// Stops all processes, and then serves the next request for a fence.
     pub(super) fn stand_down(&mut self, out: &mut Vec<AgentAction>) {
-        for (dbid, local) in &mut self.processes {
-            if local.process.is_running() && local.stop.is_none() {
-                local.stop = Some(StopReason::Specification);
-                out.push(AgentAction::Stop { dbid: *dbid });
-            }
-        }
+        self.stop_all(out);
 
         // ORDER: a log is read only after its process has exited, so that it acknowledges no more.
+        // Only a simulator that has switched this rule off skips the wait.
         let skips_wait =
             self.state.generation_state.allows_replicas(self.rules) && !self.is_fencing;
         if (self.is_at_rest() || skips_wait)
@@ -132,7 +136,7 @@ impl Agent {
         }
     }
 
-    /// Handles orders of a generation that may be another one than the agent's. If it enters that
+    /// Takes note of the generation from which orders have come. If the agent enters that
     /// generation, the caller saves the state together with the orders.
     pub(super) fn observe_generation(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
         let mut generation_state = self.state.generation_state.clone();
@@ -142,12 +146,12 @@ impl Agent {
             self.state.generation_state = generation_state;
             self.forget_old_generation(out);
         } else {
-            self.hear_of(started, out);
+            self.stand_down_if_superseded(started, out);
         }
     }
 
     /// Stands down for good if a generation was started without this host.
-    fn hear_of(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
+    fn stand_down_if_superseded(&mut self, started: ClusterId, out: &mut Vec<AgentAction>) {
         let mut generation_state = self.state.generation_state.clone();
         if generation_state.observe_generation(started) == GenerationOutcome::Superseded
             && generation_state != self.state.generation_state
@@ -157,6 +161,8 @@ impl Agent {
         }
     }
 
+    /// Enters a generation that was started without this host. This is refused until all processes
+    /// of the old generation have exited.
     pub(super) fn readmit(&mut self, op: u64, cluster: ClusterId, out: &mut Vec<AgentAction>) {
         if self.is_at_rest() && self.state.generation_state.readmit(cluster) {
             self.forget_old_generation(out);
@@ -184,6 +190,7 @@ impl Agent {
         Ok(())
     }
 
+    /// Checks that the agent is neither fenced nor left out of a later generation.
     pub(super) fn check_active(&self) -> Result<(), Denial> {
         let generation_state = &self.state.generation_state;
         let started = generation_state.latest_started();
@@ -210,18 +217,17 @@ impl Agent {
 
     /// Returns whether nothing runs, starts, or reads the data directories.
     fn is_at_rest(&self) -> bool {
-        !self.is_fencing
-            && self.processes.values().all(|local| !local.busy && !local.process.is_running())
+        !self.is_fencing && self.processes.values().all(LocalProcess::is_idle)
     }
 
     fn on_generation_state_changed(&mut self, out: &mut Vec<AgentAction>) {
-        self.revision = self.revision.saturating_add(1);
+        self.advance_revision();
         self.save(out);
     }
 
     /// Drops the orders of the old generation, whose numbers mean nothing in the new one. The
-    /// places of the replicas stay known, in case another forced recovery follows before the next
-    /// orders.
+    /// directories of the segments stay known, in case another forced recovery follows before the
+    /// next orders.
     fn forget_old_generation(&mut self, out: &mut Vec<AgentAction>) {
         let state = &mut self.state;
         state.specs.retain(|_, spec| spec.shard != CATALOG);
@@ -238,9 +244,16 @@ impl Agent {
         }
 
         self.processes.clear();
-        self.revision = self.revision.saturating_add(1);
+        self.advance_revision();
         for op in std::mem::take(&mut self.fence_requests) {
             deny(op, "the generation was started meanwhile", out);
         }
     }
+}
+
+/// Returns whether a peer's answer counts for the generation check of a host in generation `own`.
+/// A peer that was reinstalled knows nothing, and a fenced one is about to take over.
+fn confirms_generation(peer: &GenerationState, own: ClusterId) -> bool {
+    peer.generation().is_same_cluster(own)
+        && peer.last_fence().is_none_or(|fence| !fence.generation.is_later_than(own))
 }

@@ -46,13 +46,13 @@ pub enum AgentRequest {
     /// Start or stop a coordinator or standby on this host, for an administrator. A start also ends
     /// the agent's wait for the generation check.
     SetRunning {
-        /// The instance, of shard -1.
+        /// The coordinator or standby.
         dbid: Dbid,
         /// Whether it should run.
         up: bool,
     },
-    /// Replace this process of an instance by a new one. Nothing changes if it has exited already,
-    /// so the request can be repeated.
+    /// Replace the process `pid` of an instance with a new one. Nothing changes if it has exited
+    /// already, so the request can be repeated.
     Restart {
         cluster: ClusterId,
         /// The agent refuses epochs lower than the highest it has seen (S0).
@@ -64,7 +64,7 @@ pub enum AgentRequest {
     LogEvent { text: String },
     /// Return the state of the host's certificate files.
     Certificate,
-    /// Check the data directories of stopped instances, as far as a quick look allows.
+    /// Check that each stopped segment has its control file and a log. No data is verified.
     CheckDataDirs,
     /// Check that instances can be created in these directories. Nothing changes.
     CheckNewDirs { dirs: Vec<NewDataDir> },
@@ -119,7 +119,7 @@ pub struct InstanceSpec {
     pub addresses: Vec<String>,
     pub data_dir: String,
     pub desired_state: DesiredState,
-    /// The number of this specification. The agent carries out each number once.
+    /// The run number of this specification. The agent carries out each number once.
     pub run: u64,
     /// The addresses of the coordinator and the standby.
     pub coordinators: Vec<String>,
@@ -134,6 +134,23 @@ pub struct InstanceSpec {
     pub settings: BTreeMap<String, u64>,
     /// The path of its program; empty for that of the agent, which refuses any further words.
     pub program: Vec<String>,
+}
+
+impl InstanceSpec {
+    /// Returns whether the instance is a primary or mirror, and not a coordinator or standby.
+    pub(crate) const fn is_segment(&self) -> bool {
+        self.shard.0 >= 0
+    }
+
+    /// Returns whether the instance and its data are to be removed, or have been.
+    pub(crate) const fn is_removed(&self) -> bool {
+        matches!(self.desired_state, DesiredState::Removed)
+    }
+
+    /// Returns whether the instance's data is to be rebuilt from its primary.
+    pub(crate) const fn is_rebuild(&self) -> bool {
+        matches!(self.desired_state, DesiredState::Rebuild(_))
+    }
 }
 
 /// The state of an instance's process, as its agent sees it.
@@ -181,7 +198,7 @@ pub enum ExitCause {
     HasOtherCommits,
     /// Its data directory is missing or empty, as when a disk is not mounted.
     NoData,
-    /// It exited with an error that may lie in its data.
+    /// It exited with an error whose cause may lie in its data.
     Failed,
 }
 
@@ -202,7 +219,7 @@ pub struct InstanceStatus {
     /// The number of the specification that was carried out last, or is being carried out.
     pub run: u64,
     pub process: ProcessState,
-    /// Why its last process exited, if that was not ordered. It outlasts the next start.
+    /// Why its last process exited, unless that was intended. This stays after the next start.
     pub last_exit: Option<String>,
 }
 
@@ -224,6 +241,10 @@ impl StoredCatalogBackup {
     pub fn decode(&self) -> Result<CatalogBackup, CodecError> {
         CatalogBackup::decode(&self.body)
     }
+
+    pub(super) fn is_newer_than(&self, other: &Self) -> bool {
+        (self.coordinator_epoch, self.number) > (other.coordinator_epoch, other.number)
+    }
 }
 
 /// The state in an instance's control file.
@@ -236,9 +257,9 @@ pub struct ControlState {
     pub coordinator_epoch: u64,
     /// Whether it may lack records that it has acknowledged (S6).
     pub is_lost: bool,
-    /// The last epoch and the end of its log at the moment, if a quick look finds them.
+    /// The last epoch and the current end of its log, if a short search finds them.
     pub end: Option<DurableMark>,
-    /// The log of a replica of data that is fenced into a new generation.
+    /// The log of a segment that is fenced for a new generation.
     pub log: Option<FencedLog>,
     /// The last checkpoint of a replica of the catalog, if it can be read.
     pub catalog_checkpoint: Option<Bytes>,
@@ -317,7 +338,7 @@ pub enum AgentResponse {
     },
     /// The agent belongs to no cluster any more.
     Wiped {
-        /// The directories that keep files which are not provably the cluster's.
+        /// The directories that remain, because they have files that may not be the cluster's.
         kept: Vec<String>,
     },
     /// The network, as this host sees it.
@@ -377,7 +398,7 @@ impl Call for AgentRequest {
 pub struct NetworkView {
     /// One entry for each address of each name. A name that cannot be resolved has none.
     pub addresses: Vec<ResolvedAddress>,
-    /// The ports that the kernel draws for outgoing connections, if they are known.
+    /// The ports that the kernel chooses for outgoing connections, if they are known.
     pub ephemeral_ports: Option<RangeInclusive<u16>>,
 }
 
@@ -386,7 +407,7 @@ pub struct NetworkView {
 pub struct ResolvedAddress {
     /// The name, as it was asked for.
     pub name: String,
-    /// What it means on this host.
+    /// The address to which it resolves on this host.
     pub ip: IpAddr,
     /// Whether this host can listen on it.
     pub is_local: bool,
